@@ -22,6 +22,8 @@ MAX_NAMES = 20_000
 """The most class names that are kept of one worker; a worker with more may have any operator."""
 MAX_SHOWN = 10
 """The most operators that a refusal names."""
+NO_BUILD = ""
+"""Stands for the build of a worker that reports none."""
 
 Places = Mapping[str, tuple[str, int]]
 """Reachable workers, with host and port."""
@@ -69,6 +71,8 @@ class Catalog:
         """Of the workers that can execute deployed code."""
         self.labels: dict[str, Collection[str]] = {}
         """Of the workers."""
+        self.builds: dict[str, str] = {}
+        """The build of each worker that reports one. Such a worker's code never changes."""
         self._needed: dict[str, str] = {}
         """The label of each operator that needs one. It outlasts the workers that have listed it."""
         self.label_changes = 0
@@ -171,6 +175,23 @@ class Catalog:
         """Return the label that an operator needs, if any."""
         return self._needed.get(operator, "")
 
+    def on_build(self, worker: str, build: str) -> None:
+        """Note a worker's build, or with `NO_BUILD` forget it."""
+        if build:
+            self.builds[worker] = build
+        else:
+            self.builds.pop(worker, None)
+
+    def build_of(self, worker: str) -> str:
+        """Return a worker's build."""
+        return self.builds.get(worker, NO_BUILD)
+
+    def preferring(self, build: str | None, workers: Places) -> Places:
+        """Return the workers of a build, or all of them if it has none."""
+        if build is None:
+            return workers
+        return {id: place for id, place in workers.items() if self.build_of(id) == build} or workers
+
     def on_pool(self, worker: str, processes: int, operators: Collection[str]) -> None:
         """Take note of the size of a worker's pool, and of the operators in its own code that run there."""
         self.processes[worker] = processes
@@ -250,6 +271,9 @@ class Catalog:
         """Return the workers that are not known to lack the operator."""
         if operator in self._needed:
             workers = self.with_label(self._needed[operator], workers)
+        if self.builds and not workers.keys() <= self._lists.keys():  # a newcomer may run another image
+            listed = {id: place for id, place in workers.items() if id in self._lists}
+            workers = self.able(operator, listed) or workers
         if operator in self._everywhere:
             return workers
         lists = self._lists

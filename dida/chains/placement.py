@@ -76,6 +76,8 @@ def begin_again(runs: Runs, run: RunRecord, workers: Places, now: float) -> None
     """Start a waiting run as a new execution, which gets what the storage has of the one before."""
     first = len(run.confirmed)
     workers = eligible(runs, run, workers)
+    if run.build is not None:  # it is a durable step, so it has one operator
+        workers = runs.catalog.preferring(run.build, runs.catalog.able(run.chain[first].operator, workers)) or workers
     run.chain[first:], run.why = _route(runs, [step.operator for step in run.chain[first:]], workers, run.code, first)
     run.started = run.current_since = now
     if run.flexible:
@@ -146,6 +148,7 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     catalog = runs.catalog.of(run.code)
     workers = runs.catalog.with_label(run.label, workers)
     able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
+    able = runs.catalog.preferring(run.build, able)
     free = pools.free(able, run) if able else {}
     if free and free.get(step.worker, 0) <= 0:
         worker = max(free, key=free.__getitem__)
@@ -198,6 +201,7 @@ def reassign(
     old = run.chain[position]
     able = runs.catalog.of(run.code).able(old.operator, eligible(runs, run, workers))
     candidates = {worker: place for worker, place in able.items() if worker not in avoid} or able
+    candidates = runs.catalog.preferring(run.build, candidates)
     if workers and not candidates:
         candidates = {old.worker: (old.host, old.port)}
     counts = runs.policy.counts(candidates)

@@ -73,11 +73,13 @@ class Pools:
             return None
         blocked = set()
         for run, step in self.waiting.items():
-            if (run.code, run.label, step.operator) not in blocked:
+            needs = run.code, run.label, run.build, step.operator
+            if needs not in blocked:
                 able = self._catalog.of(run.code).able(step.operator, self._catalog.with_label(run.label, workers))
+                able = self._catalog.preferring(run.build, able)
                 if len(able) == len(workers) or self.has_free(able):
                     return run
-                blocked.add((run.code, run.label, step.operator))
+                blocked.add(needs)
         return None
 
     def has_free(self, workers: Places) -> bool:

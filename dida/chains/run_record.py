@@ -136,6 +136,8 @@ class RunRecord:
     """The deployment that it is pinned to."""
     label: str = ""
     """The label that its queue demands of a worker."""
+    build: str | None = None
+    """The build that it prefers, as the call of a flow."""
     stopped: bool = False
     """True if an operator ended it early."""
     error: tuple[str, str] | None = None

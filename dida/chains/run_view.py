@@ -55,6 +55,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """True if it has ended and all its compensations have succeeded, so that it can never be retried."""
     in_backoff: bool = False
     """True while it waits in the ledger for one of its `retries`."""
+    build: str = ""
+    """The build that last advanced its flow."""
 
 
 class RunFailure(NamedTuple):

@@ -47,6 +47,7 @@ class Outcome:
     parent: str = ""
     reason: str = ""
     flow: bool = False
+    build: str = ""
     warnings: tuple[str, ...] = ()
     tags: dict[str, str] | None = None
     archived: bool = False
@@ -83,6 +84,8 @@ def run_report(
         lines += _paragraph("tags", tags_text(outcome.tags), width)
     if outcome.archived:
         lines += _paragraph("archived", "long values are cut" if outcome.cut else "yes", width)
+    if outcome.build:
+        lines += _paragraph("build", outcome.build, width)
     if outcome.parent:
         lines += _paragraph("parent", outcome.parent, width)
     if outcome.reason not in outcome.waiting_for:

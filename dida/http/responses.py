@@ -73,6 +73,7 @@ class _RunLabels:
     failed_compensations: list[str] | None
     compensated: bool | None
     in_backoff: bool | None
+    build: str | None
 
 
 class Step(StepInfo):

@@ -41,6 +41,7 @@ class Children:
     def __init__(self, ledger: Ledger, runs: Runs) -> None:
         self._ledger = ledger
         self._runs = runs
+        self._builds = ledger.jobs.flows.builds
         self.times = StepTimes()
 
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
@@ -75,6 +76,7 @@ class Children:
             unassigned=True,
             code=job.code or "",
             label=label,
+            build=self._builds.preferred(job),
             call=call,
             defaults={0: job.defaults} if job.defaults else {},
             last_retry=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
@@ -100,6 +102,8 @@ class Children:
             ),
         )
         self._runs.add_waiting(run)
+        if not holder and self._builds.may_be_late(run.build, workers):
+            return run
         workers = {holder: workers[holder]} if holder else workers
         if not (launch.inherited or job.cancelling) and (holder or placement.can_begin(self._runs, run, workers)):
             placement.begin_again(self._runs, run, workers, now)
@@ -165,12 +169,13 @@ class Children:
                 yield run
 
     def _follow_changes(self, run: RunRecord, job: Job) -> None:
-        """Give a waiting child the label that its queue has now, and the deployment that it has waited for."""
+        """Give a waiting child its queue's label and its flow's build, and the deployment that it has waited for."""
         labels = self._ledger.jobs.labels
         run.label = labels.of_queue(job)
         if run.unassigned and labels.code_for(job) != job.code:
             run.code = job.code = labels.code_for(job)
             self._ledger.table.put(job)
+        run.build = self._builds.preferred(job)
 
     def _awaits_worker(self, run: RunRecord, job: Job, workers: Places) -> bool:
         """Return True while a child must wait. It has no slot while no worker has its label or operator."""
@@ -178,6 +183,7 @@ class Children:
         labels = self._ledger.jobs.labels
         label = catalog.of(run.code).label_of(job.operator)
         is_patient = job.call is not None and job.call.awaits_operator
+        is_patient |= self._builds.is_missing(run.build, workers)  # the operator may return with its build
         lacks_operator = is_patient and not catalog.has_operator(job.operator, run.code, workers)
         if lacks_operator or ((label or run.label) and not catalog.with_label(label, workers)):
             if lacks_operator:
@@ -186,7 +192,7 @@ class Children:
             backlog.release(job)
         elif run.unassigned and not backlog.regain(job):
             backlog.resuming[job] = None
-        elif run.unassigned and is_patient:
+        elif run.unassigned and (is_patient or run.build is not None):
             labels.on_launch(job)
         return job not in backlog.running and run.unassigned
 

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from msgspec import Struct
 
 from dida.functions.signature import Input
+from dida.ledger.builds import Builds
 from dida.ledger.history import History
 from dida.ledger.inbox import number_of
 from dida.ledger.lifecycle import Lifecycle
@@ -43,6 +44,7 @@ class Session(Struct, gc=False):
 
     id: str
     worker: str
+    build: str = ""
     turns: int = 0
     events: int = 0
     commands: int = 0
@@ -64,6 +66,7 @@ class Flows:
                 history.inbox.load(row)
             else:  # a leader of release 0.2, which knows no such rows, has dropped the run
                 table.remove(row)
+        self.builds = Builds(jobs, self.histories)
         self.runnable: OrderedDict[Job, None] = OrderedDict()
         self.sessions: dict[Job, Session] = {}
         self.refusals: dict[Job, str] = {}
@@ -122,6 +125,7 @@ class Flows:
             self.supersede(job, job.stream_before)
         job.stream_before = self._jobs.streams.last(self._jobs.families.root(job))
         job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
+        job.tried_builds = None
         start = Event(
             "start",
             self.now(),
@@ -193,6 +197,7 @@ class Flows:
         for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
             self._jobs.timers.discard(timer)
         self.refusals.pop(job, None)
+        self.builds.forget(job)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
 
@@ -235,7 +240,7 @@ class Flows:
         self._jobs.end(job, FAILED)
 
     def park(self, job: Job, why: str) -> None:
-        """Give a flow no turns until it is retried. Its children, timers and signals go on."""
+        """Give a flow no turns until it is retried or woken. Its children, timers and signals go on."""
         if job.cancelling:
             self.force_cancellation(job)
             return
@@ -244,6 +249,17 @@ class Flows:
         self.sessions.pop(job, None)
         self._jobs.backlogs[job.queue].running.discard(job)
         self._jobs.enter(job, PARKED)
+
+    def replay(self, job: Job) -> None:
+        """Have an open flow replayed from its start. A parked one is woken."""
+        if job.phase == PARKED:
+            job.failure = None
+            self._jobs.enter(job, RUNNING)
+        self.sessions.pop(job, None)
+        history = self.histories[job.id]
+        if history.seen == len(history.events):
+            history.mark_seen(0)
+        self.review(job)
 
     def force_cancellation(self, job: Job) -> None:
         """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""

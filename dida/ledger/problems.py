@@ -29,6 +29,8 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
         job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
         if job is not None and job.phase == RUNNING:
             waiting.append(job)
+    flows = (job for job in (*ledger.turns.stalled, *jobs.flows.runnable) if job.build and job.phase == RUNNING)
+    waiting += {(job.operator, job.queue): job for job in flows}.values()  # a rollback may have taken their code away
     problems = set()
     for job in waiting:
         if worker := jobs.labels.missing_worker(job):

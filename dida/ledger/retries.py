@@ -69,6 +69,7 @@ class Retries:
     def resume(self, job: Job, fresh: bool) -> None:
         """Replay an open flow on the current code, and let it go on there."""
         job.code, job.failure, job.fresh = self._jobs.code, None, fresh
+        job.tried_builds = None
         self._flows.sessions.pop(job, None)
         self._jobs.enter(job, RUNNING)
         self._histories[job.id].mark_seen(0)
@@ -97,6 +98,7 @@ class Retries:
             self._jobs.abandon_journal(job)
         self._revive(job)
         job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
+        job.build = job.tried_builds = None
         job.defaults, job.attempts = "" if fresh else job.defaults, (0, 0)
         self._jobs.enter(job, QUEUED)
         self._jobs.activate(job)

@@ -130,6 +130,10 @@ class Job(Row, eq=False):
     """The interruption that is put off while its step is settled (`dida.ledger.settlement`). It needs format 5."""
     id_scheme: int = 0
     """How the ids of its calls are made (`dida.chains.run_ids`). It is chosen on submission, and calls inherit it."""
+    build: str | None = None
+    """The build that last advanced its flow (`dida.ledger.builds`)."""
+    tried_builds: tuple[str, ...] | None = None
+    """The living builds that have failed to replay it since. A leader from before format 5 ignores these two."""
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""

@@ -38,7 +38,8 @@ _Item = tuple[RecordedCommand | Marker, _End, str]
 def waiting_for(jobs: Jobs, job: Job) -> str:
     """Return in words what an open flow is waiting for."""
     if job.phase == PARKED and job.failure:
-        return f"a retry: {job.failure.reason}"
+        awaited = "a retry" if job.tried_builds is None else "another build or a retry"
+        return f"{awaited}: {job.failure.reason}"
     if job.phase == COMPENSATING:
         child = next(iter(jobs.families.children[job.id]))
         return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"

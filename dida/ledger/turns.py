@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dida.chains.catalog import Places
 from dida.chains.records import Step
 from dida.ledger.atomic import Proposals
+from dida.ledger.builds import advice_on_builds
 from dida.ledger.commands import Commands
 from dida.ledger.effects import Changed
 from dida.ledger.flows import Session
@@ -24,7 +25,7 @@ from dida.ledger.history import difference
 from dida.ledger.jobs import Jobs
 from dida.ledger.rows import RUNNING, Job
 from dida.timestamps import Timestamp
-from dida.wire.flows import SEMANTICS, Event, RunAhead, Turn, Turned, page
+from dida.wire.flows import Event, RunAhead, Turn, Turned, page
 
 IN_FLIGHT = 200
 DEADLINE = 40.0
@@ -32,6 +33,7 @@ DEADLINE = 40.0
 MAX_LOSSES = 5
 """The workers in a row that may die during a flow's turn before it is parked."""
 RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
+KILLS_WORKERS = f"was running on {MAX_LOSSES} workers in a row when they died"
 
 
 class Turns:
@@ -71,15 +73,14 @@ class Turns:
             session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
             allowed = catalog.with_label(jobs.labels.of_queue(job), workers)
             if session is None or session.worker not in allowed:
-                able = catalog.with_flow(job.operator, job.code or "", allowed)
-                if history.start and history.start.semantics:
-                    able = [id for id in able if catalog.semantics.get(id, SEMANTICS) >= history.start.semantics]
+                able = flows.builds.candidates(job, allowed)
                 if not able:
                     jobs.backlogs[job.queue].running.discard(job)
                     self.stalled[job] = None
                     continue
                 number = next(self._numbers)
-                session = flows.sessions[job] = Session(f"{self._term}.{number}", able[number % len(able)])
+                worker = able[number % len(able)]
+                session = flows.sessions[job] = Session(f"{self._term}.{number}", worker, catalog.build_of(worker))
             input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
             events = tuple(page(history.events, session.events, 4 * len(input)))
             is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
@@ -181,6 +182,14 @@ class Turns:
         for job in stalled:
             self._flows.review(job)
 
+    def review_builds(self) -> None:
+        """Wake the parked flows that have an untried build. Call it now and then, once all workers have reported."""
+        builds = self._flows.builds
+        builds.all_reported = True
+        if builds.have_changed() and not self._jobs.halted:
+            for job in builds.scan(list(filter(_awaits_build, self._jobs.parked))):
+                self._flows.replay(job)
+
     def _answered(self, turn: Turn) -> tuple[Job, Session] | None:
         if self.in_flight.get(turn.run, ("", None))[1] is not turn:
             return None
@@ -199,13 +208,14 @@ class Turns:
             worker = self._flows.sessions.pop(job := found[0]).worker
             if turn.ahead:  # one of its steps may have killed the worker
                 self._flows.histories[job.id].on_wrong_guess()
+            self._flows.builds.on_refusal(job, worker)
             self._flows.refusals[job] = why and f"on {worker} {why}"
             self.stalled[job] = None
             if died:
                 self._losses[job.id] = self._losses.get(job.id, 0) + 1
             if self._losses.get(job.id) == MAX_LOSSES:
                 del self._losses[job.id]
-                self._flows.park(job, f"was running on {MAX_LOSSES} workers in a row when they died: {RESUME}")
+                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}")
 
     def on_reply(self, turn: Turn, reply: Turned | None) -> None:
         """Take a worker's reply; None if it no longer has the session."""
@@ -231,8 +241,10 @@ class Turns:
             del flows.sessions[job]
             self.stalled[job] = None
             return
-        if reply.problem and flows.histories[job.id].commands:
-            flows.park(job, f"{reply.problem}: {RESUME}")
+        if reply.problem and flows.builds.try_another(job, session.build):
+            flows.replay(job)
+        elif reply.problem and flows.histories[job.id].commands:
+            flows.park(job, f"{reply.problem}: {advice_on_builds(job) or RESUME}")
         elif reply.problem or reply.fatal:
             flows.fail(job, reply.problem or reply.fatal)
         else:
@@ -250,6 +262,7 @@ class Turns:
             if session.commands >= len(history.commands):
                 if session.outputs:
                     flows.record_outputs(job, session)
+                flows.builds.on_progress(job, session.build)
                 self._commands.apply(job, command, session.worker)
             elif differs := difference(history.commands[session.commands], command):
                 self._diverged(job, session, differs)
@@ -263,6 +276,8 @@ class Turns:
         if session.commands >= len(history.commands):
             if session.outputs:
                 flows.record_outputs(job, session)
+            if session.events > history.seen:
+                flows.builds.on_progress(job, session.build)
             history.mark_seen(max(history.seen, session.events))
             unfinished, session.unfinished = session.unfinished, {}
             for number, call in unfinished.items():  # only now is it certain that the code still makes these calls
@@ -274,8 +289,16 @@ class Turns:
             self._diverged(job, session, difference(history.commands[session.commands], None))
 
     def _diverged(self, job: Job, session: Session, how: str) -> None:
-        if job.fresh and not job.cancelling:
+        if self._flows.builds.try_another(job, session.build):
+            self._flows.replay(job)
+        elif job.fresh and not job.cancelling:
             self._jobs.restart(job)
         else:
             causes = "Its code has changed, or depends on a clock, chance or the order of a set"
-            self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {RESUME}")
+            advice = advice_on_builds(job) or RESUME
+            self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {advice}")
+
+
+def _awaits_build(job: Job) -> bool:
+    """Return True if a build may wake a parked flow. One that kills workers would be woken by their restarts."""
+    return not (job.code or (job.failure and job.failure.reason.startswith(f"{job.operator} {KILLS_WORKERS}")))

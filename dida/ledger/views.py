@@ -97,6 +97,7 @@ class Views:
                 schedule=job.schedule,
                 waiting_for=self._obstacle(job, child),
                 flow=history is not None,
+                build=job.build or "",
                 parent=job.parent,
                 failed_compensations=[each.id for each in unpaid],
                 signals=list(awaited_signals(history)) if history is not None and job.phase in ACTIVE else [],

@@ -171,6 +171,7 @@ class Term:
         self._records.check()
         if not (workers.all_reported and self._election.state.certain):
             return
+        self.ledger.turns.review_builds()
         backlogs = self.ledger.jobs.backlogs.values()
         if now > self._refreshed + REFRESH_INTERVAL and (
             any(run.unassigned for run in children) or any(each.awaits_operators for each in backlogs)
