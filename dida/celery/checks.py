@@ -11,9 +11,10 @@ from kombu.common import Broadcast
 
 from dida.celery.client import SCHEME
 from dida.celery.ignored import ignored_settings, operator_options, uncalled_receivers
-from dida.celery.settings import is_built_in, is_queue_name, queue_names, static_routes
+from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
+from dida.wire.declarations import is_queue_name
 
 TRANSPORT = "dida.celery:Transport"
 MAX_NAMED = 3

@@ -15,10 +15,11 @@ from kombu.utils.imports import symbol_by_name
 from dida.celery.checks import warnings_for
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
-from dida.celery.settings import is_built_in, is_queue_name, pool_defaults, queue_names
+from dida.celery.settings import is_built_in, pool_defaults, queue_names
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
 from dida.runner.code.integration import Integration
+from dida.wire.declarations import is_queue_name
 from dida.wire.deployments import PoolDefaults
 
 
@@ -79,6 +80,10 @@ class Project(Integration):
         if name == EPILOGUE:
             return {"built_in": True, "queues": list(filter(is_queue_name, queue_names(self.app)))}
         return {"built_in": True} if is_built_in(name) else {}
+
+    def queues(self) -> list[str]:
+        """Return the queues of the configuration, the static routes, `beat_schedule` and the tasks."""
+        return queue_names(self.app)
 
     def pool_defaults(self) -> PoolDefaults:
         """Return the settings of the pool. Raises UserError."""

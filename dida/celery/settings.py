@@ -8,24 +8,13 @@ from typing import Any
 from celery.app.routes import MapRoute, prepare
 from kombu.common import Broadcast
 
-from dida.errors import BadRequest, UserError
+from dida.errors import UserError
 from dida.wire.deployments import PoolDefaults
-from dida.wire.durable import ChangeQueue
-from dida.wire.settings import build
 
 
 def is_built_in(name: str) -> bool:
     """Return True for an operator that is part of Celery or of this adapter."""
     return name.startswith(("celery.", "dida.celery."))
-
-
-def is_queue_name(name: str) -> bool:
-    """Return True if a queue of DIDA can have that name."""
-    try:
-        build(ChangeQueue, action="set", name=name)
-    except BadRequest:
-        return False
-    return True
 
 
 def static_routes(app: Any) -> Iterator[Mapping[str, Any]]:

@@ -37,7 +37,8 @@ def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
     rows = [["queue", "state", "queued", "running", "concurrency", "rate", "per key", "oldest wait"]]
     for each in queues:
         limits = each.concurrency, each.rate and _rate(each.rate), each.per_key
-        row = [each.name, "paused" if each.paused else "active", str(each.queued), str(each.running)]
+        state = "paused" if each.paused else "undeclared" if each.undeclared else "active"
+        row = [each.name, state, str(each.queued), str(each.running)]
         rows.append([*row, *(str(limit or "-") for limit in limits), f"{each.oldest_wait:.0f} s"])
     if any(each.on for each in queues):
         for row, label in zip(rows, ["on", *(each.on for each in queues)], strict=True):

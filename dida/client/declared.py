@@ -85,7 +85,7 @@ class Declared:
         if not self._has_framework:
             return []
         named = {name for operator in client.operators() for name in operator.queues or ()}
-        missing = sorted(named - self.queues.keys() - {each.name for each in client.queues()})
+        missing = sorted(named - self.queues.keys() - {each.name for each in client.queues() if not each.undeclared})
         for name in missing:
             client.set_queue(name)
         return [f"queue    {name}" for name in missing]
@@ -96,7 +96,7 @@ class Declared:
         self._check_queues(client)
         for name, settings in self.queues.items():
             with _located("queues", name):
-                client.set_queue(name, **settings)
+                client.set_queue(name, **settings, declared=True)
         for name, settings in self.schedules.items():
             with _located("schedules", name):
                 client.set_schedule(name, **settings, declared=True)

@@ -48,13 +48,15 @@ class QueuesAndSchedules:
         rate: float | str | None = None,
         per_key: int | None = None,
         on: str | None = None,
+        declared: bool = False,
     ) -> Call[QueueInfo]:
         """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`.
 
         With `on`, only workers with that label execute its runs; an empty text removes the label.
+        `declared` marks it as part of `dida.toml`, so that no `dida worker` changes it.
         """
         reply = yield from self._change(
-            ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key, on=on
+            ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key, on=on, declared=declared
         )
         if on and "on" not in reply.object:
             raise BadRequest(LABEL_IGNORED)

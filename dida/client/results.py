@@ -105,6 +105,8 @@ class QueueInfo(_Members):
     on: str | None
     """The label of the workers that execute its runs."""
     paused: bool
+    undeclared: bool | None
+    """True while it holds its runs, because a run has created it and no worker has declared it."""
     queued: int
     running: int
     oldest_wait: float

@@ -6,7 +6,7 @@ import atexit
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable,
 from dida.project.locate import locate, project_near
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
+from dida.wire.declarations import QUEUE_IS_UNDECLARED
 from dida.wire.durable import NO_QUEUE
 from dida.wire.messages import Error, Reply, Status
 from dida.wire.options import options_of
@@ -127,13 +128,16 @@ def submit(client: Client, request: Run) -> None:
     """Store a durable run under the request's id. Its queue is created if the system lacks it. Raises DidaError."""
     queue = options_of(request)["queue"]
     try:
-        client._drive(client._talk.start(request, keep_id=True))
-        return
+        started = client._drive(client._talk.start(request, keep_id=True))
     except BadRequest as problem:
         if problem.words != (NO_QUEUE.format(queue),):
             raise
-    create_queue(client, queue)
-    client._drive(client._talk.start(request, keep_id=True))
+        create_queue(client, queue)
+        started = client._drive(client._talk.start(request, keep_id=True))
+    if started.warning == QUEUE_IS_UNDECLARED.format(queue):
+        # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
+        with suppress(DidaError, TimeoutError):
+            client.set_queue(queue)
 
 
 def create_queue(client: Client, queue: str) -> None:

@@ -82,6 +82,16 @@ class Project(Integration):
             return ['Django: tasks are not sent to DIDA: set "BACKEND": "dida.django.Backend" in TASKS']
         return []
 
+    def queues(self) -> list[str]:
+        """Return the queues of the tasks that are sent to DIDA, and the `QUEUES` of their backends."""
+        try:
+            from dida.django.backend import Backend
+            from dida.django.registry import imported_tasks
+        except ImportError:  # there is no Tasks API
+            return []
+        tasks = [task for task in imported_tasks() if isinstance(task.get_backend(), Backend)]
+        return sorted({str(name) for task in tasks for name in (task.queue_name, *task.get_backend().queues)})
+
     def with_tasks(self, found: list[object]) -> list[object]:
         """Add the operators for the tasks, and note hints for the names that several tasks share."""
         if not self._testing:

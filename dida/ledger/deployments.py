@@ -80,6 +80,12 @@ class Deployments:
             for row in filter(None, self._rows(version)):
                 self._table.remove(row)
 
+    def would_deploy(self, request: Deploy) -> bool:
+        """Return True if `change` would make a bundle current."""
+        if request.id in self.rollout.requests:
+            return False
+        return any(self.rollout.history[-2:-1]) if request.action == "rollback" else request.action == "set"
+
     def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
         """Deploy a checked bundle, roll back, or clear. Raises BadRequest."""
         rollout, now = self.rollout, round(self._environment.wall(), 3)

@@ -46,6 +46,8 @@ class LedgerEnvironment:
     """Returns the workers that can be reached."""
     is_urgent: Callable[[], bool] = lambda: True
     """Tells whether somebody is waiting for the next commit (`dida.scheduling.urgency`)."""
+    has_worker_token: Callable[[], bool] = lambda: False
+    """Tells whether a token exists with which a `dida worker` can come."""
     clock_jumps: ClockJumps = field(init=False)
     """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
 

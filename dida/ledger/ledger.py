@@ -18,6 +18,7 @@ from dida.ledger import calendar
 from dida.ledger.cancellation import MAX_PURGED
 from dida.ledger.commands import Commands
 from dida.ledger.conditions import etag, holds
+from dida.ledger.declarations import Declarations
 from dida.ledger.deployments import Deployments
 from dida.ledger.effects import LedgerEnvironment, ResultStored
 from dida.ledger.jobs import Jobs
@@ -32,6 +33,7 @@ from dida.ledger.table import Table
 from dida.ledger.tree import tree
 from dida.ledger.turns import Turns
 from dida.timestamps import Timestamp, merge_into
+from dida.wire.declarations import QUEUE_IS_UNDECLARED
 from dida.wire.durable import (
     UNMET,
     ChangeQueue,
@@ -95,6 +97,7 @@ class Ledger:
         self._signals = count()
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
+        self.declarations = Declarations(self.jobs, self.schedules, self._queue)
         self.results = Results(table, environment)
 
     def tick(self) -> float:
@@ -102,6 +105,7 @@ class Ledger:
         self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
         if self.table[StoredResult]:
             self.results.expire(self.environment.clock_jumps.trusted(self.environment.now(), self.environment.wall()))
+        self.declarations.tick()
         return min(self.schedules.tick(self.environment.wall()), self.jobs.tick())
 
     def depend(self, after: Timestamp) -> None:
@@ -216,6 +220,7 @@ class Ledger:
     def _run(self, it: Run) -> Ok:
         id = computed(it.id or f"{self.term}:{self.jobs.number + 1}", it.input, it.operator, it.application)
         known = self.jobs.retention.runs.get(it.id or "")
+        warning = self._warning()
         if known is None:
             self.jobs.check_room()
             if it.id and it.retry:  # the key may have had a run before, whose id the storage and others still know
@@ -226,6 +231,8 @@ class Ledger:
             job.not_before = self.environment.wall() + delay if (delay := options_of(it)["delay"]) else 0.0
             job.serial = bool(job.option("unique"))
             if (other := self.jobs.unique.absorb(job)) is None:
+                if self.declarations.create_undeclared(job.queue):
+                    warning = {"warning": QUEUE_IS_UNDECLARED.format(job.queue)}
                 self.jobs.add(job)
                 self.jobs.tasks.cancel_if_revoked(job)
             else:
@@ -237,9 +244,7 @@ class Ledger:
         elif not (key.request if (key := self.table[Key].get(it.id or "")) and key.request else known).startswith(id):
             text = f"run {known} has that id, with another input, chain or application: give this one another id"
             raise DidaError(errors.ID_IN_USE, it.id or "", text)
-        return Ok(
-            (known or id,), {"durable": True, **self._warning(), **({"repeated": True} if known and it.mark else {})}
-        )
+        return Ok((known or id,), {"durable": True, **warning, **({"repeated": True} if known and it.mark else {})})
 
     def take_over(self, run: RunRecord, request: Retry) -> Ok:
         """Retry a run that was not durable; from now on it is. Raises DidaError."""
@@ -277,7 +282,10 @@ class Ledger:
         if it.action == "delete":
             self._delete(backlog)
             return Ok()
+        if it.action != "pause":
+            backlog.settings.undeclared = False
         if it.action == "set":
+            backlog.settings.from_project = it.declared or backlog.settings.belongs_to_project
             for name in ("concurrency", "per_key", "on"):
                 if getattr(it, name) is not None:
                     setattr(backlog.settings, name, getattr(it, name))
@@ -315,6 +323,7 @@ class Ledger:
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
             **({"on": queue.on} if queue.on else {}),
             "paused": queue.paused,
+            **({"undeclared": True} if queue.undeclared else {}),
             "etag": etag(queue),
             "queued": len(backlog.queued) + len(backlog.returning),
             "running": len(backlog.running),

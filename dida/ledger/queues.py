@@ -125,7 +125,9 @@ class Backlog:
     def wait(self, room: int, now: float) -> float:
         """Return the seconds until a run may start; NEVER if time alone will not do."""
         settings = self.settings
-        if settings.paused or not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
+        if settings.paused or settings.undeclared:
+            return NEVER
+        if not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
             return NEVER
         return self.until_start(now)
 
@@ -207,6 +209,8 @@ class Backlog:
         settings = self.settings
         if settings.paused:
             return f"queue {settings.id}, which is paused"
+        if settings.undeclared:
+            return f"queue {settings.id}, which no worker has declared"
         if label := labels.lacking(job):
             return labels.obstacle(label)
         if not room:

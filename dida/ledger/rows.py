@@ -22,6 +22,9 @@ QUEUED, RUNNING, DONE, FAILED, CANCELLED = "queued", "running", "done", "failed"
 WAITING, PARKED, COMPENSATING = "waiting", "parked", "compensating"
 ACTIVE = (RUNNING, WAITING)
 ENDED = (DONE, FAILED, CANCELLED)
+QueueLimits = tuple[int, float, int, str]
+"""A queue's `concurrency`, `rate`, `per_key` and `on`."""
+NO_LIMITS: QueueLimits = (0, 0.0, 0, "")
 
 
 class Row(Struct, eq=False, omit_defaults=True, gc=False):
@@ -343,6 +346,22 @@ class Queue(Row, eq=False):
     """Identifies the last conditional change and its result, so that it can be repeated."""
     on: str = ""
     """The label that a worker must have to execute its runs. It needs format 4."""
+    undeclared: bool = False
+    """True if a run has created it. It then starts no runs until it is declared. It needs format 5."""
+    declared_limits: QueueLimits = NO_LIMITS
+    """The last declaration of the workers that was applied (`dida.ledger.declarations`)."""
+    from_project: bool | None = None
+    """True if `dida up` or `dida deploy` has set it. A leader from before format 5 leaves this unknown."""
+
+    @property
+    def limits(self) -> QueueLimits:
+        """Its current limits and label."""
+        return self.concurrency, self.rate, self.per_key, self.on
+
+    @property
+    def belongs_to_project(self) -> bool:
+        """True if workers must not change it. Limits of unknown origin count as the project's."""
+        return self.limits != NO_LIMITS if self.from_project is None else self.from_project
 
 
 class LastOutcome(Struct, frozen=True, gc=False):
@@ -369,6 +388,15 @@ class Schedule(Row, eq=False):
     """True if it is known that no `dida.toml` has ever declared it."""
     change_id: str = ""
     """Identifies the last conditional change and its result, so that it can be repeated."""
+
+
+class DeclaredSchedule(Row, eq=False):
+    """The last declaration of a schedule that was applied for the workers. It needs format 5.
+
+    It has the id of the schedule and outlasts it, so that the workers do not undo a deletion.
+    """
+
+    digest: str
 
 
 class Bundle(Row, eq=False):
@@ -414,6 +442,7 @@ TAGS: dict[type[Row], str] = {
     Key: "Key",
     Queue: "Queue",
     Schedule: "Schedule",
+    DeclaredSchedule: "DeclaredSchedule",
     Bundle: "Bundle",
     BundlePart: "BundlePart",
     Rollout: "Rollout",

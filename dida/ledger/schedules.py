@@ -11,7 +11,7 @@ from dida.ledger import calendar
 from dida.ledger.conditions import etag
 from dida.ledger.jobs import Jobs
 from dida.ledger.queues import NEVER
-from dida.ledger.rows import DEFAULT_QUEUE, ENDED, Job, LastOutcome, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, ENDED, DeclaredSchedule, Job, LastOutcome, Schedule
 from dida.records import is_operator_name
 from dida.wire.durable import ChangeSchedule
 from dida.wire.options import ScheduleOptions, options_of, sent
@@ -55,6 +55,8 @@ class Schedules:
         self._due = 0.0
         if request.action == "set":
             schedule = self._set(schedule, request, now)
+            if request.declared and (by_workers := self._table[DeclaredSchedule].get(request.name)):
+                self._table.remove(by_workers)
         elif schedule is None:
             raise BadRequest(f"there is no schedule {request.name}: see dida schedule list")
         elif request.action == "resume":
@@ -65,7 +67,7 @@ class Schedules:
         (self._table.remove if request.action == "delete" else self._table.put)(schedule)
 
     def _set(self, old: Schedule | None, request: ChangeSchedule, now: float) -> Schedule:
-        spec = _settings(request)
+        spec = stored_settings(request)
         if bool(spec.cron) == bool(spec.every) or not spec.operators:
             raise BadRequest("a schedule needs operators, and either cron or every")
         for name in spec.operators:
@@ -166,7 +168,7 @@ class Schedules:
         }
 
 
-def _settings(request: ChangeSchedule) -> ChangeSchedule:
+def stored_settings(request: ChangeSchedule) -> ChangeSchedule:
     """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
     members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
     del members["deadline"], members["declared"]

@@ -84,6 +84,8 @@ class Deploying:
         """Answer one of the verbs. Raises DidaError."""
         if isinstance(request, ListDeployments):
             return Ok((), await self._listing(request.detail))
+        if isinstance(request, Upload | Install):
+            self._check_no_images()
         if isinstance(request, Deploy):
             return await self._deploy(request)
         if isinstance(request, Install):
@@ -119,6 +121,7 @@ class Deploying:
         deployments = self._election.ledger().deployments
         checked = Checked(Manifest())
         if request.action == "set" and request.id not in deployments.rollout.requests:
+            self._check_no_images()
             if len(self._checking) >= MAX_UPLOADS:
                 raise Unavailable("too many deployments are being checked: try again")
             bundle = pack({name: text.encode() for name, text in request.files.items()}) if request.files else b""
@@ -138,6 +141,8 @@ class Deploying:
             finally:
                 self._checking.remove(version)
         ledger = self._election.ledger()
+        if ledger.deployments.would_deploy(request):
+            self._check_no_images()  # a worker may have registered during the check
         ledger.deployments.change(request, checked.manifest)
         found = ledger.deployments.describe(current := ledger.deployments.current)
         if checked.warnings:
@@ -150,6 +155,16 @@ class Deploying:
         _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
         self._workers.ask_for_operators()
         return reply
+
+    def _check_no_images(self) -> None:
+        """Raise BadRequest if deployed code would override that of a `dida worker`."""
+        ids = sorted(each.id for each in self._workers if each.ephemeral and each.reachable)
+        if ids:
+            more = f" and {len(ids) - 1} more" if ids[1:] else ""
+            raise BadRequest(
+                f"nothing was deployed, because it would override the code of dida worker ({ids[0]}{more}):"
+                " roll out a new image instead, or stop every dida worker first"
+            )
 
     def _import_timeout(self, version: str) -> float:
         """Return a stored bundle's `import-timeout`; 0 if it has none."""

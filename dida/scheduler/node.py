@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
@@ -29,7 +29,7 @@ from dida.chains.messages import (
 from dida.chains.run_view import RunView
 from dida.chains.runs import Runs
 from dida.client.storage_client import StorageClient
-from dida.errors import Unavailable, UserError
+from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.metrics import Metric, counter, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
@@ -58,7 +58,9 @@ from dida.scheduling.machine import SchedulerMachine
 from dida.wire import grammar
 from dida.wire.backups import BackupBlobs, BackupHistory
 from dida.wire.cluster import ClusterSettings
-from dida.wire.messages import NODE, Debug, Ok, Request, Status, System, vocabulary
+from dida.wire.declarations import CODE_IS_DEPLOYED
+from dida.wire.deployments import ListDeployments
+from dida.wire.messages import NODE, Debug, Ok, Reply, Request, Status, System, vocabulary
 from dida.wire.runs import Run
 from dida.wire.whole import whole
 
@@ -68,6 +70,8 @@ if TYPE_CHECKING:
 
 TICK = 0.25
 """Interval between two looks at overdue runs and workers, in seconds."""
+LEADER_TIMEOUT = 1.0
+"""The seconds for which a standby waits for the leader before it accepts a `dida worker`."""
 NO_STORAGE = (
     "no storage node is known, so operators that use the storage fail:"
     " start the scheduler with --storage R=ID@URL, or send it: storage R ID URL"
@@ -183,6 +187,23 @@ class SchedulerNode(ClientVerbs):
         return Ok()
 
     def cmd_register(self, request: Register) -> Answer:
+        if request.ephemeral and request.id not in self.workers.reachable and self.election.standby:
+            return Deferred.fromCoroutine(self._register_at_standby(request))
+        return self._register(request)
+
+    async def _register_at_standby(self, request: Register) -> Reply:
+        """Ask the leader for its deployment first. Without an answer, the next leader makes the check."""
+        try:
+            reply = await maybeDeferred(self.cmd_deployments, ListDeployments(deadline=LEADER_TIMEOUT))
+        except DidaError:
+            return self._register(request)
+        if isinstance(reply, Ok) and reply.object.get("current"):
+            raise BadRequest(CODE_IS_DEPLOYED)
+        return self._register(request)
+
+    def _register(self, request: Register) -> Ok:
+        if request.ephemeral and self.election.state.certain and self.runs.catalog.current:
+            raise BadRequest(CODE_IS_DEPLOYED)
         self.workers.register(node_id(request.id), Address.parse(request.url), request.ephemeral)
         return Ok()
 

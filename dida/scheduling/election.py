@@ -99,7 +99,8 @@ class Election:
     def notes(self) -> list[str]:
         """What is wrong, and what to do."""
         stalled = self.state.problem and f"durable runs are waiting for the storage: {self.state.problem}"
-        return [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
+        notes = [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
+        return notes + (self.state.ledger.declarations.notes() if self.state.ledger is not None else [])
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status` about the election."""
@@ -182,7 +183,7 @@ class Election:
             self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
             self._check_others()
-        if "ledger" in reply.object or self._eager:
+        if "ledger" in reply.object or self._eager or self.environment.catalog.declarations:
             self._start()
 
     def _check_storage(self, replica: int | None) -> None:

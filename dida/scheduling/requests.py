@@ -56,6 +56,9 @@ class LedgerRequests:
             self._election.check_format("a queue's label", on_workers=False)
         if isinstance(request, Run) and request.call and request.call.epilogue:
             self._election.check_format(f"the task {request.operator[0]}", on_workers=True)
+        is_unsure = not ledger.environment.scheduler_format
+        if is_unsure and isinstance(request, Run) and ledger.declarations.may_create(options_of(request)["queue"]):
+            raise NotLeading("a new queue waits until the other schedulers have said which release they are")
         if (reply := self._election.guarded(ledger.answer, request)) is None:
             raise DidaError(INTERNAL, "a bug at the scheduler; its log has the details")
         return (yield from self.committed(request, reply))

@@ -98,6 +98,10 @@ class Tokens:
         """Return why the newest file does not count; empty if it does."""
         return self._file.problem
 
+    def has_worker_token(self) -> bool:
+        """Return True if one of the tokens is for `dida worker`."""
+        return any(token.is_for_workers for token in self._file.value())
+
     def permissions(self, secret: str, day: str) -> frozenset[Permission] | None:
         """Return what a token allows on a day (as in 2026-12-31); None if it is unknown, revoked, or has expired."""
         found = self.find(secret, day)

@@ -16,6 +16,7 @@ from dida.blobs.files import LAST_STORE, check_same_store
 from dida.chains.runs import Runs
 from dida.chains.scheduling import POLICIES
 from dida.errors import DidaError, UserError, plain
+from dida.protocols import tls
 from dida.scheduler.blobs import GRACE
 from dida.scheduler.node import SchedulerNode
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
@@ -133,6 +134,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
     )
+    if (tokens := tls.tokens()) is not None:
+        node.election.environment.has_worker_token = tokens.has_worker_token
     if options["blobs"] and options["data"]:
         with suppress(OSError):  # a full disk is reported elsewhere
             from dida.security.files import replace_file  # not every node needs that package

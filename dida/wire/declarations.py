@@ -6,14 +6,26 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from dida.errors import BadRequest
 from dida.wire.durable import ChangeQueue, ChangeSchedule
+from dida.wire.settings import build
 
 MAX_DECLARATION = 256 * 1024
 """The maximum size of a declaration as JSON, in bytes. It shares a line with the names of the operators."""
+QUEUE_IS_UNDECLARED = "the queue {0} is new, and holds its runs until a worker declares it"
 CODE_IS_DEPLOYED = (
     "code from dida deploy is current, and would override this worker's own:"
     " run dida deploy --clear as an admin, and start the worker again"
 )
+
+
+def is_queue_name(name: str) -> bool:
+    """Return True if a queue of DIDA can have that name."""
+    try:
+        build(ChangeQueue, action="set", name=name)
+    except BadRequest:
+        return False
+    return True
 
 
 class Declaration(Struct, frozen=True):

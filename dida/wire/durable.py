@@ -48,6 +48,8 @@ class ChangeQueue(Request, frozen=True):
     per_key: Limit | None = None
     on: str | None = None
     """The label of the workers that execute its runs; empty for any worker."""
+    declared: bool = False
+    """True if `dida up` or `dida deploy` applies it. No `dida worker` changes such a queue."""
 
     def __post_init__(self) -> None:
         if self.on and label_problem(self.on):

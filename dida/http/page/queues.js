@@ -16,7 +16,7 @@ export default function queues(main, { signal }) {
 function row(queue) {
   const { name, concurrency, rate, per_key: perKey } = queue;
   const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`), perKey && `${perKey} per key`, queue.on && `on ${queue.on}`];
-  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : "active"), count(queue.queued), count(queue.running),
+  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"), count(queue.queued), count(queue.running),
     took(1000 * queue.oldest_wait || null), limits.filter(Boolean).join(", ") || "none",
     [pauseButton("queue", queue), action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
 }

@@ -36,6 +36,7 @@ from dida.runner.code.shared_variables import shared_variable_warnings
 from dida.runner.log_levels import own_logs
 from dida.runner.policy import Hooks
 from dida.wire.app import APP, App
+from dida.wire.declarations import is_queue_name
 from dida.wire.deployments import Manifest, PoolDefaults
 
 
@@ -343,7 +344,17 @@ class AppCode:
             hints=self.hints,
             app=True,
             pool=self.pool_defaults,
+            queues=self._queues(),
         )
+
+    def _queues(self) -> tuple[str, ...]:
+        names = set()
+        for setting, integration in self._integrations.items():
+            try:
+                names.update(self._guarded(setting, integration.queues))
+            except LoadingError:
+                continue  # `warnings` reads the same settings, and reports the error
+        return tuple(sorted(filter(is_queue_name, names)))
 
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""

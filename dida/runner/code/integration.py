@@ -64,6 +64,10 @@ class Integration(ABC):
         """Return what listings add to an operator."""
         return {}
 
+    def queues(self) -> list[str]:
+        """Return the queues that the framework's settings and tasks name."""
+        return []
+
     def pool_defaults(self) -> PoolDefaults | None:
         """Return the framework's settings for the process pool, if it has any. Raises UserError."""
         return None
