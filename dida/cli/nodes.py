@@ -114,6 +114,9 @@ def workers(url: str | None, form: str) -> None:
     if any("labels" in each for each in found):
         labels = ["labels", *(" ".join(each.get("labels", ())) for each in found)]
         rows = [[*row, cell] for row, cell in zip(rows, labels, strict=True)]
+    if any("build" in each for each in found):
+        builds = ["build", *(each.get("build", "") for each in found)]
+        rows = [[*row, cell] for row, cell in zip(rows, builds, strict=True)]
     emit(form, {"workers": found}, as_table(rows, (1, 2)), [each["id"] for each in found], "workers")
 
 

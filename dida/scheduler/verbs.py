@@ -238,12 +238,13 @@ class ClientVerbs(NodeCommands, ABC):
         loads = self.runs.policy.loads
         unknown = self.election.active and self.election.state.ledger is None
         more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
-        labels = self.runs.catalog.labels
+        catalog = self.runs.catalog
         workers = list(self.workers)
         if request.having:
-            able = self.runs.catalog.having(request.having, self.workers.reachable)
+            able = catalog.having(request.having, self.workers.reachable)
             workers = [worker for worker in workers if worker.id in able]
-        return ok(workers=[worker.shown(loads[worker.id], labels.get(worker.id, ())) for worker in workers], **more)
+        shown = [it.shown(loads[it.id], catalog.labels.get(it.id, ()), catalog.build_of(it.id)) for it in workers]
+        return ok(workers=shown, **more)
 
 
 def _goes_on(failure: Failure, started: Reply) -> Any:

@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 
 from dida import errors
 from dida.addresses import Address, NodeAddress
-from dida.chains.catalog import Catalog
+from dida.chains.catalog import NO_BUILD, Catalog
 from dida.chains.messages import HOP_TIMEOUT, ReportTo
 from dida.chains.records import Assignment
 from dida.chains.scheduling import LeastActive, Load
@@ -117,7 +117,7 @@ class Worker(LinkListener):
         """Return True if it may get operators."""
         return self.there and not self.leaving
 
-    def shown(self, load: Load, labels: Collection[str] = ()) -> dict[str, object]:
+    def shown(self, load: Load, labels: Collection[str] = (), build: str = NO_BUILD) -> dict[str, object]:
         """Return its entry in the reply to `workers`."""
         return {
             "id": self.id,
@@ -128,6 +128,7 @@ class Worker(LinkListener):
             "leaving": self.leaving,
             "executing": load.executing,
             **({"labels": labels} if labels else {}),
+            **({"build": build} if build else {}),
             **({"ephemeral": True} if self.ephemeral else {}),
         }
 
@@ -387,11 +388,12 @@ class Workers:
                     },
                     found.get("flows", ()),
                 )
+                self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
                 self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
                 self._catalog.on_pool_group(worker.id, found.get("pool_group", ""), found.get("concurrency", 0))
                 self._note_declaration(worker, found.get("declares"))
-            else:
+            elif worker.id not in self._catalog.builds:  # the last list of an image still holds
                 self._catalog.on_unknown(worker.id)
 
         request = ListOperators(
@@ -438,6 +440,7 @@ class Workers:
         self._catalog.on_pool(worker.id, 0, ())
         self._catalog.on_pool_group(worker.id)
         self._catalog.on_declaration(worker.id, None)
+        self._catalog.on_build(worker.id, NO_BUILD)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
@@ -455,6 +458,7 @@ class Workers:
         worker.reached = True
         worker.silent = worker.leaving = worker.left = worker.stranger = False
         worker.name = ""
+        self._catalog.on_build(worker.id, NO_BUILD)
         self._catalog.on_unknown(worker.id)
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)

@@ -41,6 +41,7 @@ from dida.wire.declarations import Declaration
 from dida.wire.deployments import MAX_INSTALL_TIMEOUT
 from dida.worker.hosts.group import RunnerLimits
 from dida.worker.hosts.isolated import Bounds
+from dida.worker.server.build import build_of
 from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from dida.worker.server.own_app import AppOrigin
@@ -245,6 +246,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     """The service that the options describe; its port is bound already."""
     reactor = default_reactor(reactor, options)
     sandbox = "" if options["operator-sandbox"] == "none" else options["operator-sandbox"]
+    build = build_of(options.app, options["operators"], os.environ) if options.foreground else ""
     me = NodeAddress(options["id"], options.address)
     operators = Operators(
         reactor,
@@ -274,6 +276,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         on_end=reactor.stop,
         app=options.app,
         pool_group=options.pool_group(),
+        build=build,
         declaration=options.declaration if options.foreground else None,
     )
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

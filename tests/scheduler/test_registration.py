@@ -9,6 +9,7 @@ from zope.interface import provider
 
 from dida.addresses import Address
 from dida.chains.worker.timing import Timing as WorkerTiming
+from dida.errors import Unavailable
 from dida.scheduler.node import SchedulerNode
 from dida.scheduler.workers import Timing
 from dida.wire.messages import Error, Ok
@@ -62,6 +63,24 @@ async def test_a_scheduler_that_is_started_anew(system: System) -> None:
     results = [await system.ask(f"result {run}") for run in (going_on, ended)]
     assert [result.words[0] for result in results] == ["done", "done"]
     assert second.runs.adopted == 2
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_worker_reports_its_build(system: System) -> None:
+    """Its operators stay known when it fails to list them again, because an image does not change."""
+    here = refused()
+    system.worker("w1", schedulers=[here], build="v2")
+    scheduler = system.start(0, here=here)
+    await until(lambda: scheduler.runs.catalog.builds)
+    assert (await system.ask("workers")).object["workers"][0]["build"] == "v2"
+    assert (await system.ask("status", system.link_to("w1"))).object["build"] == "v2"
+
+    async def busy(request: object) -> None:
+        raise Unavailable("busy")
+
+    system.workers[0].versions.names = busy
+    await scheduler.workers.ask_for_operators()
+    assert scheduler.runs.catalog.has_operator("ReaderOperator", "", scheduler.workers.reachable)
 
 
 @pytest_twisted.ensureDeferred

@@ -95,13 +95,15 @@ class WorkerNode(NodeCommands):
         app: AppOrigin | None = None,
         pool_group: str = "",
         declaration: Declaration | None = None,
+        build: str = "",
     ) -> None:
         """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
         process is the worker's own; `on_end` is called when the worker has been drained. An `app`
         takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency.
-        Only a `dida worker` has a `declaration`."""
+        Only a `dida worker` has a `declaration` and a `build`."""
         self.ephemeral = declaration is not None
         self._declaration = declaration
+        self.build = build
         self._pool_group = pool_group
         self.me = me
         self.operators = operators
@@ -357,6 +359,7 @@ class WorkerNode(NodeCommands):
             "loading": names.loading,
             "on": names.labels,
             "labels": self.operators.labels,
+            "build": self.build,
             "pooled": names.pooled,
             "processes": request.semantics and self.operators.processes.size,
             "pool_group": request.semantics and self._pool_group,
@@ -430,6 +433,7 @@ class WorkerNode(NodeCommands):
             **({"labels": self.operators.labels} if self.operators.labels else {}),
             **(self.versions.app.status() if self.versions.app else {}),
             **({"ephemeral": True} if self.ephemeral else {}),
+            **({"build": self.build} if self.build else {}),
             reports=self.reports.waiting,
             gossip_delay=round(self.gossip_delay * 1000),
             debug=self.debug,
