@@ -4,10 +4,10 @@ groups:
     interval: 15s
     rules:
       # Discovery drops a dead node, so this looks back a week. It matches by node, because a restart may change the
-      # port, and leaves out workers that were drained since they last started.
+      # port, and leaves out workers that were drained since they last started. No `dida worker` is expected back.
       - alert: NodeGone
         expr: |
-          group without (instance) (last_over_time(up{job="dida"}[7d]))
+          group without (instance) (last_over_time(up{job="dida", ephemeral=""}[7d]))
           unless ignoring (instance) up{job="dida"} == 1
           unless on (node) (
             label_replace(max by (worker) (last_over_time(dida_worker_drained_timestamp_seconds[7d])), "node", "$1", "worker", "(.+)")

@@ -8,6 +8,7 @@ tests:
       - {series: 'up{job="dida", node="s1"}', values: "1x3 0x30"}
       - {series: 'up{job="dida", node="s2"}', values: "1x3 stale"}
       - {series: 'up{job="dida", node="s3"}', values: "1x33"}
+      - {series: 'up{job="dida", node="worker.0123456789abcdef", ephemeral="true"}', values: "1x2 0 stale"}
       - {series: 'dida_ready{node="s3"}', values: "1x3 0x30"}
       - {series: 'dida_runs_total{outcome="done"}', values: "0+90x30"}
       - {series: 'dida_runs_total{outcome="failed"}', values: "0+10x30"}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, TypeVar
@@ -165,7 +166,8 @@ class _Connections:
     async def connected(self, address: Address) -> _Connection:
         """Return the connection to a node; many calls may wait for the same one."""
         task = self._open.get(address)
-        if task is None or (task.done() and (task.cancelled() or task.exception() or task.result().lost)):
+        if task is None or _is_lost(task):
+            self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
             task = self._open[address] = asyncio.create_task(_connect(address, self._access))
         return await asyncio.shield(task)
 
@@ -183,12 +185,18 @@ class _Connections:
             await gone.wait()
 
 
+def _is_lost(task: asyncio.Task[_Connection]) -> bool:
+    return task.done() and (task.cancelled() or task.exception() is not None or task.result().lost)
+
+
 async def _open(address: Address, access: Access, protocol: asyncio.Protocol) -> asyncio.Transport:
     """Connect, and check who is at the other end."""
     context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
     made = asyncio.get_running_loop().create_connection(lambda: protocol, address.host, address.port, ssl=context)
     try:
         transport, _ = await asyncio.wait_for(made, CONNECT)
+        if not transport.is_closing():  # a node may vanish with its address
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     except TimeoutError:
         raise Unreachable(f"cannot connect to {address}: no connection within {CONNECT:g} s") from None
     except OSError as problem:

@@ -23,7 +23,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dida import errors
-from dida.addresses import Address, StorageAddress, entry_address, is_loopback
+from dida.addresses import Address, StorageAddress, entry_address, is_loopback, is_transient
 from dida.blobs.references import MAX_ON_LINE, NO_STORE, PREFIX, Packed, expanded, pack, size_on_line, value_reference
 from dida.client.health import Health, health_of, with_the_dead
 from dida.client.operations import (
@@ -267,6 +267,9 @@ class Conversation:
             gone = {str(each) for each in silent if each.host in servers.former}
             others["schedulers"] = {id: url for id, url in others.get("schedulers", {}).items() if url not in gone}
         is_complete = everywhere and others.get("pcs")  # a PCS knows which nodes have gone for good
+        if everywhere or others.get("workers"):
+            earlier = self.nodes.others.get("workers", {})
+            self.nodes.others["workers"] = {id: url for id, url in earlier.items() if not is_transient(id)}
         for role, found in others.items():
             self.nodes.others[role] = found if is_complete else self.nodes.others.get(role, {}) | found
         if schedulers:

@@ -7,6 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from dida.addresses import is_transient
 from dida.client.disagreements import (
     Node,
     differing_clocks,
@@ -52,8 +53,10 @@ class Health(Struct, frozen=True):
 def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
     """Return the nodes together with those that their PCS reports as dead, which get the state `dead`.
 
-    Gateways get what they have told their PCS.
+    Gateways get what they have told their PCS. A `dida worker` that no scheduler can reach either is left out.
     """
+    alive = {id for node in nodes if node["role"] == "scheduler" for id in node.get("alive", ())}
+    nodes = [node for node in nodes if node["state"] != "silent" or node["id"] in alive or not is_transient(node["id"])]
     found = {(node["role"], node["id"] or node["url"]): node for node in nodes}
     for node in nodes:
         for id, told in node.get("gateways", {}).items():
@@ -97,12 +100,24 @@ def health_of(nodes: Sequence[Node]) -> Health:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
     notes = sorted(set(last_majority(nodes)) - set(reasons)) if has_several_servers else []
+    if _is_scaled_to_zero(nodes):
+        notes.append("the cluster has no workers, and no work is waiting for one")
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
+
+
+def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
+    """Return True for a cluster that neither runs workers of its own nor has work for one."""
+    is_cluster = any("servers" in node for node in nodes if node["role"] == "pcs")
+    has_own_workers = any(node["role"] == "worker" and not is_transient(node["id"]) for node in nodes)
+    needs = [node.get("needs_workers", True) for node in nodes if node["role"] == "scheduler" and "pid" in node]
+    return is_cluster and not has_own_workers and bool(needs) and not any(needs)
 
 
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
     """A system that has never had nodes of some role, such as a storage alone, does not lack them."""
     for role, text in _ESSENTIAL.items():
+        if role == "worker" and _is_scaled_to_zero(nodes):
+            continue
         some = [node for node in nodes if node["role"] == role]
         needed = bool(some) or (role == "worker" and any(node["role"] == "scheduler" for node in nodes))
         if needed and not any(node["state"] == "ready" and not node.get("draining") for node in some):

@@ -7,7 +7,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from msgspec import json
 
 from dida import decoding
-from dida.addresses import Address
+from dida.addresses import Address, is_transient
 from dida.client.conversation import FIND, Ask, Call, Conversation
 from dida.errors import BadRequest, DidaError, Unavailable, UnknownVerb
 from dida.wire.grammar import structure
@@ -59,12 +59,24 @@ class LogReader:
         self._run, self._time = status["run"], self._time or status.get("start", 0.0)
         self._began = status.get("began") or (0.0 if status.get("durable") else status.get("start", 0.0))
         self.ended = not self._follow or status.get("state") != GOING_ON
-        lines: list[LogLine] = []
+        used = {status.get("worker", ""), *(step.get("worker", "") for step in status.get("steps", ()))}
+        lines = self._forget_all_but({worker.id for worker in workers}, used)
         for worker in workers:
             lines += yield from self._read(worker.id, worker.url, worker.reachable)
         lines.sort(key=lambda line: line.time)
         self._time = lines[-1].time if lines else self._time
         return lines
+
+    def _forget_all_but(self, listed: set[str], used: set[str]) -> list[LogLine]:
+        """Forget the workers that are gone, and return a gap for each `dida worker` among them that the run has `used`.
+
+        The cursor of one that had lines stays, so that they are not repeated if it was only cut off.
+        """
+        gone = {id for id in used - listed if id and is_transient(id)}
+        news = sorted(gone - self._silent)
+        self._silent = (self._silent & listed) | gone
+        self._cursors = {id: cursor for id, cursor in self._cursors.items() if id in listed or cursor[1]}
+        return [self._gap(id, "is gone: look for its lines where its standard output was collected") for id in news]
 
     def _read(self, worker: str, url: str, reachable: bool) -> Call[list[LogLine]]:
         lines: list[LogLine] = []
@@ -85,7 +97,7 @@ class LogReader:
                 del self._cursors[worker]
                 lines.append(self._gap(worker, "has restarted, and lost the lines that were not read before"))
                 continue
-            if not incarnation and not lines and 0 < self._began < page.since:
+            if not incarnation and not lines and 0 < self._began < page.since and not is_transient(worker):
                 lines.append(self._gap(worker, "has started after this run, so any lines that it had before are lost"))
             if page.missing:
                 lines.append(self._gap(worker, f"no longer has {page.missing:,} lines"))

@@ -62,6 +62,7 @@ class Connection:
             raise refused(address, problem, connecting=True) from None
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a node may vanish with its address
             if access.current() is not None:
                 self._show(access, timeout, auth)
         except OSError as problem:
@@ -150,13 +151,17 @@ class Connections:
 
     def ask(self, address: Address, request: Request, timeout: float) -> Reply:
         """Send a request to a node and return the reply."""
-        free = self._free.get().setdefault(address, deque())
+        pools = self._free.get()
+        if address not in pools:
+            _drop_closed(pools)
+        free = pools.setdefault(address, deque())
         connection = _take(free) or Connection(address, self._access, min(CONNECT, timeout))
         try:
             reply = connection.ask(request, timeout)
         except BaseException:
             connection.close()
             raise
+        free = pools.setdefault(address, free)  # another thread may have dropped it while it was empty
         if len(free) < SPARE:
             free.append(connection)
         else:
@@ -174,6 +179,15 @@ def _take(free: deque[Connection]) -> Connection | None:
             connection.close()
         return connection
     return None
+
+
+def _drop_closed(pools: dict[Address, deque[Connection]]) -> None:
+    """Forget the nodes that have closed all their connections."""
+    for address, free in pools.copy().items():
+        if connection := _take(free):
+            pools.setdefault(address, free).append(connection)
+        else:
+            pools.pop(address, None)
 
 
 def _close_all(pools: dict[Address, deque[Connection]]) -> None:

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 
 from dida.addresses import Address
@@ -25,20 +26,21 @@ from dida.errors import TIMED_OUT, DidaError, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import connectProtocol
-from dida.protocols.links import CONNECT_TIMEOUT, OneRequest, ReconnectingClient
+from dida.protocols.links import CONNECT_TIMEOUT, LinkListener, OneRequest, ReconnectingClient
 from dida.security.client import Access
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
 
 
-class Connections(Driver):
+class Connections(Driver, LinkListener):
     """The connections of one client. `urls`: the addresses that may be gateways."""
 
     def __init__(self, reactor: Any, urls: Sequence[Address] = ()) -> None:
         super().__init__(urls, tls.token() if urls else None)
         self._reactor = reactor
         self._links: dict[Address, ReconnectingClient] = {}
+        self._dropping: dict[ReconnectingClient, IDelayedCall] = {}
 
     def access(self) -> Access:
         if (mine := tls.mine()) is None:
@@ -85,11 +87,24 @@ class Connections(Driver):
         """Return the connection to a node."""
         link = self._links.get(address)
         if link is None:
-            link = self._links[address] = ReconnectingClient(self._reactor, address.host, address.port)
+            link = self._links[address] = ReconnectingClient(self._reactor, address.host, address.port, self)
         return link
+
+    def on_down(self, link: ReconnectingClient, broken: bool) -> None:
+        """Stop calling a node that cannot be reached, since it may never return. The next request makes a new link."""
+        if not broken and link not in self._dropping:
+            self._dropping[link] = self._reactor.callLater(0, self._drop, link)
+
+    def _drop(self, link: ReconnectingClient) -> None:
+        del self._dropping[link]
+        address = Address(link.host, link.port)
+        if self._links.get(address) is link and link.client is None:
+            self._links.pop(address).stop()
 
     async def close(self) -> None:
         """Close all connections."""
+        while self._dropping:
+            self._dropping.popitem()[1].cancel()
         links, self._links = self._links, {}
         await DeferredList([link.stop() for link in links.values()])
 

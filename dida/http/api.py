@@ -18,6 +18,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from dida import errors
+from dida.addresses import is_transient
 from dida.blobs.references import value_reference
 from dida.client.calls import with_options
 from dida.client.conversation import Call
@@ -353,11 +354,12 @@ def read_health(request: Exchange) -> Call[Response]:
 def list_targets(request: Exchange) -> Call[Response]:
     found = yield from request.talk.status()
     scheme = {"__scheme__": "https"} if tls.mine() else {}
-    targets = [
-        {"targets": [node["metrics"]], "labels": {"node": node["id"], "role": node["role"], **scheme}}
-        for node in found
-        if "metrics" in node
-    ]
+    targets = []
+    for node in (node for node in found if "metrics" in node):
+        labels = {"node": node["id"], "role": node["role"], **scheme}
+        if is_transient(node["id"]):
+            labels["ephemeral"] = "true"
+        targets.append({"targets": [node["metrics"]], "labels": labels})
     if any("servers" in node for node in found):  # a cluster has a gateway on every server
         for node in (node for node in found if node["role"] == "http"):
             labels = {"node": node["id"], "role": "http", **scheme}

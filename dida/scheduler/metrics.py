@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from dida.ledger.rows import FAILED
 from dida.metrics import Metric, counter, gauge
+from dida.scheduling.demand import waiting_without_slot
 from dida.scheduling.election import Election
 from dida.wire.durable import ListQueues
 
@@ -17,8 +18,11 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
     if (ledger := election.state.ledger) is None:
         return
     queues = ledger.answer(ListQueues()).object["queues"]
+    waiting = waiting_without_slot(ledger)
+    for queue in queues:
+        queue["queued"] += waiting[queue["name"]]
     for name, member, text in (
-        ("queue_depth", "queued", "Queued runs, including delayed ones."),
+        ("queue_depth", "queued", "Queued runs, including delayed ones, and started runs that wait for a worker."),
         ("queue_running", "running", "Runs that hold a slot."),
         ("queue_oldest_wait_seconds", "oldest_wait", "Age of the oldest run that is due."),
         ("queue_paused", "paused", "1 if the queue is paused."),

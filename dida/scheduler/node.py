@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from dida.addresses import Address, NodeAddress, StorageAddress, node_id
+from dida.addresses import Address, NodeAddress, StorageAddress, is_transient, node_id
 from dida.chains.messages import (
     SCHEDULER,
     AddStorage,
@@ -51,6 +51,7 @@ from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.scheduling.blobs import named_blobs, result_blobs
 from dida.scheduling.context import Context
+from dida.scheduling.demand import has_waiting_work
 from dida.scheduling.effects import NewRole, RunEnded
 from dida.scheduling.election import LEADER_CHANGED, NotLeading
 from dida.scheduling.ended import Ended
@@ -228,7 +229,7 @@ class SchedulerNode(ClientVerbs):
 
     def cmd_status(self, request: Status) -> Answer:
         replicas = self.storage_client.replicas
-        workers = self.workers
+        workers = [worker for worker in self.workers if worker.there or not is_transient(worker.id)]
         return ok(
             id=self.me.id,
             role="scheduler",
@@ -238,6 +239,7 @@ class SchedulerNode(ClientVerbs):
             alive=[worker.id for worker in workers if worker.there] + [each.id for each in replicas.living],
             dead=[worker.id for worker in workers if worker.reached and not worker.there] + list(replicas.dead),
             awaited=[worker.id for worker in workers if not worker.reached],
+            **({} if self.workers.reachable else {"needs_workers": self._needs_workers()}),
             policy=self.runs.policy.name,
             runs=self.runs.started,
             going_on=self.runs.going_on + self._open_jobs,
@@ -252,6 +254,9 @@ class SchedulerNode(ClientVerbs):
             debug=self.machine.plain.debug,
             **self.about_port(),
         )
+
+    def _needs_workers(self) -> bool:
+        return has_waiting_work(self.runs, self.election.state.ledger, self.workers.there)
 
     def metrics(self) -> Iterator[Metric]:
         """Return the metrics of the runs."""

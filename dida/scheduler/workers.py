@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida import errors
-from dida.addresses import Address, NodeAddress
+from dida.addresses import Address, NodeAddress, is_transient
 from dida.chains.catalog import NO_BUILD, Catalog
 from dida.chains.messages import HOP_TIMEOUT, ReportTo
 from dida.chains.records import Assignment
@@ -245,8 +245,7 @@ class Workers:
         if old is not None:
             old.link.stop()
         if other is not None:
-            other.link.stop()
-            del self._all[other.id]
+            self._forget(other)
         worker = self._all[id] = Worker(self, self._reactor, id, address, named)
         if old is not None or other is not None:
             worker.lost = self._now()
@@ -268,8 +267,9 @@ class Workers:
         worker = self._all.get(id)
         if worker is not None and not worker.leaving:
             worker.leaving = True
-            self.drained.pop(id, None)
-            self.drained[id] = when
+            if not is_transient(id):  # no alert waits for a `dida worker` to return
+                self.drained.pop(id, None)
+                self.drained[id] = when
             if len(self.drained) > MAX_DRAINED:
                 del self.drained[next(iter(self.drained))]
             _log.info("{id} is leaving", id=id)
@@ -317,6 +317,7 @@ class Workers:
         now, sooner = self._now(), ASK_EVERY - ASK_DEPLOYED if self._catalog.current else 0.0
         for worker in [each for each in self if self._is_over(each, now)]:
             self._forget(worker)
+        self._drop_unused_loads()
         self.look()
         for worker in self:
             if not worker.there and now >= (worker.lost or worker.declared) + self.timing.gone_for:
@@ -432,10 +433,15 @@ class Workers:
         self._catalog.without_blobs.discard(worker.id)
         self._catalog.forget_format(worker.id)
 
+    def _drop_unused_loads(self) -> None:
+        """Drop the counts of unknown workers once their steps have ended. An adopted run may name any worker."""
+        for id in self._policy.loads.keys() - self._all.keys():
+            if not self._policy.loads[id].active:
+                self._policy.on_gone(id)
+
     def _forget(self, worker: Worker) -> None:
         worker.link.stop()
         del self._all[worker.id]
-        self._policy.on_gone(worker.id)
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
         self._catalog.on_pool_group(worker.id)

@@ -43,6 +43,7 @@ export default function nodes(main, { signal }) {
       table(["member", "value:text"], members.map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : String(value)]), ""),
       h("h2", {}, "End of its output"), h("div", { className: "sheet" }, output));
     details.scrollIntoView({ block: "nearest" });
+    if (node.ephemeral) { output.textContent = "A dida worker writes to its standard output: see the logs of its container."; return; }
     const pcs = known.filter((each) => each.role === "pcs");
     for (const each of pcs) {
       const reply = await tell(each.url.replace("http://", ""), `output ${JSON.stringify(node.id)} 100`).catch(() => null);
