@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from math import ceil
+from pathlib import Path
 
 from dida.errors import UserError
 
@@ -19,6 +20,7 @@ SHARE_OF_OWN = 0.75
 """Largest share of the limit that a node's own memory counts for: so a small limit leaves room for some records."""
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
 _CGROUPS = "/sys/fs/cgroup"
+_OWN_GROUPS = "/proc/self/cgroup"
 
 
 def memory_size(text: str) -> int:
@@ -36,35 +38,40 @@ def half_of_memory() -> int:
     return min([machine, *limits()]) // 2
 
 
-def cores(root: str = _CGROUPS) -> int:
-    """Return the number of cores that this process may use, within a container's quota."""
+def cores(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> int:
+    """Return the number of cores that this process may use, within the quotas of its control groups."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    with suppress(OSError, ValueError), open(os.path.join(root, "cpu.max"), encoding="ascii") as file:
-        quota, period = map(int, file.read().split())
-        return min(count, ceil(quota / period))
+    for group in (Path(root), *_groups("cpu", root, of_process)):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):
+                quota, period = (int(word) for name in names for word in (group / name).read_bytes().split())
+                if quota > 0:  # without a quota it is "max" or -1
+                    count = min(count, ceil(quota / period))
     return count
 
 
-def limits(root: str = _CGROUPS, of_process: str = "/proc/self/cgroup") -> Iterator[int]:
+def limits(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> Iterator[int]:
     """Return the memory limits of this process's control groups, of version 2 or 1."""
+    for group in _groups("memory", root, of_process):
+        for name in ("memory.max", "memory.limit_in_bytes"):
+            with suppress(OSError, ValueError):  # without a limit it is "max"
+                yield int((group / name).read_bytes())
+
+
+def _groups(controller: str, root: str, of_process: str) -> Iterator[Path]:
+    """Yield the directories of this process's control group and its ancestors. In a container, some do not exist."""
     try:
-        with open(of_process, encoding="utf-8") as file:
-            lines = file.read().splitlines()
+        lines = Path(of_process).read_text(encoding="utf-8").splitlines()
     except OSError:
         return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers == "":
-            top, name = root, "memory.max"
-        elif "memory" in controllers.split(","):
-            top, name = os.path.join(root, "memory"), "memory.limit_in_bytes"
-        else:
+        if controllers and controller not in controllers.split(","):
             continue
+        top = Path(root, controller) if controllers else Path(root)
         parts = path.strip("/").split("/")
         for depth in range(len(parts) + 1):
-            # a word, "max", stands there when there is no limit; in a container the outer groups are out of sight
-            with suppress(OSError, ValueError), open(os.path.join(top, *parts[:depth], name), encoding="utf-8") as file:
-                yield int(file.read())
+            yield top.joinpath(*parts[:depth])
 
 
 def own_memory(most: int) -> int:
