@@ -10,9 +10,6 @@ from typing import Any
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall
-from twisted.internet.protocol import Factory, Protocol, connectionDone
-from twisted.python.failure import Failure
 
 from dida.addresses import Address
 from dida.errors import UserError
@@ -20,14 +17,9 @@ from dida.permissions import Permission
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import gate_of
 from dida.protocols.lines import LineServerFactory
-from dida.protocols.tls import close, secured
+from dida.protocols.tls import secured
+from dida.services.short_requests import ShortRequests
 
-MAX_OPEN = 50
-"""Connections; for a further one the oldest is cut."""
-MOST = 8192
-"""The longest request, in bytes."""
-PATIENCE = 10.0
-"""Seconds for a request to come."""
 OWN_PORT = "url"
 """The value of --metrics with which a node serves them on its own port."""
 
@@ -45,67 +37,30 @@ def metrics_address(text: str) -> Address | str:
         raise UserError(f"cannot find the host {host}: write a name or an IPv4 address of this machine") from None
 
 
-class _Scrape(Protocol):
-    """One request for metrics."""
-
-    transport: Any
-    factory: Any
-
-    def __init__(self) -> None:
-        self._received = b""
-        self._answered = False
-        self._patience: IDelayedCall | None = None
-
-    def connectionMade(self) -> None:
-        self._patience = self.factory.reactor.callLater(PATIENCE, self.transport.abortConnection)
-        self.factory.open[self] = None
-        if len(self.factory.open) > MAX_OPEN:
-            next(iter(self.factory.open)).transport.abortConnection()
-
-    def dataReceived(self, data: bytes) -> None:
-        if self._answered:
-            return
-        self._received += data
-        if b"\r\n\r\n" in self._received:
-            if not self._received.startswith(b"GET "):
-                head, body = b"405 Method Not Allowed\r\nAllow: GET", b""
-            elif self._may_read():
-                head, body = b"200 OK", self.factory.metrics.text()
-            else:
-                head, body = b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
-            head += b"\r\nContent-Type: %b\r\nContent-Length: %d" % (TEXT.encode(), len(body))
-            self.transport.write(b"HTTP/1.0 %b\r\n\r\n%b" % (head, body))
-            self._answered = True
-            close(self.transport)
-        elif len(self._received) > MOST:
-            self.transport.abortConnection()
-
-    def _may_read(self) -> bool:
-        """Return True if the client has shown a token or a certificate, where that is needed."""
-        if self.factory.gate is None:
-            return True
-        found = re.search(rb"(?i)\r\nauthorization:[ \t]*([^\r]*)", self._received)
-        shown = found[1].decode("latin-1") if found is not None else ""
-        return Permission.VIEWER in self.factory.gate.shown(self.transport, shown).granted
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.factory.open.pop(self, None)
-        if self._patience is not None and self._patience.active():
-            self._patience.cancel()
-
-
-class _Scrapes(Factory):
+class _Scrapes(ShortRequests):
     """The port for metrics."""
 
-    noisy = False
-    protocol = _Scrape
+    content_type = TEXT
 
     def __init__(self, reactor: Any, metrics: Exposition) -> None:
-        self.reactor = reactor
-        self.metrics = metrics
-        self.gate = gate_of(reactor)
-        self.open: dict[_Scrape, None] = {}
-        """Connections, the oldest first."""
+        super().__init__(reactor)
+        self._metrics = metrics
+        self._gate = gate_of(reactor)
+
+    def respond(self, request: bytes, transport: Any) -> tuple[bytes, bytes]:
+        if not request.startswith(b"GET "):
+            return b"405 Method Not Allowed\r\nAllow: GET", b""
+        if not self._may_read(request, transport):
+            return b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
+        return b"200 OK", self._metrics.text()
+
+    def _may_read(self, request: bytes, transport: Any) -> bool:
+        """Return True if the client has shown a token or a certificate, where that is needed."""
+        if self._gate is None:
+            return True
+        found = re.search(rb"(?i)\r\nauthorization:[ \t]*([^\r]*)", request)
+        shown = found[1].decode("latin-1") if found is not None else ""
+        return Permission.VIEWER in self._gate.shown(transport, shown).granted
 
 
 class SharedPort(Service):

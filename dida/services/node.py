@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
 from collections.abc import Callable, Iterable
 from functools import wraps
@@ -209,6 +210,8 @@ class NodeOptions(Options):
     optFlags = [["debug", None, "enable debug logging"], *security.FLAGS]
     process: OwnProcess | None = None
     """What twistd was started for; None in a process that is not the node's own."""
+    listening: socket.socket | None = None
+    """The node's port, if the caller has bound it already."""
 
     @property
     def address(self) -> Address:
@@ -229,7 +232,7 @@ class Port(Service):
 
     def __init__(self, reactor: Any, options: NodeOptions, factory: Any) -> None:
         self._reactor = reactor
-        self._socket = bind(options.command, options.address, options["listen"])
+        self._socket = options.listening or bind(options.command, options.address, options["listen"])
         self.factory = factory
         self._port: Any = None
         self._process = options.process
