@@ -87,6 +87,9 @@ class Printed:
         text = bytes(self._kept).decode(errors="replace")
         return f"{text}… {self._more:,} bytes more" if self._more else text
 
+    def on_attempt_start(self, attempt: int) -> None:
+        """Note that the attempt with that number has got its thread or process."""
+
     def on_attempt_end(self) -> None:
         """Finish one attempt's part of the output."""
         if self.has_redirected:

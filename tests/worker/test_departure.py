@@ -48,3 +48,17 @@ def test_a_stop_names_drain_once_and_waits_for_as_long_as_it_lasts(monkeypatch):
     assert "in 600 s" in line
     assert "drain under [worker]" in line
     assert "--drain" in formatEvent(events[-1])
+
+
+def test_a_worker_that_finishes_all_steps_limits_only_the_wait_for_its_reports() -> None:
+    """A step may take a day, and its outcome then gets the whole time limit to reach a scheduler."""
+    clock, steps = Clock(), ["slow"]
+    draining = Draining(clock, "w1", None, lambda: False, lambda: len(steps), lambda: None)
+    draining.finishes_all = True
+    answer = draining.begin(Drain(within=30), ends=True)
+    clock.pump([3600] * 24)
+    steps.clear()
+    clock.pump([1, 29])
+    assert not answer.called
+    clock.advance(1)
+    assert answer.called

@@ -22,6 +22,11 @@ class KnownLeader:
         """The leader's URL; empty if none is known."""
         return self._leader.url
 
+    @property
+    def has_been_called(self) -> bool:
+        """True once any scheduler has connected to this worker."""
+        return bool(self._leader.url or self._lives)
+
     def on_report(self, report: ReportTo) -> None:
         """Note that a scheduler has connected, or has a new role."""
         self._lives.pop(report.url, None)

@@ -45,6 +45,8 @@ class Check(msgspec.Struct, frozen=True):
     """Check only this file of the folder."""
     inputs: tuple[tuple[str, str, str], ...] = ()
     """Inputs that must fit: where each is declared, its operator, and its text."""
+    only_import: bool = False
+    """If True, an application passes as soon as it has been imported."""
 
 
 class _Question(msgspec.Struct, frozen=True):
@@ -161,6 +163,8 @@ def _label_of(folder: OperatorFolder, name: str) -> str:
 
 def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     """Raises _Refused and LoadingError."""
+    if check and check.only_import:
+        return code.manifest()
     only = check.file if check else ""
     for name, file in code.files.items():
         try:

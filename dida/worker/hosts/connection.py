@@ -112,6 +112,8 @@ class Connection:
         if self.done.called:  # another runner has declined it
             self.done = Deferred()
         request = self.request
+        if self.abort is None:
+            self.printed.on_attempt_start(request.assignment.attempt)
         if self.policy.asynchronous:
             self.storage.after_effects = self._after_effects
         if self.policy.is_function:  # it uses no more of the meta record

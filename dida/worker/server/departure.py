@@ -44,6 +44,9 @@ class Draining:
         unrepeatable: Callable[[], list[str]] = list,
     ) -> None:
         self.begun = False
+        self.finishes_all = False
+        """If True, no step is interrupted, and the time limit applies to reporting the last outcomes."""
+        self._within = 0.0
         self._on_end: Callable[[], None] | None = on_end
         self._reactor = reactor
         self._me = me
@@ -63,7 +66,7 @@ class Draining:
         members: dict[str, Any] = {}
         if names := self._unrepeatable():
             members["unrepeatable"] = names
-        if self._late is not None and self._in_hand() > len(names):
+        if self._late is not None and self._in_hand() > len(names) and not self.finishes_all:
             members["drain_left"] = max(0, round(self._late.getTime() - self._reactor.seconds()))
         return members
 
@@ -90,11 +93,15 @@ class Draining:
         self._waiting.append(answer)
         if not self.begun:
             self.begun = True
+            self._within = request.within
             self._late = self._reactor.callLater(request.within, self._on_late)
-            _log.info("drained: {count} active steps", count=self._in_hand())
+            _log.info("draining: {count} active steps", count=self._in_hand())
             for scheduler in self._schedulers:
                 self._take_leave(scheduler)
         self._name_unrepeatable()
+        if self.finishes_all and self._late is not None:
+            self._late.cancel()
+            self._on_late(has_waited=True)
         if ends:
             if self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
                 self._late.reset(request.within)
@@ -113,7 +120,7 @@ class Draining:
     def on_idle(self) -> None:
         """End if the worker is shutting down and nothing is left to do."""
         if self.begun and not self._notifying and self._idle():
-            self._end()
+            self.end()
 
     def stop(self) -> None:
         """Cancel the time-out: the worker ends anyway."""
@@ -133,23 +140,25 @@ class Draining:
 
     def _name_unrepeatable(self) -> None:
         for name in self._unrepeatable():
-            if name not in self._named:
+            if name not in self._named and not self.finishes_all:
                 self._named.add(name)
                 _log.warn("waiting for {name}, which cannot run again; a second signal forces the end", name=name)
 
     def _on_late(self, has_waited: bool = False) -> None:
-        if self._unrepeatable():
+        if self._unrepeatable() or (self.finishes_all and self._in_hand()):
             self._name_unrepeatable()
             self._late = self._reactor.callLater(LOOK_INTERVAL, self._on_late, True)
         elif has_waited:
-            self._late = self._reactor.callLater(REPORT_TIME, self._on_late)
+            seconds = max(self._within, REPORT_TIME) if self.finishes_all else REPORT_TIME
+            self._late = self._reactor.callLater(seconds, self._on_late)
         else:
             if count := self._in_hand():
                 advice = "after SIGTERM, the time limit is --drain, or drain under [worker] in dida.toml"
                 _log.warn("time is up, interrupting {count} active steps: {advice}", count=count, advice=advice)
-            self._end()
+            self.end()
 
-    def _end(self) -> None:
+    def end(self) -> None:
+        """End a shutdown that has begun, whatever is left to do."""
         if self._late is None:
             return  # it has ended before
         self.stop()

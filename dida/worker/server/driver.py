@@ -44,6 +44,7 @@ from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.step_events import StepEvents
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
@@ -83,12 +84,12 @@ class StepDriver:
         for task in [task for task, its in self.tasks.items() if run in (None, its)]:
             task.cancel()
 
-    def report(self, report: Report) -> None:
-        """Queue a report for its scheduler, and log it if it is bad news."""
+    def report(self, report: Report, is_logged: bool = False) -> None:
+        """Queue a report for its scheduler, and log it if it is bad news that the work log does not have."""
         match report.message:
             case Completed() | Ended():
                 pass
-            case Failed(awaited=awaited, postponement=postponement) if awaited or postponement:
+            case Failed(awaited=awaited, postponement=postponement) if awaited or postponement or is_logged:
                 pass
             case Failed(run=run, reason=reason):
                 _log.warn("run {run}: {reason}", run=run, reason=reason)
@@ -104,8 +105,8 @@ class StepTask:
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
-        (run, position), root = request.place, request.parent.root if request.parent else ""
-        self._printed = driver.operators.log.of(run, request.assignment.operator, position, root)
+        self._printed = driver.operators.log.of_request(request)
+        self._events = self._printed if isinstance(self._printed, StepEvents) else None
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None
@@ -122,7 +123,7 @@ class StepTask:
         try:
             effect = self._work.throw(given) if isinstance(given, BaseException) else self._work.send(given)
             while isinstance(effect, Report):
-                driver.report(effect)
+                driver.report(effect, self._events is not None and self._events.has_failed)
                 effect = next(self._work)
             waiting = self.perform(effect)
         except (StopIteration, CancelledError):
@@ -152,7 +153,8 @@ class StepTask:
         driver = self._driver
         match effect:
             case Attempt():
-                self._drive(None, self._attempt(effect))
+                attempt = self._attempt(effect)
+                self._drive(None, attempt if self._events is None else self._events.logging_outcome(attempt))
             case Offer() if effect.to.worker != driver.state.id:  # positional patterns are slow
                 driver.pool.send(effect.to.host, effect.to.port, effect.request, HOP_TIMEOUT, self.resume)
             case Offer():
@@ -210,7 +212,7 @@ class StepTask:
                 problem.retry_after = REPAIR_INTERVAL
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
-            elif problem.trace and self in driver.tasks:
+            elif problem.trace and self in driver.tasks and self._events is None:
                 _log.warn(
                     "run {run}: {operator} at position {position} raised:\n{trace}",
                     run=request.place[0],

@@ -40,7 +40,8 @@ class _Scheduler(LinkListener):
         self.link.ask(self._request, HOP_TIMEOUT).addCallbacks(self._answered, ignored)
 
     def on_up(self, link: ReconnectingClient) -> None:
-        if not self.leaving:
+        # A `dida worker` may drain for hours. A scheduler that restarts meanwhile must not take its steps for lost.
+        if not self.leaving or self._request.ephemeral:
             self.register()
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:

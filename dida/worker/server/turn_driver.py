@@ -26,6 +26,7 @@ from dida.wire.grammar import structure, unstructure
 from dida.wire.messages import Ok, Reply
 from dida.worker.hosts.connection import AttachedTurn
 from dida.worker.server.execution import Operators
+from dida.worker.server.step_events import StepEvents
 from dida.worker.server.versions import Versions
 
 Members = Mapping[str, Any] | None
@@ -147,15 +148,15 @@ class TurnDriver:
 
     async def _attempt(self, effect: Speculate, budget: Budget, attached: AttachedTurn) -> Outcome:
         request = effect.request
-        assert request.parent is not None
-        printed = self.operators.log.of(request.parent.run, request.assignment.operator, 0, request.parent.root)
+        printed = self.operators.log.of_request(request)
         step = request, self.storage, budget, History(request), printed
         execute = partial(self.operators.execute, *step, buffer=effect.buffer, attached=attached)
+        is_in_runner = request.code or self.versions.app is not None
+        attempt = self.versions.run(request.code, "", budget, execute) if is_in_runner else execute()
+        if isinstance(printed, StepEvents):
+            attempt = printed.logging_outcome(attempt, is_speculative=True)
         try:
-            if request.code or self.versions.app is not None:
-                outcome = await self.versions.run(request.code, "", budget, execute)
-            else:
-                outcome = await execute()
+            outcome = await attempt
         finally:
             text = printed.end()
         return replace(outcome, printed=text)

@@ -103,6 +103,8 @@ class Versions:
             raise Unavailable(f"it {members['problem']}")
         if members and "printed" in members:
             self._operators.log.of_flow(turn, members.pop("printed"))
+        if members:
+            self._operators.log.of_commands(turn, members.get("commands", ()))
         return No() if members is None else Ok((), members)
 
     async def names(self, request: ListOperators) -> OperatorNames:

@@ -1,0 +1,28 @@
+"""The entries of the work log, which shows each attempt's start, output and end."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+Kind = Literal["started", "output", "succeeded", "failed", "postponed", "interrupted"]
+
+
+class WorkEvent(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Something that has happened to a step or a flow. `time` is in seconds since 1970."""
+
+    time: float
+    event: Kind
+    run: str
+    operator: str
+    position: int | None = None
+    attempt: int | None = None
+    root: str = ""
+    """The outermost run, if that is another one."""
+    level: str = ""
+    """The level of a line of output, as in `LogLine`."""
+    text: str = ""
+    """A line of output, or the reason why the attempt has not succeeded."""
+    seconds: float | None = None
+    traceback: str = ""

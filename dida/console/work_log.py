@@ -1,0 +1,64 @@
+"""Formats the work log as text or JSON. Every line names its run, and users' text cannot pose as another line."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from datetime import UTC, datetime
+
+from msgspec import to_builtins
+
+from dida.chains.work_events import WorkEvent
+from dida.text import escape_controls
+
+_LEVELS = {"STDOUT": "info", "STDERR": "info", "GAP": "warn", "WARNING": "warn"}
+_LEVELS_OF_EVENTS = {"failed": "error", "interrupted": "warn"}
+
+
+def event_as_text(event: WorkEvent) -> str:
+    """Return the lines for an event, each with its newline."""
+    prefix = f"{_timestamp(event.time)} {event.run} {event.operator} "
+    if event.event == "output":
+        level = "" if event.level in ("STDOUT", "STDERR") else f"{event.level} "
+        return _lines(f"{prefix}| {level}", event.text)
+    summary: str = event.event
+    if event.seconds is not None:
+        summary += f" after {event.seconds:.3f} s"
+    if event.attempt is not None and event.attempt > 1:
+        summary += f" (attempt {event.attempt})"
+    reason, _, rest = event.text.partition("\n")
+    if reason:
+        summary += f": {reason}"
+    details = [_lines(f"{prefix}| ", text) for text in (rest, event.traceback) if text]
+    return "".join([_lines(prefix, summary), *details])
+
+
+def event_as_json(event: WorkEvent, node: str) -> str:
+    """Return one line with a JSON object."""
+    level = _LEVELS.get(event.level, event.level.lower()) or _LEVELS_OF_EVENTS.get(event.event, "info")
+    members = to_builtins(event) | {"time": _timestamp(event.time), "level": level, "node": node}
+    if event.event == "output":
+        members["text"] = event.text  # even an empty line has it
+    return _json_line(members)
+
+
+def notice_as_text(time: float, level: str, text: str) -> str:
+    """Return the lines for a message of the worker itself."""
+    return _lines(f"{_timestamp(time)} " if level == "info" else f"{_timestamp(time)} {level}: ", text)
+
+
+def notice_as_json(time: float, level: str, text: str, node: str) -> str:
+    """Return one line with a JSON object for a message of the worker itself."""
+    return _json_line({"time": _timestamp(time), "event": "notice", "text": text, "level": level, "node": node})
+
+
+def _timestamp(time: float) -> str:
+    return datetime.fromtimestamp(time, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _lines(prefix: str, text: str) -> str:
+    return "".join(f"{prefix}{line}\n" for line in escape_controls(text).splitlines() or [""])
+
+
+def _json_line(members: Mapping[str, object]) -> str:
+    return json.dumps(members) + "\n"

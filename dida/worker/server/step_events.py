@@ -1,0 +1,98 @@
+"""Turns the attempts at one step into events of the work log."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from dida.chains.messages import Execute
+from dida.chains.work_events import Kind, WorkEvent
+from dida.chains.worker.effects import Outcome, StepFailed, StepLost, StepSuperseded
+from dida.protocols.clock import monotonic, time_of_day
+from dida.runner.printing import Printed
+
+RECENT_LINES = 50
+"""The number of lines at the end of the output in which a traceback is looked for."""
+COMPARED = 200
+"""The number of characters by which a line of a traceback is recognized."""
+
+
+class StepEvents(Printed):
+    """A step's output, on a worker that has a work log. `keep` takes the level and the text of each line."""
+
+    def __init__(self, request: Execute, show: Callable[[WorkEvent], None], keep: Callable[[str, str], object]) -> None:
+        super().__init__(on_line=self._on_line)
+        self.has_failed = False
+        """True if the last event was a failure."""
+        self._request = request
+        self._attempt = request.assignment.attempt
+        self._show = show
+        self._keep_line = keep
+        self._started: float | None = None
+        self._recent: deque[str] = deque(maxlen=RECENT_LINES)
+
+    def on_attempt_start(self, attempt: int) -> None:
+        if self._started is None:  # a runner may have declined the same attempt before
+            self._started = monotonic()
+            self._attempt = attempt
+            self._emit("started")
+
+    async def logging_outcome(self, attempt: Awaitable[Outcome], is_speculative: bool = False) -> Outcome:
+        """Await an attempt, which may never start, and log its end. A speculative one runs again if it fails."""
+        try:
+            outcome = await attempt
+        except Exception as problem:
+            if is_speculative:
+                self._end("interrupted", "it will run again")
+            else:
+                self._end(*_describe(problem))
+            raise
+        self._end("succeeded")
+        return outcome
+
+    def _end(self, kind: Kind, text: str = "", trace: str = "") -> None:
+        if self._lines is not None:
+            self._lines.end()
+        self.has_failed = kind == "failed"
+        seconds = None if self._started is None else round(monotonic() - self._started, 6)
+        if seconds is not None or self.has_failed:
+            self._emit(kind, text=text, seconds=seconds, traceback="" if self._has_printed(trace) else trace)
+        self._started = None
+        self._recent.clear()
+
+    def _on_line(self, level: str, text: str) -> None:
+        self._keep_line(level, text)
+        self._recent.append(text)
+        self._emit("output", level=level, text=text)
+
+    def _has_printed(self, trace: str) -> bool:
+        """Return True if the output has the traceback from its innermost frame on. Celery and Django log it."""
+        _, frame, rest = trace.rpartition('  File "')
+        if not frame:
+            return False
+        output = "\n".join(self._recent)
+        return all(line.strip()[:COMPARED] in output for line in (frame + rest).splitlines())
+
+    def _emit(self, kind: Kind, **details: Any) -> None:
+        request = self._request
+        run, position = request.place
+        root = request.parent.root if request.parent and request.parent.root != run else ""
+        operator = request.assignment.operator
+        self._show(WorkEvent(time_of_day(), kind, run, operator, position, self._attempt, root, **details))
+
+
+def _describe(problem: Exception) -> tuple[Kind, str, str]:
+    """Return the kind, the text and the traceback of the event for an attempt that has not succeeded."""
+    match problem:
+        case StepFailed() if problem.lack:
+            return "interrupted", str(problem), ""
+        case StepFailed() if problem.awaited or problem.retry_after is not None:
+            return "postponed", str(problem), ""
+        case StepFailed():
+            return "failed", str(problem), problem.trace
+        case StepSuperseded():
+            return "interrupted", "another worker has taken it over", ""
+        case StepLost():
+            return "interrupted", "it depends on an update that was lost", ""
+    return "interrupted", "it was cancelled", ""
