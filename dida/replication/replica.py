@@ -511,6 +511,8 @@ class Replica:
         elif (self.commit.wants_flush or self.state.early) and not self._flush_asked and self.context.others():
             self._flush_asked = True
             self.context.out.append(FlushRequested())
+        elif self.commit.wants_flush and not self._flush_asked:  # a lone node sends nothing, but must empty the batch
+            self.commit.flush()
         out, self.context.out = self.context.out, []
         return self._persisted(out) if self.context.disk is not None else out
 
