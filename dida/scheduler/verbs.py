@@ -239,7 +239,7 @@ class ClientVerbs(NodeCommands, ABC):
         unknown = self.election.active and self.election.state.ledger is None
         more = {"deployments": True} if unknown or self.runs.catalog.current else {}  # the client should ask for them
         catalog = self.runs.catalog
-        workers = list(self.workers)
+        workers = [worker for worker in self.workers if not worker.has_vanished]
         if request.having:
             able = catalog.having(request.having, self.workers.reachable)
             workers = [worker for worker in workers if worker.id in able]

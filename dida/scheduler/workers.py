@@ -117,6 +117,11 @@ class Worker(LinkListener):
         """Return True if it may get operators."""
         return self.there and not self.leaving
 
+    @property
+    def has_vanished(self) -> bool:
+        """Return True for a `dida worker` whose connection is gone. It is kept only to recover its steps."""
+        return self.reached and self.link.client is None and is_transient(self.id)
+
     def shown(self, load: Load, labels: Collection[str] = (), build: str = NO_BUILD) -> dict[str, object]:
         """Return its entry in the reply to `workers`."""
         return {

@@ -25,5 +25,7 @@ def has_waiting_work(runs: Runs, ledger: Ledger | None, workers: Collection[str]
         return True
     if ledger is None:
         return False
+    if ledger.turns.stalled or ledger.jobs.flows.runnable:
+        return True
     active = (backlog for backlog in ledger.jobs.backlogs.values() if not backlog.settings.paused)
-    return bool(waiting_without_slot(ledger)) or any(each.returning or any(each.queued.values()) for each in active)
+    return any(each.returning or each.resuming or any(each.queued.values()) for each in active)
