@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import ip_address
 
@@ -18,6 +19,9 @@ from dida.versions import MAX_REPLICA
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 HERE = "localhost"
 """The name of this machine, whichever of its names a URL has."""
+
+SERVER_PORT = 10_000
+"""The port that a server's bare name stands for, which is that of its PCS."""
 
 MAX_ID = 200
 """The most characters of a node's id."""
@@ -70,6 +74,20 @@ class ProxiedAddress(Address, frozen=True):
     """A gateway under a sub-path of a reverse proxy."""
 
     path: str
+
+
+def split_urls(texts: Iterable[str], bare_names: bool = False) -> list[str]:
+    """Split lists such as `a,b,c`, and add a server's port to their bare names.
+
+    A single name gets it only with `bare_names`, since outside a cluster a missing port is a mistake.
+    """
+    urls = []
+    for text in texts:
+        for url in [each.strip() for each in text.split(",") if each.strip()] or [text]:
+            match = _LISTEN.fullmatch(url)
+            is_bare = match is not None and match[2] is None and not url.isdigit()
+            urls.append(f"{url}:{SERVER_PORT}" if is_bare and (bare_names or "," in text) else url)
+    return urls
 
 
 def entry_address(text: str) -> Address:

@@ -23,6 +23,7 @@ class Permission(StrEnum):
 EVERYTHING = frozenset(Permission)
 NOTHING = frozenset({Permission.NONE})
 """What a client may do that has not shown who it is."""
+UNKNOWN_TOKEN = "unknown token: it may have been revoked, or have expired"  # noqa: S105 - a message
 
 
 OF_PEOPLE = (Permission.ADMIN, Permission.RUNNER, Permission.VIEWER)

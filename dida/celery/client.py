@@ -17,6 +17,7 @@ from dida.client.sync import Client
 from dida.errors import DidaError, UserError, plain
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
+from dida.security.client import entry_urls
 
 SCHEME = "dida://"
 TIMEOUT = 15.0
@@ -30,13 +31,13 @@ def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: 
     scheme, _, rest = (url or SCHEME).partition("://")
     if f"{scheme}://" != SCHEME:
         raise ImproperlyConfigured(f"{setting} must begin with {SCHEME}: check the environment's CELERY_ variables too")
-    urls = tuple(each.strip() for each in rest.strip("/").split(",") if each.strip())
+    options = options or {}
+    urls = tuple(entry_urls([rest.strip("/")], options.get("token"))) if rest.strip("/, ") else ()
     try:
         for each in urls:
             entry_address(each)
     except UserError as problem:
         raise ImproperlyConfigured(f"{setting}: {problem}") from None
-    options = options or {}
     timeout = options.get("timeout") or TIMEOUT
     if not (isinstance(timeout, int | float) and 0 < timeout <= 3600):
         raise ImproperlyConfigured(f"the timeout in the transport options of {setting} must be 0 to 3600 seconds")

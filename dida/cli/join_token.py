@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _DEBRIS = re.compile("[\\s\\\\\"'`\u2018\u2019\u201c\u201d]")
-_TOKEN = re.compile(r"dida1\.[\w-]{24,}(?:(?:\\+[nr]|\\+x0[ad]|\n)\s*|[\w.-])*")
+_TOKEN = re.compile(r"dida(?:[12]|-secret)\.[\w-]{24,}(?:(?:\\+[nr]|\\+x0[ad]|\n)\s*|[\w.-])*")
 
 
 def cleaned(text: str) -> str:

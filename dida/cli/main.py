@@ -38,7 +38,8 @@ COMMANDS = {
     "backup": ("backup", "recover"),
     "data": ("restore", "data"),
     "start": ("init", "completion"),
-    "protect": ("secrets", "ca", "token", "shell"),
+    "protect": ("secrets", "ca", "shell"),
+    "tokens": ("token",),
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 SECTIONS = {
@@ -47,7 +48,7 @@ SECTIONS = {
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster",),
-    "Administration": ("backup", "data", "protect"),
+    "Administration": ("backup", "data", "tokens", "protect"),
 }
 """The headings of `--help`, and the modules whose commands they list."""
 

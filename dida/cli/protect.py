@@ -1,4 +1,4 @@
-"""Commands that say who may do what: `ca` and `token`; and `shell`, a line to a node as telnet is on loopback."""
+"""Commands that say who may do what: `ca` and `secrets`; and `shell`, a line to a node as telnet is on loopback."""
 
 from __future__ import annotations
 
@@ -13,32 +13,16 @@ import click
 
 from dida.cli.connection import system, urls_of, with_form, with_url
 from dida.cli.output import emit, say
+from dida.cli.tokens import token as token  # its place in earlier releases
 from dida.errors import UserError
-from dida.permissions import OF_PEOPLE, Permission
-from dida.project import locate
-from dida.project.files import StateFolder
 from dida.protocols.clock import utc
 from dida.security.client import require_tls
 from dida.text import escape_controls
 
 FOLDER = Path("tls")
-TOKENS = Path("tokens")
 KINDS = ("storage", "worker", "scheduler", "http", "pcs", "puppetmaster", "admin", "runner", "viewer")
 WARN = timedelta(days=30)
 """Time before its end from which a certificate is marked."""
-
-
-def _token_file() -> Path:
-    from dida.cluster.folder import TOKENS as OF_CLUSTER
-    from dida.cluster.folder import MachineFolder
-
-    if (root := locate.project_root(Path.cwd())) is None or (
-        machine := MachineFolder(path := StateFolder.of_project(root).membership).read()
-    ) is None:
-        return TOKENS
-    if machine.role != "server":
-        raise UserError(f"a cluster's tokens are kept on its servers: run this on {machine.settings.servers[0]}")
-    return path / OF_CLUSTER
 
 
 folder = click.option(
@@ -47,13 +31,6 @@ folder = click.option(
     default=FOLDER,
     show_default=True,
     help="certificate directory",
-)
-file = click.option(
-    "--file",
-    type=click.Path(dir_okay=False, path_type=Path),
-    default=_token_file,
-    envvar="DIDA_TOKENS",
-    help="token file  [default: tokens, or the cluster's on a server]",
 )
 
 
@@ -154,57 +131,6 @@ def secrets() -> None:
             os.fchmod(sys.stdout.fileno(), 0o600)
     for name, value in ServerSecret.generate().variables.items():
         click.echo(f"{name}={value}")
-
-
-@click.group()
-def token() -> None:
-    """Manage access tokens."""
-
-
-@token.command("new")
-@click.argument("permission", type=click.Choice([str(each) for each in OF_PEOPLE]))
-@click.argument("name")
-@click.option("--days", type=click.IntRange(1, 3650), help="validity period (default: until revoked)")
-@file
-def new_(permission: str, name: str, days: int | None, file: Path) -> None:
-    """Create a token and print it, this one time only."""
-    from dida.security import tokens
-
-    until = (utc() + timedelta(days=days)).date().isoformat() if days else tokens.NEVER
-    click.echo(tokens.new(file, Permission(permission), name, until))
-
-
-@token.command("list")
-@file
-@with_form
-def list_(file: Path, form: str) -> None:
-    """List tokens, without their secrets."""
-    from dida.security import tokens
-
-    found = tokens.entries(file)
-    rows = [{"name": each.name, "permission": str(each.permission), "until": each.until} for each in found]
-
-    emit(
-        form,
-        {"tokens": rows},
-        lambda page: [f"{each.permission:7} {each.until:10} {escape_controls(each.name)}" for each in found],
-        [each.name for each in found],
-        "tokens",
-    )
-
-
-@token.command()
-@click.argument("name")
-@file
-def revoke(name: str, file: Path) -> None:
-    """Revoke a token.
-
-    Nodes refuse it within seconds of getting the new file.
-    """
-    from dida.security import tokens
-
-    tokens.revoke(file, name)
-    say(f"revoked {name}")
 
 
 @click.command()

@@ -27,6 +27,8 @@ from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachab
 from dida.project.locate import locate
 from dida.protocols.clock import monotonic
 from dida.security.client import Access
+from dida.security.identity import Identity
+from dida.security.proofs import token_for
 from dida.wire import grammar
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Error, Reply, Request
 
@@ -131,7 +133,7 @@ class _Driver(Driver):
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
         reader = asyncio.StreamReader()
-        transport = await _open(address, self._access, asyncio.StreamReaderProtocol(reader))
+        transport, _ = await _open(address, self._access, asyncio.StreamReaderProtocol(reader), is_gateway=True)
         try:
             with connection_errors(address, timeout):
                 transport.write(data)
@@ -189,8 +191,15 @@ def _is_lost(task: asyncio.Task[_Connection]) -> bool:
     return task.done() and (task.cancelled() or task.exception() is not None or task.result().lost)
 
 
-async def _open(address: Address, access: Access, protocol: asyncio.Protocol) -> asyncio.Transport:
+async def _open(
+    address: Address, access: Access, protocol: asyncio.Protocol, is_gateway: bool = False
+) -> tuple[asyncio.Transport, Identity | None]:
     """Connect, and check who is at the other end."""
+    if access.pin:
+        try:
+            await asyncio.to_thread(access.learn_authority, address, CONNECT)
+        except OSError as problem:
+            raise refused(address, problem) from None
     context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
     made = asyncio.get_running_loop().create_connection(lambda: protocol, address.host, address.port, ssl=context)
     try:
@@ -202,20 +211,19 @@ async def _open(address: Address, access: Access, protocol: asyncio.Protocol) ->
     except OSError as problem:
         raise refused(address, problem) from None
     try:
-        if access.context is not None:
-            access.check(address.host, transport.get_extra_info("peercert"))
+        node = access.check(address.host, transport.get_extra_info("peercert"), is_gateway) if context else None
     except BaseException:
         transport.abort()
         raise
-    return transport
+    return transport, node
 
 
 async def _connect(address: Address, access: Access) -> _Connection:
     connection = _Connection(address)
-    await _open(address, access, connection)
+    _, node = await _open(address, access, connection)
     try:
         if access.token:
-            reply = await connection.ask(Auth(access.token), CONNECT)
+            reply = await connection.ask(Auth(token_for(node, access.token)), CONNECT)
             if isinstance(reply, Error):
                 raise DidaError(reply.code, *reply.words)
     except BaseException:
@@ -231,7 +239,7 @@ async def connect(
 
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """
-    found = locate(urls, tls)
+    found = locate(urls, tls, token=token)
     talk = Conversation(found.urls, uuid.uuid4().hex[:16], monotonic, deadline)
     connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token), talk.nodes.servers))
     try:

@@ -144,7 +144,8 @@ class Driver(ABC):
         from dida.client import relay  # http.client is slow to import, and few clients need it
 
         gateway = self._gateway or step.address
-        reply = relay.decode(gateway, await self.post(gateway, relay.encode(gateway, step, self._token), step.timeout))
+        response = await self.post(gateway, relay.encode(gateway, step, self._token), step.timeout)
+        reply = relay.decode(gateway, response, self._token)
         self._gateway = gateway
         return reply
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 from dida.addresses import Address, ProxiedAddress
 from dida.client.conversation import Ask
 from dida.errors import FORBIDDEN, UNAVAILABLE, DidaError, Unavailable, Unreachable
+from dida.permissions import UNKNOWN_TOKEN
 from dida.wire import grammar
 from dida.wire.messages import Reply
 
@@ -35,7 +36,7 @@ def head(gateway: Address, request: str, token: str | None, *headers: str) -> by
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def decode(gateway: Address, data: bytes) -> Reply:
+def decode(gateway: Address, data: bytes, token: str | None = None) -> Reply:
     """Return the node's reply in an HTTP response; raise the gateway's error."""
     if not data:
         raise Unavailable(f"lost the connection to {gateway}")
@@ -48,6 +49,8 @@ def decode(gateway: Address, data: bytes) -> Reply:
         code, detail = members["code"], members["detail"]
     except (HTTPException, ValueError, KeyError, TypeError):
         raise Unavailable(f"the server at {gateway} is not a DIDA node or gateway") from None
+    if response.status == 401 and token:
+        raise DidaError(FORBIDDEN, UNKNOWN_TOKEN)
     if members.get("sent") is False:
         raise Unreachable(detail)
     raise Unavailable(detail) if code == UNAVAILABLE else DidaError(code, detail)

@@ -169,7 +169,8 @@ def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[
 
 
 def _connect(destination: Destination) -> tuple[Conversation, Driver]:
-    found = locate(destination.url, destination.tls, project_near(destination.directory), own_certificate=True)
+    project = project_near(destination.directory)
+    found = locate(destination.url, destination.tls, project, own_certificate=True, token=destination.token)
     urls = found.urls or [DEFAULT_URL]
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
     drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(found.tls, destination.token), talk.nodes.servers))

@@ -14,6 +14,7 @@ from dida.addresses import Address
 from dida.client.forks import PerProcess
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable, Untrusted
 from dida.security.client import Access
+from dida.security.proofs import token_for
 from dida.wire import grammar
 from dida.wire.messages import Auth, Error, Reply, Request
 
@@ -56,7 +57,10 @@ class Connection:
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._lines: list[bytes] = []
         """That have come, and were not read yet."""
+        self.kind = ""
+        """The kind of node in the server's certificate; empty without TLS."""
         try:
+            access.learn_authority(address, timeout)
             self._socket = socket.create_connection((address.host, address.port), timeout)
         except OSError as problem:
             raise refused(address, problem, connecting=True) from None
@@ -76,9 +80,10 @@ class Connection:
         """Shake hands, see who is there, and show who this is."""
         assert access.context is not None
         self._socket = secured = access.context.wrap_socket(self._socket, server_hostname=self._address.host)
-        access.check(self._address.host, secured.getpeercert())
+        node = access.check(self._address.host, secured.getpeercert(), is_gateway=not auth)
+        self.kind = node.kind if node else ""
         if access.token and auth:
-            reply = self.ask(Auth(access.token), timeout)
+            reply = self.ask(Auth(token_for(node, access.token)), timeout)
             if isinstance(reply, Error):
                 raise DidaError(reply.code, *reply.words)
 
@@ -127,6 +132,11 @@ class Connection:
         if not data:
             raise OSError("closed by the node")
         return data
+
+    @property
+    def local_host(self) -> str:
+        """This side's IP address."""
+        return str(self._socket.getsockname()[0])
 
     @property
     def is_closed(self) -> bool:

@@ -295,11 +295,16 @@ def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = No
 
     :param deadline: timeout for each call, in seconds.
     :param tls: directory with the cluster's `ca.pem`, or a certificate in it (default: `DIDA_TLS`).
-    :param token: access token, sent only over TLS (default: `DIDA_TOKEN`).
+    :param token: access token, sent only over TLS (default: `DIDA_TOKEN`). If it begins with `dida2.`, `tls` is not
+        needed.
     :raises Unavailable: if no node replies.
     """
     client = unconnected(urls, deadline, tls, token)
-    client._drive(client._talk.find())
+    try:
+        client._drive(client._talk.find())
+    except BaseException:
+        client.close()
+        raise
     return client
 
 
@@ -307,6 +312,6 @@ def unconnected(
     urls: Sequence[str], deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
     """Return a client that has not asked any node yet."""
-    found = locate(urls, tls)
+    found = locate(urls, tls, token=token)
     talk = Conversation(found.urls, os.urandom(8).hex(), monotonic, deadline)
     return Client(talk, renewing(Access.given(found.tls, token), talk.nodes.servers))

@@ -9,6 +9,7 @@ print((await run.result(timeout=10)).output)
 
 from __future__ import annotations
 
+import os
 import uuid
 from collections.abc import Sequence
 from typing import Any, TypeVar
@@ -22,12 +23,12 @@ from dida.addresses import Address
 from dida.client.awaited import Client
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
-from dida.errors import TIMED_OUT, DidaError, Unreachable
+from dida.errors import TIMED_OUT, DidaError, Forbidden, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import connectProtocol
 from dida.protocols.links import CONNECT_TIMEOUT, LinkListener, OneRequest, ReconnectingClient
-from dida.security.client import Access
+from dida.security.client import Access, entry_urls
 from dida.wire.messages import DEFAULT_DEADLINE, Auth, Reply
 
 T = TypeVar("T")
@@ -44,7 +45,7 @@ class Connections(Driver, LinkListener):
 
     def access(self) -> Access:
         if (mine := tls.mine()) is None:
-            return Access()
+            return Access.pinned(tls.token())
         return Access.given(mine.folder / f"{mine.name}.pem" if mine.name else mine.folder)
 
     def drive(self, call: Call[T]) -> Deferred[T]:
@@ -61,7 +62,7 @@ class Connections(Driver, LinkListener):
         request = OneRequest(data)
         try:
             await connectProtocol(there, request).addTimeout(CONNECT_TIMEOUT, self._reactor)
-        except CancelledError:
+        except (CancelledError, Forbidden):
             raise
         except Exception as problem:  # noqa: BLE001 - the errors of DNS, TCP and TLS have no common base
             raise Unreachable(f"no connection to {address}: {problem}") from None
@@ -112,9 +113,10 @@ class Connections(Driver, LinkListener):
 async def connect_system(reactor: Any, *urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
     """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
 
-    Raises unavailable if no node replies.
+    Without a URL it uses `DIDA_URL`. Raises unavailable if no node replies.
     """
-    talk = Conversation(urls, uuid.uuid4().hex[:16], steady(reactor).seconds, deadline)
+    given = urls or filter(None, [os.environ.get("DIDA_URL")])
+    talk = Conversation(entry_urls(given), uuid.uuid4().hex[:16], steady(reactor).seconds, deadline)
     connections = Connections(reactor, talk.nodes.urls)
     try:
         await connections.drive(talk.find())

@@ -13,7 +13,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_public_key
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dida.cluster.folder import KEY, Machine, MachineFolder
 from dida.cluster.invitations import Invitation, has_signed, invite, sign
@@ -22,6 +22,7 @@ from dida.errors import BadRequest, Forbidden, UserError, shown
 from dida.security import authority
 from dida.security.files import write
 from dida.security.identity import Identity
+from dida.security.tokens import has_worker_token
 from dida.wire.cluster import (
     CONTACT_INTERVAL,
     MAX_KEYS,
@@ -54,7 +55,9 @@ def join_request(key: Any, token: str, name: str, workers: int) -> JoinCluster:
     """Return the request with which the holder of a key joins."""
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     signature = sign(key, _JOIN, token.encode(), name.encode())
-    return JoinCluster(token=token, name=name, key=public, workers=workers, signature=signature, follows_list=True)
+    return JoinCluster(
+        token=token, name=name, key=public, workers=workers, signature=signature, follows_list=True, worker_tokens=True
+    )
 
 
 def renew_request(folder: MachineFolder, workers: int) -> Renew:
@@ -109,7 +112,7 @@ class Registrar:
             raise Forbidden("the token is not from this cluster, or was changed: get a new one with dida invite")
         if now.timestamp() > invitation.expires:
             raise Forbidden("the token has expired: get a new one with dida invite")
-        key = _public_key(request.key)
+        key = authority.parse_public_key(request.key)
         if not has_signed(key, request.signature, _JOIN, request.token.encode(), name.encode()):
             raise Forbidden("the request is not signed with its key")
         if roster.is_spent(invitation.id):
@@ -121,6 +124,8 @@ class Registrar:
         has_changed = self._folder.machine.settings.version != FOUNDING
         if invitation.role in WITH_NODES and not request.follows_list and (is_new_server or has_changed):
             raise BadRequest(f"the release on {name} needs a fixed list of servers: upgrade it, and join again")
+        if invitation.role in WITH_NODES and not request.worker_tokens and has_worker_token(roster.tokens):
+            raise BadRequest(f"the release on {name} cannot read worker tokens: upgrade it, and join again")
         if invitation.role == "worker" and name in servers:
             raise Forbidden(f"{name} is a server, but the token is for a worker: use dida invite --role server")
         own = roster.members.get(hashed := authority.key_hash(key))
@@ -133,7 +138,7 @@ class Registrar:
 
     def admit(self, request: JoinCluster, now: datetime) -> Enrolment:
         """Add a machine to the roster, and return what it needs. That revokes the key of one that it replaces."""
-        role, key = (invitation := self.check(request, now)[0]).role, _public_key(request.key)
+        role, key = (invitation := self.check(request, now)[0]).role, authority.parse_public_key(request.key)
 
         def add(roster: Roster) -> Roster:
             earlier = (it.joined + 1 for it in roster.members.values() if it.name == request.name)
@@ -185,14 +190,6 @@ class Registrar:
         keys = {key: it for key, it in self._folder.roster().members.items() if it.name == name}
         self._folder.update_roster(lambda roster: roster.merged(Roster(removed=dict.fromkeys(keys, True))))
         return list(keys.values())
-
-
-def _public_key(text: str) -> Any:
-    with suppress(ValueError, UnsupportedAlgorithm):
-        key = load_pem_public_key(text.encode())
-        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
-            return key
-    raise BadRequest("the key must be a public P-256 key in PEM")
 
 
 def _check_room(roster: Roster, now: datetime) -> None:

@@ -16,6 +16,7 @@ from dida.client.shared import Destination, shared_client
 from dida.client.sync import Client
 from dida.errors import UserError
 from dida.project.config import NonEmpty, known_settings
+from dida.security.client import entry_urls
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -47,7 +48,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
     except msgspec.ValidationError as problem:
         what, _, name = str(problem).replace("`", "").partition(" - at $.")
         raise UserError(f"OPTIONS: invalid {name}: {what.lower()}") from None
-    for url in options.url:
+    for url in entry_urls(options.url, options.token):
         entry_address(url)
     return options
 

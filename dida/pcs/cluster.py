@@ -19,6 +19,7 @@ from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
 from dida.pcs.call_back import why_unreachable
 from dida.pcs.processes import listens
 from dida.pcs.servers import change_servers
+from dida.pcs.tokens import TokenPort
 from dida.protocols.clock import utc
 from dida.protocols.gate import Visit
 from dida.protocols.lines import ok
@@ -62,6 +63,12 @@ class ClusterPort:
         return self._registrar
 
     @property
+    def tokens(self) -> TokenPort:
+        """The token verbs, which only a server has."""
+        self._server  # noqa: B018 - it raises on a worker machine
+        return TokenPort(self._reactor, self._folder)
+
+    @property
     def servers(self) -> ServerList:
         """This machine's copy of the list of servers."""
         return self._machine.settings.server_list
@@ -77,6 +84,7 @@ class ClusterPort:
     def status(self) -> dict[str, object]:
         """Return the members that it adds to the PCS's status."""
         status: dict[str, object] = {"machine": self._machine.name, "servers": self.servers.names}
+        status["worker_tokens"] = True
         status["absent"] = self._absent()
         unrevoked = self.servers.former & self._with_server_keys()
         if unrevoked:

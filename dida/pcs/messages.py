@@ -12,6 +12,7 @@ from dida.versions import MAX_REPLICA
 from dida.wire.backups import BackupSetup, ExchangeGeneration
 from dida.wire.cluster import CLUSTER
 from dida.wire.messages import NODE, Counter, Milliseconds, Name, Request, Seconds, vocabulary
+from dida.wire.tokens import TOKEN_VERBS
 
 STOP_DEADLINE = 40.0
 """Time-out for `stop`, in seconds: nodes finish their current work first."""
@@ -179,6 +180,20 @@ class Tell(Request, frozen=True):
 OF_PROJECT = (BackupSetup, ExchangeGeneration)
 """The verbs that need the project of `dida up`."""
 PCS = vocabulary(
-    *NODE, Start, Nodes, WatchNodes, CrashNode, Stop, Pause, Resume, Own, Know, Output, Tell, *CLUSTER, *OF_PROJECT
+    *NODE,
+    Start,
+    Nodes,
+    WatchNodes,
+    CrashNode,
+    Stop,
+    Pause,
+    Resume,
+    Own,
+    Know,
+    Output,
+    Tell,
+    *CLUSTER,
+    *TOKEN_VERBS,
+    *OF_PROJECT,
 )
 """The verbs of a PCS; `crash` takes a node's id here."""

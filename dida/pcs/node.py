@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
-from dida.addresses import Address, NodeAddress, StorageAddress
+from dida.addresses import Address, NodeAddress, StorageAddress, is_transient
 from dida.chains.messages import WorkerDebug
-from dida.errors import BadRequest
+from dida.errors import BadRequest, Forbidden
 from dida.metrics import Metric, gauge
 from dida.pcs.messages import (
     PCS,
@@ -61,6 +61,7 @@ from dida.wire.messages import (
     vocabulary,
 )
 from dida.wire.runs import ListOperators, ListRuns, ListWorkers
+from dida.wire.tokens import TOKEN_VERBS, Certify, ListTokens, NewToken, RevokeToken
 from dida.wire.whole import whole
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class PcsNode(NodeCommands):
         """`url` is its address."""
         self._cluster = cluster
         if cluster is None:
-            self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in CLUSTER}
+            self.vocabulary = {verb: kind for verb, kind in PCS.items() if kind not in (*CLUSTER, *TOKEN_VERBS)}
         self.backups: BackupPort | None = None
         """Set if it belongs to the project of a `dida up`."""
         self.supervisor_problems: list[str] = []
@@ -204,10 +205,24 @@ class PcsNode(NodeCommands):
     def cmd_unlist(self, request: UnlistServer) -> Answer:
         return Deferred.fromCoroutine(self._membership.unlist(request.name))
 
+    def cmd_token_new(self, request: NewToken) -> Answer:
+        return Deferred.fromCoroutine(self._membership.tokens.new(request))
+
+    def cmd_token_list(self, request: ListTokens) -> Answer:
+        return self._membership.tokens.list()
+
+    def cmd_token_revoke(self, request: RevokeToken) -> Answer:
+        return self._membership.tokens.revoke(request.name)
+
     def peer_request(self, request: Request, connection: LineServer) -> Answer:
-        self.on_visit(connection.visit)
+        visit = connection.visit
+        self.on_visit(visit)
+        host = str(getattr(cast(Any, connection.transport).getPeer(), "host", ""))
+        if isinstance(request, Certify):
+            return self._membership.tokens.certify(request, visit.token if visit else None, host)
+        if visit is not None and visit.identity is not None and is_transient(visit.identity.id):
+            raise Forbidden("a dida worker has no part in the roster")
         if isinstance(request, JoinCluster | Renew):
-            host = str(getattr(cast(Any, connection.transport).getPeer(), "host", ""))
             return Deferred.fromCoroutine(self._membership.enrol(request, host))
         if isinstance(request, ShowRoster):
             return self._membership.roster(request.digest, connection.visit, request.servers)

@@ -14,7 +14,7 @@ from dida.addresses import entry_address
 from dida.errors import UserError
 from dida.project.config import CONFIG, NonEmpty, Project, load
 from dida.project.files import FOLDER, MEMBERSHIP, StateFolder
-from dida.security.client import TLS
+from dida.security.client import TLS, entry_urls, has_token
 
 STATE = StateFolder(Path()).system.name  # earlier releases export this name
 PROFILE = Path("~/.config/dida/profile.toml")
@@ -124,7 +124,7 @@ def certificate_for(urls: Sequence[str], root: Path | None, profile: Path) -> st
 def preferred(certificate: str) -> str:
     """Return what a client uses for TLS: DIDA_TLS, unless that is only the directory of its saved certificate."""
     given = os.environ.get(TLS, "")
-    is_its_folder = given == os.path.dirname(certificate) and not os.environ.get("DIDA_TOKEN")
+    is_its_folder = given == os.path.dirname(certificate) and not has_token()
     return certificate if not given or is_its_folder else given
 
 
@@ -146,6 +146,7 @@ def locate(
     url_variable: bool = True,
     profile_in_any_project: bool = False,
     own_certificate: bool = False,
+    token: str | None = None,
 ) -> Location:
     """Find the system of a client, a command or an adapter. The URLs of the result are empty if none is known.
 
@@ -161,6 +162,7 @@ def locate(
     given = list(urls)
     if not given and url_variable and os.environ.get("DIDA_URL"):
         given = [os.environ["DIDA_URL"]]
+    given = entry_urls(given, token)
     if given and (tls or os.environ.get(TLS)) and start is None:
         return Location(given, tls or "")
     try:

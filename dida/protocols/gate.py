@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from dida.errors import FORBIDDEN
-from dida.permissions import EVERYTHING, NOTHING, Permission, granted
+from dida.permissions import EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
 from dida.protocols import tls
 from dida.protocols.clock import utc
 from dida.wire.messages import Error, Ok, Reply, Request, verb_of
 
 if TYPE_CHECKING:
     from dida.security.identity import Identity
-    from dida.security.tokens import Tokens
+    from dida.security.tokens import Token, Tokens
 
 PATIENCE = 5.0
 """Time to show a certificate or a token, in seconds."""
@@ -90,7 +90,13 @@ class Gate:
     def identity(self, transport: Any) -> Identity | None:
         """Return who the certificate of the other side is of; None if there is none of this cluster."""
         identity, key = tls.peer_of(transport)
+        if tls.has_revoked_token(transport):
+            return None
         return identity if identity is not None and identity.cluster == self.cluster and not is_revoked(key) else None
+
+    def find(self, token: str) -> Token | None:
+        """Return the line of a token that is valid now."""
+        return self.tokens.find(token, utc().date().isoformat()) if self.tokens is not None else None
 
     def permissions(self, token: str) -> frozenset[Permission] | None:
         """Return what a token allows now; None if nothing."""
@@ -155,12 +161,19 @@ class Visit:
 
     def show(self, token: str) -> Reply:
         """Take a token."""
-        permissions = self._gate.permissions(token)
-        if permissions is None:
-            return Error(FORBIDDEN, ("unknown token: it may have been revoked, or have expired",))
+        found = self._gate.find(token)
+        if found is None:
+            return Error(FORBIDDEN, (UNKNOWN_TOKEN,))
+        if found.is_for_workers:
+            tls.cut_when_revoked(self._connection.transport, found.tag)
         self._token, self._token_seen = token, self._gate.clock.seconds()
-        self._grant(permissions)
+        self._grant(granted(found.permission))
         return Ok()
+
+    @property
+    def token(self) -> Token | None:
+        """The token that it has shown, while that is valid."""
+        return self._gate.find(self._token) if self._token else None
 
     @property
     def _kind(self) -> str:
@@ -185,5 +198,7 @@ class Visit:
             return Error(FORBIDDEN, (text,), {"removed": True})
         if self.granted != NOTHING:
             return Error(FORBIDDEN, (f"{verb} needs the permission {needed}",))
+        if self._token or tls.has_revoked_token(self._connection.transport):
+            return Error(FORBIDDEN, (UNKNOWN_TOKEN,))
         how = "a certificate of the cluster" if needed is Permission.NODE else "auth TOKEN, or a certificate"
         return Error(FORBIDDEN, (f"{verb} needs the permission {needed}: authenticate with {how}",))

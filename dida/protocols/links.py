@@ -32,11 +32,11 @@ from dida.errors import DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.permissions import Permission
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import ClientService
-from dida.protocols.tls import close, endpoint, mine
+from dida.protocols.tls import auth_for, close, endpoint, mine
 from dida.protocols.tuning import tune
 from dida.protocols.writing import Writer
 from dida.wire import grammar
-from dida.wire.messages import MAX_SEVERAL, Error, Ok, Reply, Request, Several, expect_ok, form_of
+from dida.wire.messages import MAX_SEVERAL, Auth, Error, Ok, Reply, Request, Several, expect_ok, form_of
 
 MAX_WAITING = 100_000
 """The most requests of one connection that wait for replies; further ones are refused."""
@@ -503,7 +503,9 @@ class ReconnectingClient(LineClientListener):
     def _unreachable(self, failure: Failure) -> Any:
         if failure.check(CancelledError) and not self._stopped:
             return failure  # the caller has cancelled the request
-        known = failure.value if failure.check(Unreachable) else None  # the node is not what it should be
+        known = (
+            failure.value if failure.check(Unreachable, errors.Forbidden) else None
+        )  # the node is not what it should be
         problem = Failure(known or Unreachable(f"no connection to {self.address}"))
         if self._stopped:
             return problem
@@ -513,7 +515,10 @@ class ReconnectingClient(LineClientListener):
     def on_made(self, client: LineClient) -> None:
         self.client = client
         if self._greeting is not None:
-            client.ask(self._greeting, CONNECT_TIMEOUT).addErrback(lambda failure: None)  # later requests fail, too
+            greeting = self._greeting
+            if isinstance(greeting, Auth):
+                greeting = auth_for(client.transport, greeting.token)
+            client.ask(greeting, CONNECT_TIMEOUT).addErrback(lambda failure: None)  # later requests fail, too
         self._listener.on_up(self)
 
     def on_lost(self, client: LineClient) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import select
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -28,15 +29,17 @@ from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from dida.addresses import is_loopback
-from dida.errors import SpeaksHttp, Unreachable, UserError
+from dida.addresses import Address, is_loopback
+from dida.errors import Forbidden, SpeaksHttp, Unreachable, UserError
+from dida.permissions import UNKNOWN_TOKEN
+from dida.protocols.clock import utc
 from dida.protocols.endpoints import HostnameEndpoint
 from dida.protocols.refusals import Refusals
 from dida.wire import grammar
 from dida.wire.messages import Auth
 
 if TYPE_CHECKING:
-    from dida.security.credentials import Credentials
+    from dida.security.credentials import Credentials, FetchedAuthority
     from dida.security.identity import Identity
     from dida.security.tokens import Tokens
 
@@ -65,6 +68,9 @@ HTTP_REFUSAL = (
 
 _mine: list[Credentials] = []
 _tokens: list[Tokens] = []
+_ignored: set[str] = set()
+_fetched: dict[str, FetchedAuthority] = {}
+"""The authority that this process's token names, by its pin."""
 
 
 def use(credentials: Credentials | None, tokens: Tokens | None = None) -> None:
@@ -123,10 +129,35 @@ def peer_of(transport: Any) -> tuple[Identity | None, str]:
     return identity_of(certificate), key_hash(certificate.public_key())
 
 
+def peer_token_tag(transport: Any) -> str:
+    """Return the tag of the worker token on which the other side's certificate depends; empty if there is none."""
+    if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:
+        return ""
+    from dida.security.authority import token_tag_of
+
+    return token_tag_of(found.to_cryptography())
+
+
+def has_revoked_token(transport: Any) -> bool:
+    """Return True if the other side's certificate depends on a token that is not valid here."""
+    tag = peer_token_tag(transport)
+    return bool(tag) and tag not in _valid_tags()
+
+
+def _valid_tags() -> frozenset[str]:
+    return _tokens[0].worker_tags(utc().date().isoformat()) if _tokens else frozenset()
+
+
+def cut_when_revoked(transport: Any, tag: str) -> None:
+    """Cut a connection within a cluster once the worker token with that tag is no longer valid."""
+    _revocations.tags[transport] = tag
+
+
 class _Revocations:
-    """Cuts the open connections, in both directions, of machines that are removed from the cluster."""
+    """Cuts the open connections, in both directions, of removed machines and of revoked worker tokens."""
 
     def __init__(self) -> None:
+        self.tags: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self._keys: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self._seen: frozenset[str] | None = None
 
@@ -135,6 +166,8 @@ class _Revocations:
             return
         if (key := peer_of(transport)[1]) and key not in revoked:  # one that was removed before gets told so
             self._keys[transport] = key
+        if _tokens and (tag := peer_token_tag(transport)):
+            self.tags[transport] = tag
         if self._seen is None:
             self._seen = frozenset()
             self._check(reactor, credentials)
@@ -143,10 +176,17 @@ class _Revocations:
         reactor.callLater(REVOCATION_INTERVAL, self._check, reactor, credentials)
         if (revoked := credentials.revoked or frozenset()) != self._seen:
             self._seen = revoked
-            for transport in [each for each, key in self._keys.items() if key in revoked]:
-                del self._keys[transport]
-                if transport.connected:
-                    transport.abortConnection()
+            _cut(self._keys, lambda key: key in revoked)
+        if self.tags:
+            valid = _valid_tags()
+            _cut(self.tags, lambda tag: tag not in valid)
+
+
+def _cut(watched: WeakKeyDictionary[Any, str], is_revoked: Callable[[str], bool]) -> None:
+    for transport in [each for each, value in watched.items() if is_revoked(value)]:
+        del watched[transport]
+        if transport.connected:
+            transport.abortConnection()
 
 
 _revocations = _Revocations()
@@ -334,13 +374,75 @@ def endpoint(reactor: Any, host: str, port: int, auth: bool = True, **options: A
     """
     there = HostnameEndpoint(reactor, host.encode(), port, **options)
     credentials = mine()
+    if credentials is None and token():
+        return _Pinned(reactor, there, Address(host, port), auth)
     return there if credentials is None else _Secured(reactor, there, host, credentials, auth)
 
 
 def token() -> str:
     """Return the token that this process shows in place of a certificate; empty if it has none."""
     credentials = mine()
-    return os.environ.get("DIDA_TOKEN", "") if credentials is not None and credentials.name is None else ""
+    source = _token_source()
+    if not source or source in _ignored or (credentials is not None and credentials.name is not None):
+        return ""
+    from dida.security.pinning import pin_in
+    from dida.security.variables import secret_from
+
+    secret = secret_from("DIDA_TOKEN").strip()
+    return secret if credentials is not None or pin_in(secret) else ""
+
+
+def _token_source() -> str:
+    return os.environ.get("DIDA_TOKEN") or os.environ.get("DIDA_TOKEN_FILE", "")
+
+
+def ignore_token() -> None:
+    """Keep a node without TLS from using an inherited token, which belongs to another system."""
+    _ignored.add(_token_source())
+
+
+def auth_for(transport: Any, secret: str) -> Auth:
+    """Return the request that shows a token to the node at the other side."""
+    from dida.security.proofs import token_for
+
+    return Auth(token_for(peer_of(transport)[0], secret))
+
+
+@implementer(IStreamClientEndpoint)
+class _Pinned:
+    """Connects with TLS, after fetching the authority that the token names."""
+
+    def __init__(self, reactor: Any, endpoint: HostnameEndpoint, address: Address, auth: bool) -> None:
+        from dida.security.client import require_tls
+        from dida.security.pinning import pin_in
+
+        require_tls()
+        self._reactor = reactor
+        self._endpoint = endpoint
+        self._address = address
+        self._auth = auth
+        self._pin = pin_in(token())
+
+    def connect(self, protocolFactory: Any) -> Deferred[Any]:
+        return Deferred.fromCoroutine(self._connect(protocolFactory))
+
+    async def _connect(self, factory: Any) -> Any:
+        from twisted.internet.threads import deferToThreadPool
+
+        from dida.security.credentials import FetchedAuthority
+        from dida.security.pinning import fetch_authority
+
+        if self._pin not in _fetched:
+            pool = self._reactor.getThreadPool()
+            pem = await deferToThreadPool(self._reactor, pool, fetch_authority, self._address, self._pin, GREETING)
+            _fetched[self._pin] = FetchedAuthority(pem)
+        there = _Secured(self._reactor, self._endpoint, self._address.host, _fetched[self._pin], self._auth)
+        try:
+            return await there.connect(factory)
+        except Unreachable as problem:
+            if UNKNOWN_TOKEN in str(problem):
+                raise Forbidden(UNKNOWN_TOKEN) from None
+            raise
 
 
 @implementer(IStreamClientEndpoint)
@@ -348,7 +450,12 @@ class _Secured:
     """Connects, and is done when both sides have shaken hands."""
 
     def __init__(
-        self, reactor: Any, endpoint: HostnameEndpoint, host: str, credentials: Credentials, auth: bool
+        self,
+        reactor: Any,
+        endpoint: HostnameEndpoint,
+        host: str,
+        credentials: Credentials | FetchedAuthority,
+        auth: bool,
     ) -> None:
         self._reactor = reactor
         self._auth = auth
@@ -362,10 +469,11 @@ class _Secured:
         refusals: list[str] = []
         try:
             context = self._credentials.client(self._host, refusals.append)
+            secret = token() if self._auth else ""
         except UserError as problem:  # its files are just being replaced
             return fail(Unreachable(str(problem)))
         made: Deferred[Any] = Deferred(lambda deferred: connecting.cancel())
-        hands = _Hands(self._reactor, protocolFactory, made, refusals, token() if self._auth else "")
+        hands = _Hands(self._reactor, protocolFactory, made, refusals, secret, is_gateway=not self._auth)
         inner: Any = Factory.forProtocol(cast(Any, lambda: hands))
         inner.noisy = False
         connecting: Deferred[Any] = self._endpoint.connect(
@@ -388,23 +496,38 @@ class _Context:
 class _Hands(Protocol):
     """Stands for the protocol until it is known who is at the other end, and that one knows who this is."""
 
-    def __init__(self, reactor: Any, factory: Any, made: Deferred[Any], refusals: list[str], token: str) -> None:
+    def __init__(
+        self, reactor: Any, factory: Any, made: Deferred[Any], refusals: list[str], token: str, is_gateway: bool = False
+    ) -> None:
         """`token`: what is shown in place of a certificate; empty: nothing."""
         self._reactor = reactor
         self._factory = factory
         self._made = made
         self._refusals = refusals
         self._token = token
+        self._is_gateway = is_gateway
         self._reply = b""
 
     def handshakeCompleted(self) -> None:
-        if self._token:
-            cast(Any, self.transport).write(grammar.encode(Auth(self._token)) + b"\r\n")
+        if refusal := self._refusal():
+            self._refusals.append(refusal)
+            cast(Any, self.transport).abortConnection()
+        elif self._token:
+            cast(Any, self.transport).write(grammar.encode(auth_for(self.transport, self._token)) + b"\r\n")
         else:
             self._hand_over()
 
+    def _refusal(self) -> str:
+        if self._is_gateway and peer_token_tag(self.transport):
+            return "it is a worker, not a gateway"
+        if _tokens and has_revoked_token(self.transport):
+            return "the worker's token has been revoked, or has expired"
+        return ""
+
     def dataReceived(self, data: bytes) -> None:
         """Read the reply to the token."""
+        if self._refusals:
+            return
         self._reply += data
         if self._reply.startswith(b"ok") and self._reply.endswith(b"\n"):
             self._hand_over()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from ipaddress import ip_address
@@ -26,11 +27,12 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
     load_pem_private_key,
+    load_pem_public_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dida.disk.folder import sync_folder
-from dida.errors import UserError, shown
+from dida.errors import BadRequest, UserError, shown
 from dida.security.client import encrypted
 from dida.security.files import write
 from dida.security.identity import Identity, cluster_in
@@ -46,6 +48,7 @@ CLOCKS_DIFFER = timedelta(hours=1)
 """A certificate is valid from so long ago on."""
 LOCAL = ("localhost", "127.0.0.1", "::1")
 """The hosts of a node that only this machine reaches."""
+_TOKEN_URI = "dida-token:"  # noqa: S105 - a URI scheme
 _EDWARDS = (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)
 """Keys that sign without a separate hash."""
 RULES = x509.KeyUsage(
@@ -111,12 +114,23 @@ def issue(folder: Path, identity: Identity, now: datetime, hosts: Iterable[str] 
 
 
 def certify(
-    folder: Path, identity: Identity, key: Any, now: datetime, lifetime: timedelta, hosts: Iterable[str]
+    folder: Path,
+    identity: Identity,
+    key: Any,
+    now: datetime,
+    lifetime: timedelta,
+    hosts: Iterable[str],
+    token_tag: str = "",
 ) -> bytes:
-    """Return a certificate for a public key, with any intermediates, in PEM."""
+    """Return a certificate for a public key, with any intermediates, in PEM.
+
+    With a `token_tag`, nodes accept it only while that token is valid.
+    """
     authority, authority_key = _authority(folder)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.id[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(str(identity))]
+    if token_tag:
+        names.append(x509.UniformResourceIdentifier(_TOKEN_URI + token_tag))
     if identity.is_node:
         names += [_host(host) for host in dict.fromkeys(hosts or LOCAL)]
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if identity.is_node else [])]
@@ -132,6 +146,15 @@ def certify(
     issuers = issuers_of(certificate, [authority, *load_all(folder / f"{CA}.pem")])
     chain = (certificate, *(each for each in issuers if each.issuer != each.subject))
     return b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+
+
+def parse_public_key(text: str) -> Any:
+    """Return the key that a peer wants certified. Raises BadRequest."""
+    with suppress(ValueError, UnsupportedAlgorithm):
+        key = load_pem_public_key(text.encode())
+        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
+            return key
+    raise BadRequest("the key must be a public P-256 key in PEM")
 
 
 def key_hash(key: Any) -> str:
@@ -234,6 +257,11 @@ def identity_of(certificate: x509.Certificate) -> Identity | None:
         except UserError:
             continue
     return None
+
+
+def token_tag_of(certificate: x509.Certificate) -> str:
+    """Return the tag of the token on which a certificate depends; empty if there is none."""
+    return next((uri.removeprefix(_TOKEN_URI) for uri in _names(certificate) if uri.startswith(_TOKEN_URI)), "")
 
 
 def _names(certificate: x509.Certificate, kind: Any = x509.UniformResourceIdentifier) -> list[str]:

@@ -1,13 +1,13 @@
 """What a client without Twisted shows to nodes: a certificate, or a token; and how it knows the nodes.
 
 The files are those of a node's `--tls` folder. It may name the folder, where `ca.pem` is, with a token beside; or a
-certificate in it, as `tls/alice.pem`.
+certificate in it, as `tls/alice.pem`. A token that names its authority needs no files (`dida.security.pinning`).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -15,8 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from dida.addresses import Address, is_transient, split_urls
 from dida.errors import UserError
 from dida.security.identity import NODES, Identity, cluster_in
+from dida.security.pinning import fetch_authority, pin_in
+from dida.security.variables import secret_from
 
 if TYPE_CHECKING:
     import ssl
@@ -42,6 +45,23 @@ class Access(Struct):
     """The kinds of nodes that may answer; empty: all."""
     before_connecting: Callable[[], None] | None = None
     """Renews the certificate if that is due."""
+    pin: str = ""
+    """That of the authority, until it has been fetched. Until then the context trusts nobody."""
+
+    def learn_authority(self, address: Address, timeout: float) -> None:
+        """Fetch the token's authority from a node, unless it is known. Raises OSError and Forbidden."""
+        if pin := self.pin:
+            context = _insistent()
+            context.load_verify_locations(cadata=fetch_authority(address, pin, timeout))
+            self.cluster = _cluster_of(context)
+            self.context = context
+            self.pin = ""
+
+    @classmethod
+    def pinned(cls, token: str) -> Access:
+        """Return how to connect with only a token. One that does not name its authority is never sent."""
+        pin = pin_in(token)
+        return cls(_insistent(), token, pin=pin) if pin else cls()
 
     def current(self) -> ssl.SSLContext | None:
         """Return the context for a new connection, reloaded if its files have changed."""
@@ -55,15 +75,12 @@ class Access(Struct):
     @classmethod
     def given(cls, tls: str | os.PathLike[str] | None = None, token: str | None = None) -> Access:
         """Return what is given here, or by DIDA_TLS and DIDA_TOKEN; UserError if a file is missing or wrong."""
-        where, token = tls or os.environ.get(TLS), token or os.environ.get(TOKEN)
+        where, token = tls or os.environ.get(TLS), token or secret_from(TOKEN)
         if not where:
-            return cls()
+            return cls.pinned(token.strip())
         stamp = _stamp(Path(where))
         context = _context(Path(where))
-        authorities: list[dict[str, Any]] = context.get_ca_certs()
-        names = [name for found in authorities for kind, name in found.get("subjectAltName", ()) if kind == "URI"]
-        cluster = next(filter(None, map(cluster_in, names)), None)
-        return cls(context, token or None, cluster, Path(where).absolute(), stamp)
+        return cls(context, token or None, _cluster_of(context), Path(where).absolute(), stamp)
 
     @classmethod
     def by(cls, authority: str, cluster: str) -> Access:
@@ -83,21 +100,39 @@ class Access(Struct):
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         return cls(context)
 
-    def check(self, host: str, certificate: Any) -> None:
-        """Raise UserError if the certificate of a server, as `ssl` shows it, is not that of a node of the cluster."""
+    def check(self, host: str, certificate: Any, is_gateway: bool = False) -> Identity | None:
+        """Return who a server is, by its certificate as `ssl` shows it. UserError if it is no node of the cluster."""
         if self.context is not None and not self.context.verify_mode:
-            return
+            return None
         names = dict.fromkeys(value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
         for name in names:
             try:
                 found = Identity.parse(name)
+                if is_gateway and is_transient(found.id):  # the request has the token itself
+                    continue
                 if found.is_node and self.cluster in (None, found.cluster) and found.kind in (self.kinds or NODES):
-                    return
+                    return found
             except UserError:
                 continue
         raise UserError(
             f"{host} sent the certificate of {', '.join(names) or 'no identity'}, which is not a node of this cluster"
         )
+
+
+def entry_urls(texts: Iterable[str], token: str | None = None) -> list[str]:
+    """Return the URLs in what a client was given. With a token, even a single bare name is a server."""
+    return split_urls(texts, bare_names=bool(token) or has_token())
+
+
+def has_token() -> bool:
+    """Return True if the environment gives a token, without reading it."""
+    return bool(os.environ.get(TOKEN) or os.environ.get(f"{TOKEN}_FILE"))
+
+
+def _cluster_of(context: ssl.SSLContext) -> str | None:
+    authorities: list[dict[str, Any]] = context.get_ca_certs()
+    names = [name for found in authorities for kind, name in found.get("subjectAltName", ()) if kind == "URI"]
+    return next(filter(None, map(cluster_in, names)), None)
 
 
 def _stamp(where: Path) -> tuple[object, ...]:

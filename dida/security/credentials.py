@@ -103,16 +103,7 @@ class Credentials:
         return _expiry(*self._chain.value(), *self._trusted.value())
 
     def _context(self, chain: list[x509.Certificate], trusted: list[x509.Certificate], key: Any = None) -> SSL.Context:
-        context = SSL.Context(SSL.TLS_METHOD)
-        context.set_min_proto_version(SSL.TLS1_3_VERSION)
-        context.set_options(SSL.OP_NO_TICKET)
-        context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
-        context.set_mode(SSL.MODE_RELEASE_BUFFERS)  # an idle connection takes 34 KiB less
-        store = context.get_cert_store()
-        assert store is not None
-        store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # an intermediate in ca.pem needs no root
-        for authority in trusted:
-            store.add_cert(crypto.X509.from_cryptography(authority))
+        context = _trusting(trusted)
         if self.name is not None:
             _present(context, chain, key or self._key)
         return context
@@ -139,6 +130,34 @@ class Credentials:
         context = self._context(self._chain.value(), self._trusted.value())
         context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, self._cluster, lambda: self.revoked, refuse))
         return context
+
+
+class FetchedAuthority:
+    """The credentials of a client that has no files, but only the certificate that its token names."""
+
+    def __init__(self, pem: str) -> None:
+        self._trusted = [x509.load_pem_x509_certificate(pem.encode())]
+
+    def client(self, host: str, refuse: Callable[[str], None]) -> SSL.Context:
+        """See `Credentials.client`."""
+        context = _trusting(self._trusted)
+        cluster = cluster_named_by(self._trusted)
+        context.set_verify(SSL.VERIFY_PEER, partial(_is_node_at, host, cluster, lambda: None, refuse))
+        return context
+
+
+def _trusting(trusted: list[x509.Certificate]) -> SSL.Context:
+    context = SSL.Context(SSL.TLS_METHOD)
+    context.set_min_proto_version(SSL.TLS1_3_VERSION)
+    context.set_options(SSL.OP_NO_TICKET)
+    context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
+    context.set_mode(SSL.MODE_RELEASE_BUFFERS)  # an idle connection takes 34 KiB less
+    store = context.get_cert_store()
+    assert store is not None
+    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)  # an intermediate in ca.pem needs no root
+    for authority in trusted:
+        store.add_cert(crypto.X509.from_cryptography(authority))
+    return context
 
 
 @lru_cache(maxsize=1)  # every `status` asks, and finding the issuers verifies signatures

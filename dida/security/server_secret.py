@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dida.errors import UserError
 from dida.security.pinning import SECRET_PREFIX, pin_of_key, pinned_token, to_text
-from dida.security.tokens import BYTES, Token, digest_of
+from dida.security.proofs import digest_of
+from dida.security.tokens import BYTES, Token
 
 VARIABLE = "DIDA_SERVER_SECRET"
 FIRST_ROLES = ("worker", "runner", "admin")

@@ -1,7 +1,7 @@
 """Tokens: what a person or program shows instead of a certificate.
 
-The file has a line for each: the hash of the token, its role, its name, and the day until which it holds. So the
-file is not secret, and a token that is lost can only be replaced. It is copied to the machines, and read again when it
+The file has a line for each: the hash of the token, its role, its name, and the day until which it holds. So
+a token that is lost can only be replaced. It is copied to the machines, and read again when it
 has changed.
 """
 
@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import date
-from hashlib import sha256
+from datetime import date, timedelta
 from hmac import compare_digest
 from pathlib import Path
 from secrets import token_bytes
 
 from attrs import frozen
 
+from dida.addresses import is_transient
 from dida.errors import UserError
 from dida.permissions import OF_PEOPLE, Permission, granted
 from dida.security.files import Watched, alone_in, write
 from dida.security.pinning import pinned_token, to_text
+from dida.security.proofs import digest_of, proof_for, tag_of
 from dida.text import without_bom
 
 BYTES = 32
@@ -55,6 +56,14 @@ class Token:
     def role(self) -> str:
         return WORKER if self.is_for_workers else str(self.permission)
 
+    @property
+    def tag(self) -> str:
+        return tag_of(self.digest)
+
+    def listed(self) -> dict[str, str]:
+        """Return what `dida token list` shows."""
+        return {"name": self.name, "permission": self.role, "until": self.until}
+
     def __str__(self) -> str:
         return f"{self.digest} {self.role} {self.name} {self.until}"
 
@@ -62,9 +71,23 @@ class Token:
         return self.until == NEVER or day <= self.until
 
 
-def digest_of(secret: str) -> str:
-    """Return the hash under which a token is stored."""
-    return sha256(secret.encode("utf-8", "surrogateescape")).hexdigest()
+def last_day(today: date, days: int | None) -> str:
+    """Return the `until` of a token that is valid for so many days, or until it is revoked."""
+    return (today + timedelta(days=days)).isoformat() if days else NEVER
+
+
+def has_worker_token(lines: Iterable[str]) -> bool:
+    """Return True if one of a roster's lines has the role `worker`."""
+    return any(line.split()[1] == WORKER for line in lines)
+
+
+def lines_for_worker(line: str, worker: str) -> list[str]:
+    """Return a roster's line for the file of a `dida worker`: by its proof, and a worker token also by its tag."""
+    digest, rest = line.split(maxsplit=1)
+    lines = [f"{digest_of(proof_for(worker, digest))} {rest}"]
+    if has_worker_token([line]):
+        lines.append(f"{tag_of(digest)} {rest}")
+    return lines
 
 
 def parse(text: str, path: Path) -> tuple[Token, ...]:
@@ -89,8 +112,9 @@ def parse(text: str, path: Path) -> tuple[Token, ...]:
 class Tokens:
     """The tokens of one file, as it is now."""
 
-    def __init__(self, path: Path) -> None:
-        """UserError if the file can't be read."""
+    def __init__(self, path: Path, node: str = "") -> None:
+        """`node` is the id of the node that checks tokens. UserError if the file can't be read."""
+        self._worker = node if is_transient(node) else ""
         self._file = Watched(path, lambda text: parse(without_bom(text).decode(errors="replace"), path))
 
     @property
@@ -112,12 +136,24 @@ class Tokens:
         if len(secret) > MAX_TOKEN:
             return None
         digest, found = digest_of(secret), None
+        digests = [digest]
+        if self._worker:  # clients such as Prometheus send the token itself, not its proof
+            digests.append(digest_of(proof_for(self._worker, digest)))
         if not self._file.path.exists():
             return None  # whoever has removed it wants no token to count
         for token in self._file.value():  # to the end, whatever is found: the time tells nothing
-            if compare_digest(token.digest, digest) and token.holds(day):
+            if any(compare_digest(token.digest, each) for each in digests) and token.holds(day):
                 found = token
         return found
+
+    def worker_tags(self, day: str) -> frozenset[str]:
+        """Return the tags of the worker tokens that hold on that day."""
+        lines = self._file.value() if self._file.path.exists() else ()
+        valid = [token for token in lines if token.is_for_workers and token.holds(day)]
+        tags = {token.tag for token in valid}
+        if self._worker:  # see `lines_for_worker`
+            tags.update(token.digest for token in valid)
+        return frozenset(tags)
 
 
 def new(path: Path, permission: str, name: str, until: str = NEVER, pin: str = "") -> str:

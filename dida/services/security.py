@@ -48,9 +48,11 @@ def protect(options: Mapping[str, Any], name: str) -> None:
         from dida.security.tokens import Tokens
 
         file = os.environ.get(TOKENS)
-        tls.use(Credentials(folder, name), Tokens(Path(file)) if file else None)
+        tls.use(Credentials(folder, name), Tokens(Path(file), name) if file else None)
     elif os.environ.get(TOKENS):
         raise UserError("--tokens needs --tls: otherwise tokens would be sent in plain text")
+    else:
+        tls.ignore_token()
 
 
 def status() -> dict[str, object]:

@@ -191,6 +191,8 @@ class JoinCluster(Request, frozen=True, kw_only=True):
     signature: _Short
     follows_list: bool = False
     """True if its release follows changes to the list of servers."""
+    worker_tokens: bool = False
+    """True if its release can read a token file that has the role `worker`."""
     nonce: _Short = ""
     """What the machine answers when the server calls its name back. Without one, it is not called."""
 
