@@ -12,6 +12,7 @@ import click
 from dida.cli import connection, data
 from dida.cli.output import CONSOLE, as_table, emit, warn
 from dida.errors import Damaged
+from dida.security.variables import secret_from
 
 
 class _Backup(click.Group):
@@ -61,7 +62,7 @@ def create(dest: str, url: str | None, form: str) -> None:
     urls = connection.urls_of(url)
     with closing(Connections(renewing(Access.given()))) as connections:
         creation = Creation(Source(connections, urls), repository, Progress(show_progress))
-        manifest = creation.run(os.environ.get(PASSPHRASE, ""))
+        manifest = creation.run(secret_from(PASSPHRASE))
     line = f"saved {manifest.name} in {dest}: {contents(manifest)} ({creation.copied_bytes / 2**20:,.1f} MiB new)"
     emit(form, members(manifest) | {"copied_bytes": creation.copied_bytes}, lambda page: [line], [manifest.name])
     for warning in creation.warnings:
@@ -101,7 +102,7 @@ def verify(dest: str, at: str | None, form: str) -> None:
     from dida.backup.verification import WRONG_PASSPHRASE, verify_backups
     from dida.text import escape_controls
 
-    verdicts = list(verify_backups(Repository(dest), at, os.environ.get(PASSPHRASE, ""), Progress(show_progress)))
+    verdicts = list(verify_backups(Repository(dest), at, secret_from(PASSPHRASE), Progress(show_progress)))
     lines = [escape_controls(line) for verdict in verdicts for line in verdict.lines()]
     intact = [verdict.name for verdict in verdicts if verdict.ok]
     emit(form, {"backups": verdicts}, lambda page: lines, intact, rows="backups")

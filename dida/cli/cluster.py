@@ -24,6 +24,7 @@ from dida.project.locate import project_root
 from dida.project.state import running_pid
 from dida.protocols.clock import utc
 from dida.security.client import require_tls
+from dida.security.variables import drop_secret, secret_from
 from dida.supervisor.settings import given_flags
 from dida.wire.cluster import ROLES, WITH_NODES, Role
 from dida.wire.settings import parse_duration
@@ -72,7 +73,7 @@ def invite(role: Role, expires: str, form: str) -> None:
 
 @click.command(context_settings={"allow_extra_args": True})
 @click.argument("server", metavar="HOST:PORT")
-@click.argument("token", required=False, envvar=TOKEN)
+@click.argument("token", required=False)
 @local.host
 @local.label
 @local.worker_nodes
@@ -89,7 +90,9 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     from dida.cluster.invitations import Invitation
     from dida.supervisor import joining
 
-    token = cleaned("".join([token or "", *click.get_current_context().args]))  # a shell splits it at a line break
+    token = cleaned(
+        "".join([token or secret_from(TOKEN), *click.get_current_context().args])
+    )  # a shell splits it at a line break
     flags = given_flags(given)
     address = Address.parse(server)
     folder = Path(FOLDER).absolute()
@@ -117,7 +120,7 @@ def _become_up(flags: Mapping[str, Any], detach: bool) -> NoReturn:
     words = ["--detach"] * detach
     for name, value in flags.items():
         words += [f"--{name.replace('_', '-')}={each}" for each in (value if isinstance(value, tuple) else [value])]
-    os.environ.pop(TOKEN, None)
+    drop_secret(TOKEN)
     sys.stdout.flush()
     os.execv(sys.executable, [sys.executable, "-m", "dida.cli.main", "up", *words])  # noqa: S606
 

@@ -12,11 +12,12 @@ from pathlib import Path
 import click
 
 from dida.cli.connection import system, urls_of, with_form, with_url
-from dida.cli.output import emit, say
+from dida.cli.output import emit, say, warn
 from dida.cli.tokens import token as token  # its place in earlier releases
 from dida.errors import UserError
 from dida.protocols.clock import utc
 from dida.security.client import require_tls
+from dida.security.variables import SECRETS_FILE
 from dida.text import escape_controls
 
 FOLDER = Path("tls")
@@ -131,6 +132,9 @@ def secrets() -> None:
             os.fchmod(sys.stdout.fileno(), 0o600)
     for name, value in ServerSecret.generate().variables.items():
         click.echo(f"{name}={value}")
+    for sign, ignore_file in ((".git", Path(".gitignore")), ("Dockerfile", Path(".dockerignore"))):
+        if os.path.exists(sign) and not (ignore_file.is_file() and SECRETS_FILE.encode() in ignore_file.read_bytes()):
+            warn(f"add {SECRETS_FILE} to {ignore_file}", prefix="# dida: ")  # the file stays valid after 2>&1
 
 
 @click.command()

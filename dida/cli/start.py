@@ -14,6 +14,7 @@ from dida.cli.output import say
 from dida.errors import UserError
 from dida.project.config import CONFIG
 from dida.project.state import FOLDER
+from dida.security.variables import SECRETS_FILE
 from dida.wire.app import App
 
 SETTINGS = """# Settings for dida up. Its flags override them.
@@ -145,6 +146,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     """Create a project with a sample flow and its tests, or add DIDA to an existing one.
 
     Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
+    Beside a Dockerfile it also adds to .dockerignore.
     """
     from dida.cli.existing_project import app_of, is_existing_project
 
@@ -166,7 +168,9 @@ def init(folder: Path, celery: str | None = None) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(content, "utf-8")
         say(f"made     {path}")
-    _ignore(folder / ".gitignore", [FOLDER, f"/{data}", *(IGNORED if samples else ())])
+    _ignore(folder / ".gitignore", [FOLDER, f"/{data}", SECRETS_FILE, *(IGNORED if samples else ())])
+    if any((folder / name).exists() for name in ("Dockerfile", ".dockerignore")):
+        _ignore(folder / ".dockerignore", [FOLDER, SECRETS_FILE])
     if app.celery:
         _show_celery_settings(app)
     elif app.django:
@@ -216,7 +220,7 @@ def _data_directory(folder: Path) -> str:
 
 
 def _ignore(file: Path, patterns: list[str]) -> None:
-    """Append the patterns that a .gitignore lacks."""
+    """Append the patterns that a .gitignore or .dockerignore lacks."""
     before = file.read_bytes() if (existed := file.exists()) else b""
     present = {line.rstrip(b" /") for line in before.splitlines()}
     if new := [each.encode() for each in patterns if not present & {each.encode(), each.lstrip("/").encode()}]:

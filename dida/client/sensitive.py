@@ -7,15 +7,18 @@ import os
 import re
 from pathlib import Path
 
-from dida.permissions import OF_PEOPLE
+from dida.security.tokens import ROLES
+from dida.security.variables import SECRETS_FILE
 
 KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
 _HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
 _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
 """The header with the beginning of a key, also within a string."""
 _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
-_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}) ".encode())
-_TOKEN = re.compile(rb"[\w-]{43}\s*")
+_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(ROLES)}) ".encode())
+_TOKEN = re.compile(rb"(?:dida2\.[\w-]{43}\.)?[\w-]{43}\s*")
+_SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
+"""A server secret, or a token that names its authority."""
 _BACKUP_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
 _SQLITE = b"SQLite format 3\0"
 _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
@@ -32,6 +35,8 @@ def sensitive_file(path: Path, content: bytes) -> str:
         return "a private key"
     if not is_code and (path.name in ("token", "tokens") or _TOKEN_HASHES.match(content) or _TOKEN.fullmatch(content)):
         return "a token file"
+    if path.name == SECRETS_FILE or (not is_code and _SECRET.search(content)):
+        return "a file of secrets"
     return ""
 
 

@@ -17,6 +17,7 @@ from dida.client.own_package import with_project_as_dot
 from dida.client.sensitive import is_backup, is_data_directory, sensitive_file
 from dida.errors import BadRequest
 from dida.project.config import CONFIG, Project, load
+from dida.security.variables import SECRETS
 from dida.wire.app import APP, APP_FILE, App
 from dida.wire.bundles import MAX_FILES, MAX_UNPACKED, check_sizes
 from dida.wire.requirements import Line, Requirements, is_outside
@@ -95,6 +96,7 @@ class AppFiles:
         with _explained():
             self._gitignore = GitIgnore(self._project)
             named = {
+                **{os.environ.get(f"{name}_FILE"): "a file of secrets" for name in SECRETS},
                 os.environ.get("DIDA_TOKENS"): "a token file",
                 load(directory / CONFIG, Project).data: "the data directory",
                 app.env_file: "the env-file",

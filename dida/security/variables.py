@@ -9,6 +9,7 @@ from dida.errors import UserError
 MAX_BYTES = 4096
 SECRETS_FILE = "dida.env"
 """The usual name for the output of `dida secrets`."""
+SECRETS = ("DIDA_BACKUP_PASSPHRASE", "DIDA_JOIN_TOKEN", "DIDA_SERVER_SECRET", "DIDA_TOKEN")
 
 
 def secret_from(name: str) -> str:
@@ -32,9 +33,14 @@ def secret_from(name: str) -> str:
     return value
 
 
+def drop_secret(name: str) -> None:
+    """Remove both of a secret's variables from the environment."""
+    os.environ.pop(name, None)
+    os.environ.pop(f"{name}_FILE", None)
+
+
 def take_secret(name: str) -> str:
     """Return a secret and remove it from the environment, so that child processes do not inherit it."""
     value = secret_from(name)
-    os.environ.pop(name, None)
-    os.environ.pop(f"{name}_FILE", None)
+    drop_secret(name)
     return value

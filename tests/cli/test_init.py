@@ -61,7 +61,7 @@ def test_an_existing_project_gets_only_settings_that_fit(tmp_path, monkeypatch, 
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
     assert init(write(tmp_path, files)).app == app
     assert files_in(tmp_path) == {*files, "dida.toml", ".gitignore"}
-    assert (tmp_path / ".gitignore").read_text() == ".dida\n/data\n"
+    assert (tmp_path / ".gitignore").read_text() == ".dida\n/data\ndida.env\n"
 
 
 def test_django_without_settings_is_refused_before_anything_is_written(tmp_path, monkeypatch):
@@ -74,7 +74,7 @@ def test_the_users_own_data_and_gitignore_stay(tmp_path):
     write(tmp_path, PACKAGE | {"data/prices.csv": ""})
     (tmp_path / ".gitignore").write_bytes(b".dida/\r\n*.log")
     assert init(tmp_path).data == "dida-data"
-    assert (tmp_path / ".gitignore").read_bytes() == b".dida/\r\n*.log\r\n/dida-data\r\n"
+    assert (tmp_path / ".gitignore").read_bytes() == b".dida/\r\n*.log\r\n/dida-data\r\ndida.env\r\n"
     again = CliRunner().invoke(main, ["init", str(tmp_path)])
     assert (again.exit_code, "dida.toml exists already" in again.output) == (2, True)
 
