@@ -34,6 +34,7 @@ TIME_OF_DAY = {
     "dida.supervisor.duties",
     "dida.supervisor.running",  # certificates are due for renewal at a time of day
     "dida.client.membership",
+    "dida.client.worker_certificate",
     "dida.scheduler.node",
     "dida.services.node",  # status has it, so that clocks can be compared
     "dida.services.storage",
@@ -57,6 +58,7 @@ DATES = {
     "dida.cli.cluster",
     "dida.cli.deploy",
     "dida.cli.live",
+    "dida.cluster.exchange",
     "dida.cluster.registrar",
     "dida.django.arguments",
     "dida.django.results",
