@@ -28,6 +28,7 @@ COMMANDS = {
     "restart": ("restart",),
     "service": ("service",),
     "cluster": ("invite", "join", "remove", "leave"),
+    "worker": ("worker",),
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
     "live": ("logs", "stream", "published", "ask", "upgrade"),
@@ -42,12 +43,14 @@ COMMANDS = {
     "tokens": ("token",),
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
+LONG_RUNNING = ("up", "join", "server", "worker")
+"""The commands that can be the first process of a container."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
     "Runs": ("runs", "live", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),
-    "Cluster": ("cluster",),
+    "Cluster": ("cluster", "worker"),
     "Administration": ("backup", "data", "tokens", "protect"),
 }
 """The headings of `--help`, and the modules whose commands they list."""
@@ -131,6 +134,10 @@ class _Main(click.Group):
 )
 def main(tls: str | None) -> None:
     """Run Python functions across machines, with replicated state."""
+    if click.get_current_context().invoked_subcommand in LONG_RUNNING:
+        from dida.services.orphans import reap_orphans
+
+        reap_orphans()
     if tls:
         os.environ["DIDA_TLS"] = os.path.abspath(tls)
 

@@ -1,0 +1,1 @@
+"""The process of `dida worker`: one worker, which a container platform starts, probes and stops."""
