@@ -83,7 +83,10 @@ def _keeper(file: Path | None, url: str | None) -> Path | _Servers:
                 )
             return Path(TOKENS)
     urls = urls_of(url)
-    return _Servers(urls, renewing(Access.given()))
+    access = renewing(Access.given())
+    if access.context is None:
+        raise UserError("only an admin can manage a cluster's tokens: set DIDA_TOKEN to an admin's token")
+    return _Servers(urls, access)
 
 
 def _own_server(file: Path) -> _Servers | None:
