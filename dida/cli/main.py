@@ -28,6 +28,7 @@ COMMANDS = {
     "restart": ("restart",),
     "service": ("service",),
     "cluster": ("invite", "join", "remove", "leave"),
+    "server": ("server",),
     "worker": ("worker",),
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
@@ -50,7 +51,7 @@ SECTIONS = {
     "Runs": ("runs", "live", "retry", "queues"),
     "Records": ("records",),
     "Nodes": ("nodes",),
-    "Cluster": ("cluster", "worker"),
+    "Cluster": ("cluster", "server", "worker"),
     "Administration": ("backup", "data", "tokens", "protect"),
 }
 """The headings of `--help`, and the modules whose commands they list."""

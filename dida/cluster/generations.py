@@ -63,6 +63,9 @@ class Generations:
         from dida.cluster.invitations import has_signed
         from dida.security.authority import load
 
+        own = self.own().founding
+        if own and generation.founding and generation.founding != own:
+            raise Forbidden(f"{own} and {generation.founding} are different clusters with the same secret")
         if generation.rank <= self.highest().rank:
             return
         key = load(self._folder / "ca.pem").public_key()

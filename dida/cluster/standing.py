@@ -2,18 +2,27 @@
 
 This module is pure. `dida.supervisor.facts` reads the facts from a machine's files. The rules cover only what the
 machine knows by itself, so the servers can still refuse an action that is allowed here.
+
+`next_step` has the rules by which `dida server` founds or joins a cluster. tests/models/test_founding_model.py shows
+why each is needed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
+from typing import Literal
 
 from attrs import frozen
+from msgspec import Struct
 
 from dida.errors import DidaError, Forbidden, UserError
-from dida.wire.cluster import Role
+from dida.wire.backups import Generation
+from dida.wire.cluster import Role, Roster
+from dida.wire.servers import FOUNDING, ServerList
 
 REMOVED = "has been removed from the cluster: join again with a new invitation"
+_INVITE_AGAIN = "set DIDA_JOIN_TOKEN to a token from dida invite --role server"
 
 
 class Standing(Enum):
@@ -21,6 +30,8 @@ class Standing(Enum):
 
     ALONE = auto()
     """The machine is in no cluster."""
+    EMPTY = auto()
+    """The machine is a listed server whose volume has never been in a cluster."""
     JOINING = auto()
     """A join was interrupted, so the cluster may or may not have admitted the machine."""
     MEMBER = auto()
@@ -67,6 +78,11 @@ class Facts:
     """The path of the file that `dida leave` writes, if it exists."""
     has_own_system: bool = False
     """True if the project has records from outside the cluster, or the user asks for a temporary system."""
+    listed: tuple[str, ...] = ()
+    """The names in DIDA_SERVERS. Only `dida server` sets this fact and the following ones."""
+    has_records: bool = False
+    has_cluster_data: bool = False
+    """True if the data directory is marked as a cluster's, even though the membership may be gone."""
 
 
 IN_CLUSTER = frozenset({Standing.MEMBER, Standing.BEHIND})
@@ -91,6 +107,8 @@ def standing_of(facts: Facts) -> Standing:
     if facts.role is None:
         if facts.join_marker:
             return Standing.JOINING
+        if facts.listed and not facts.leave_marker and not facts.has_cluster_data:
+            return Standing.EMPTY
         return Standing.LEFT if facts.leave_marker and not facts.has_own_system else Standing.ALONE
     is_server = facts.role == "server"
     if is_server and facts.recovered_on is not None:  # the recovery has also revoked its key, which explains less
@@ -155,3 +173,134 @@ def _refusal(facts: Facts, standing: Standing, action: Action) -> DidaError:
 def no_cluster_error() -> UserError:
     """Return the error for a command that needs a membership."""
     return UserError("this machine is in no cluster: add [cluster] to dida.toml and run dida up, or run dida join")
+
+
+class Report(Struct, frozen=True):
+    """What one `dida server` tells another that has the same secret."""
+
+    name: str
+    incarnation: str
+    """A random id of the process."""
+    listed: tuple[str, ...]
+    volume: Literal["empty", "member", "used"]
+    """A used volume is neither empty nor able to admit others, such as that of a server that is joining."""
+    founding: str = ""
+    generation: tuple[int, str] = (0, "")
+    invitation: str = ""
+    """A member's invitation for the asker. There is none if the asker's name was removed."""
+
+
+Survey = Mapping[str, Report | str]
+"""Each other server's report, or the reason why it has given none."""
+
+
+@frozen
+class Start:
+    """The server starts its nodes."""
+
+
+@frozen
+class Found:
+    """The server founds a cluster, unless the blob store or the backups show that there has been one."""
+
+
+@frozen
+class Join:
+    """The server joins through any of these members."""
+
+    members: tuple[Report, ...]
+
+
+@frozen
+class Wait:
+    """The server asks the others again. The reason follows the word "waiting"."""
+
+    reason: str
+
+
+def report_of(facts: Facts, incarnation: str) -> Report:
+    """Return what a server with these facts says about its volume."""
+    if is_allowed(facts, Action.INVITE):
+        return Report(facts.name, incarnation, facts.listed, "member")
+    is_empty = standing_of(facts) is Standing.EMPTY and not facts.has_records
+    return Report(facts.name, incarnation, facts.listed, "empty" if is_empty else "used")
+
+
+def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool = False) -> Start | Found | Join | Wait:
+    """Return what `dida server` does after a survey. Raises DidaError if only an admin can help.
+
+    `previous` is the survey that the same process finished before it began this one. `is_invited` is True if an admin
+    has given the server an invitation.
+    """
+    standing = standing_of(facts)
+    if facts.role not in (None, "server"):
+        raise UserError(f"this directory is the {facts.role} {facts.name} of a cluster: give the server its own volume")
+    if standing is Standing.MEMBER:
+        return Start()
+    require(facts, Action.JOIN)
+    if standing is Standing.SUPERSEDED and not is_invited:
+        what = f"a newer generation of the cluster was recovered on {facts.recovered_on}"
+        raise Forbidden(f"{facts.name} has stopped, because {what}: give it an empty volume, or {_INVITE_AGAIN}")
+    if standing in (Standing.REMOVED, Standing.LEFT) and not is_invited:
+        raise _removed_error(facts.name)
+    members = [it for name, it in survey.items() if isinstance(it, Report) and (it.name, it.volume) == (name, "member")]
+    if members:
+        return _join_step(facts.name, members, is_invited)
+    obstacles = {name: _obstacle(name, survey.get(name), facts.listed) for name in facts.listed if name != facts.name}
+    awaited = ", ".join(f"{name} ({obstacle})" for name, obstacle in obstacles.items() if obstacle)
+    if standing is not Standing.EMPTY:
+        who = awaited or "a member"
+        return Wait(f"for {who}: this volume knows of a cluster already; if that is lost, see dida recover")
+    if awaited:
+        return Wait(f"for {awaited}")
+    if facts.name != facts.listed[0]:
+        return Wait(f"for {facts.listed[0]} to found the cluster")
+    # A survey takes time, in which a membership can move to a server that has answered already. If the same processes
+    # answer "empty" twice, there was a moment between the surveys at which all volumes were empty.
+    if survey != previous:
+        return Wait(f"for {', '.join(obstacles)} to confirm that there is no cluster yet")
+    return Found()
+
+
+def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -> str:
+    """Return why a server's answer does not permit a founding, or nothing if it does."""
+    if not isinstance(report, Report):
+        return report or "no answer"
+    if report.name != name:
+        return f"{report.name or 'another server'} answers at its address"
+    if report.listed != listed:
+        return f"it has another list, DIDA_SERVERS={','.join(report.listed)}"
+    return "" if report.volume == "empty" else "its volume is not empty"
+
+
+def _join_step(name: str, members: list[Report], is_invited: bool) -> Join | Wait:
+    if len({each.founding for each in members}) > 1:
+        names = ", ".join(f"{each.name} ({each.founding or 'no founding id'})" for each in members)
+        return Wait(f"for {names}, which belong to different clusters: stop the servers of the wrong one")
+    newest = max(each.generation for each in members)
+    current = tuple(each for each in members if each.generation == newest)
+    if not is_invited and not all(each.invitation for each in current):
+        raise _removed_error(name)
+    return Join(current)
+
+
+def _removed_error(name: str) -> Forbidden:
+    return Forbidden(f"{name} has been removed from the cluster: to add it again, {_INVITE_AGAIN}")
+
+
+def was_removed(name: str, servers: ServerList, roster: Roster, generation: Generation) -> bool:
+    """Return True if a server was taken out on purpose. Those that only a recovery has dropped may return."""
+    if name not in servers.former:
+        return False
+    keys = [(it.joined, key) for key, it in roster.members.items() if (it.name, it.role) == (name, "server")]
+    if not keys:  # It was removed before it had joined, or the recovery had no roster.
+        return not generation.number
+    joined, key = max(keys)
+    has_joined_since = int(joined) > generation.number
+    return has_joined_since or roster.removed.get(key, False) or name not in generation.former
+
+
+def awaited_for_majority(servers: ServerList, serving: Collection[str]) -> list[str]:
+    """Return the servers that a new cluster waits for, given the ids of the storage nodes that serve together."""
+    missing = [name for name in servers.names if f"s{servers.number_of(name)}" not in serving]
+    return missing if servers.version == FOUNDING and 2 * len(missing) >= len(servers.names) else []

@@ -47,6 +47,8 @@ class StateFolder:
     """The directory that `dida.cluster` maintains."""
     declared = _Entry(f"{MEMBERSHIP}/declared")
     """The queues and schedules that this machine has last applied to its cluster."""
+    formed = _Entry(f"{MEMBERSHIP}/formed")
+    """Exists once this server has seen a majority in the cluster that `dida server` has founded."""
     joining = _Entry("joining")
     """Exists until a join has finished."""
     left = _Entry("left")

@@ -86,4 +86,4 @@ def generation_of(folder: Path) -> Generation:
     from dida.cluster.generations import Generations  # most commands do not need it
 
     own = Generations(StateFolder(folder).membership).own()
-    return own if own.number else Generations(folder).own()
+    return own if own.number or own.founding else Generations(folder).own()

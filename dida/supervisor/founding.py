@@ -13,6 +13,7 @@ from msgspec import structs
 
 from dida.addresses import Address, is_loopback
 from dida.cluster.folder import MachineFolder
+from dida.cluster.generations import Generations
 from dida.errors import BadRequest, UserError, shown
 from dida.project.config import CONFIG, Project
 from dida.project.files import StateFolder
@@ -26,6 +27,8 @@ from dida.wire.settings import parse_duration
 
 MARKER = "cluster"
 """The file in a server's data directory that has the certificate of its cluster's authority."""
+FOUNDING_ID = "founding-id"
+"""The file beside it that tells apart the clusters whose authority comes from the same secret."""
 SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
 PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
@@ -109,8 +112,6 @@ def check_ports(layout: Layout, address: str) -> None:
 
 def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path, reporter: Reporter) -> None:
     """Raise UserError unless this machine may found a new cluster. `folder` is the project's `.dida`."""
-    from dida.disk.folder import storage_folders
-
     if name not in settings.servers:
         how = "give --host one of them, or join as a worker (dida invite --role worker)"
         raise UserError(f"{name} is not one of the servers ({', '.join(settings.servers)}): {how}")
@@ -125,12 +126,19 @@ def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path
     if (data / MARKER).exists():
         instead = f"to found a new cluster with these records instead, remove {data / MARKER}"
         raise UserError(f"{data} belongs to a cluster that this machine is no member of: {JOIN}; {instead}")
-    if len(storage_folders(data)) > 1 and not stopped_cleanly(folder):
-        how = "remove [cluster], run dida up and dida down, and add it again"
-        raise UserError(f"the last system here did not stop cleanly, so its nodes' records may differ: {how}")
+    check_clean_stop(data, folder)
     for each in others:
         if address_of(each.host) is None:
             reporter.warn(f"the name {each.host} does not resolve: correct it in {CONFIG} before another machine joins")
+
+
+def check_clean_stop(data: Path, folder: Path) -> None:
+    """Raise UserError if the records of an earlier one-machine system cannot be those of a new cluster."""
+    from dida.disk.folder import storage_folders
+
+    if len(storage_folders(data)) > 1 and not stopped_cleanly(folder):
+        how = "remove [cluster], run dida up and dida down, and add it again"
+        raise UserError(f"the last system here did not stop cleanly, so its nodes' records may differ: {how}")
 
 
 def _answers(address: Address) -> bool:
@@ -161,6 +169,15 @@ def mark(data: Path, machine: MachineFolder) -> None:
     if not (data / MARKER).exists():
         data.mkdir(parents=True, exist_ok=True)
         write(data / MARKER, (machine.path / "ca.pem").read_bytes())
+    founding_id = Generations(machine.path).own().founding
+    if founding_id != founding_of(data):
+        write(data / FOUNDING_ID, founding_id.encode())
+
+
+def founding_of(data: Path) -> str:
+    """Return the founding id with which a data directory is marked, if any."""
+    path = data / FOUNDING_ID
+    return path.read_text(errors="replace") if path.exists() else ""
 
 
 def found(machine: MachineFolder, name: str, settings: ClusterSettings, project: Project, reporter: Reporter) -> None:

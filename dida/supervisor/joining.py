@@ -34,7 +34,7 @@ from dida.supervisor.call_back import answering
 from dida.supervisor.generations import Exchange, node_folders
 from dida.supervisor.layout import in_cluster
 from dida.supervisor.reporter import Reporter
-from dida.supervisor.settings import REMEMBERED, options_of, settings
+from dida.supervisor.settings import REMEMBERED, options_of, settings, worker_count
 from dida.wire.backups import ExchangeGeneration, Generation
 from dida.wire.cluster import ClusterSettings, Role
 from dida.wire.messages import expect_ok
@@ -137,7 +137,7 @@ def _enrol(
     is_new_server = role == "server" and name not in said.servers
     if role == "server" or name not in said.servers:  # else the server says what is wrong
         cluster = ClusterSettings(said.servers, said.ports, 0, numbered=said.numbered)
-        founding.check_ports(in_cluster(cluster, name, role, project.worker_nodes), address)
+        founding.check_ports(in_cluster(cluster, name, role, worker_count(project, flags)), address)
     will_listen = role == "server" or (project.worker_nodes > 0 and name not in said.servers)
     with _replacing(folder) as new:
         with answering(address, said.ports.for_call_back(role)) if will_listen else nullcontext("") as nonce:
@@ -188,7 +188,7 @@ def _adopt_generation(new: MachineFolder, old: MachineFolder, server: Address, d
     """Give a machine that has just joined its server's generation, and set aside the data of any other."""
     with closing(membership.peers_of(new)) as peers:
         generation, _ = Exchange(new, peers).ask(server)
-    if not generation.number:
+    if not generation.number and not generation.founding:
         return
     Generations(new.path).adopt(generation)
     if new.machine.role == "server" and Generations(old.path).own().rank != generation.rank:

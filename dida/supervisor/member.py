@@ -18,7 +18,8 @@ from dida.security.client import Access
 from dida.supervisor import facts, founding
 from dida.supervisor.layout import Layout, in_cluster
 from dida.supervisor.reporter import Reporter
-from dida.supervisor.settings import OF_ONE_MACHINE, REMEMBERED
+from dida.supervisor.server.names import address_to_bind
+from dida.supervisor.settings import LISTED, OF_ONE_MACHINE, REMEMBERED, worker_count
 from dida.supervisor.store_owner import check_unclaimed
 from dida.wire.cluster import ClusterSettings
 
@@ -44,8 +45,10 @@ class Member:
             self.name = machine.name
             self._settings = self._updated(machine)
         role = "server" if machine is None else machine.role
-        self.layout: Layout = in_cluster(self._settings, self.name, role, project.worker_nodes)
+        self.layout: Layout = in_cluster(self._settings, self.name, role, worker_count(project, flags))
         self.address = founding.listening_address(self.name, self._settings.servers)
+        if LISTED in flags:
+            self.address = address_to_bind(self.name, tuple(flags[LISTED])) or self.address
 
     @property
     def listen(self) -> str:

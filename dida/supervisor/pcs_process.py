@@ -122,7 +122,7 @@ class PcsProcess:
         while True:
             each_turn()
             try:
-                self._replace_dead_pcs()
+                self.replace_dead_pcs()
                 if (table := self.control.table(number, 1.0, patient=False)).number == number:
                     continue
                 number, status = table.number, self.control.ask(Status())
@@ -143,7 +143,8 @@ class PcsProcess:
                     self._reporter.warn(line)
                 on_data_loss()
 
-    def _replace_dead_pcs(self) -> None:
+    def replace_dead_pcs(self) -> None:
+        """Start another PCS if this one has died."""
         if self._process is None or (status := self._process.poll()) is None:
             return
         self._close_input()

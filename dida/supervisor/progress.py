@@ -1,4 +1,4 @@
-"""Tells the user what a command is waiting for while an application is imported."""
+"""Tells the user what a command is waiting for."""
 
 from __future__ import annotations
 
@@ -41,3 +41,19 @@ def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Repo
         ended.set()
         if app is not None:
             thread.join(1)
+
+
+class WaitingNotice:
+    """Prints the reason for a wait whenever it changes, and repeats it now and then."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+        self._reason = ""
+        self._shown_at = 0.0
+
+    def show(self, reason: str) -> None:
+        """Print the reason if that is due."""
+        if reason != self._reason or monotonic() >= self._shown_at + INTERVAL:
+            self._reporter.say(f"waiting  {reason}")
+            self._reason = reason
+            self._shown_at = monotonic()

@@ -1,4 +1,4 @@
-"""The life of `dida up`, from the start of its nodes to their end."""
+"""The life of `dida up` and `dida server`, from the start of its nodes to their end."""
 
 from __future__ import annotations
 
@@ -39,8 +39,9 @@ from dida.supervisor.reporter import Reporter
 from dida.supervisor.restarting import restart_workers
 from dida.supervisor.roster import CopyServerList
 from dida.supervisor.scripted import Puppetmaster
-from dida.supervisor.settings import fixed_part
-from dida.supervisor.stopping import DISCARDED
+from dida.supervisor.server.majority import await_majority, is_forming
+from dida.supervisor.settings import LISTED, fixed_part
+from dida.supervisor.stopping import DISCARDED, interrupt
 from dida.supervisor.store_owner import Claim
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ class Supervisor:
         pcs = PcsProcess(layout.pcs, self._logs, words, _environment(certificate), certificate, self._reporter)
         with self._until_interrupted(lambda: _stop(pcs, HURRIED, self._reporter)) as interruptible:
             interruptible()
-            self._start(pcs, layout)
+            self._start_pcs(pcs, layout)
+            pcs.control.start(layout, layout.nodes, self._options)
             pcs.control.await_ready(layout.nodes, app=project.app)
             store_system_name(self._folder, project.data)  # a new data directory exists by now
             self._warnings = pcs.control.check_imports(layout.nodes, project.app)
@@ -150,7 +152,17 @@ class Supervisor:
                 while renewal.prepare_start(time_of_day()):
                     sleep(renewal.interval)
             upkeep = self._start_upkeep(folder, state)
-            self._start(pcs, layout)
+
+            def each_turn() -> None:
+                upkeep.check()
+                pcs.publish(self._duties.problems())
+
+            self._start_pcs(pcs, layout)
+            first = layout.of_role("storage") if is_forming(folder) else []
+            if first:
+                pcs.control.start(layout, first, self._options)
+                await_majority(folder, pcs, first[0].id, each_turn, self._reporter)
+            pcs.control.start(layout, [node for node in layout.nodes if node not in first], self._options)
             for node in pcs.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
                 self._reporter.say(
                     f"waiting  {node.id} serves once it has the records, and a majority of the servers is running"
@@ -161,11 +173,6 @@ class Supervisor:
             self._declare_changes(machine, state)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}
             self._announce(state, browser, [name for name in machine.settings.servers if name not in joined])
-
-            def each_turn() -> None:
-                upkeep.check()
-                pcs.publish(self._duties.problems())
-
             pcs.watch(each_turn, lambda: None)
 
     def _start_upkeep(self, folder: MachineFolder, state: SystemState) -> Upkeep:
@@ -204,11 +211,10 @@ class Supervisor:
             return
         duty.answered.wait(STORAGE_PATIENCE)
 
-    def _start(self, pcs: PcsProcess, layout: Layout) -> None:
+    def _start_pcs(self, pcs: PcsProcess, layout: Layout) -> None:
         self._reporter.say(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
         pcs.start_pcs()
         self._reporter.say(f"pcs      started at {layout.pcs.address}")
-        pcs.control.start(layout, layout.nodes, self._options)
 
     @contextmanager
     def _until_interrupted(self, stop: Callable[[], list[str]]) -> Iterator[Callable[[], None]]:
@@ -223,7 +229,7 @@ class Supervisor:
             nonlocal can_stop
             can_stop = True
             for number in numbers:
-                signal.signal(number, signal.default_int_handler)
+                signal.signal(number, interrupt)
             if early:
                 raise KeyboardInterrupt
 
@@ -280,6 +286,17 @@ class Supervisor:
     def _announce(self, state: SystemState, browser: bool, absent: Sequence[str] | None = None) -> None:
         """Say what to do next, and record the system. `absent` are the servers of a cluster that have not joined."""
         _report_data(self._project.data, self._folder, self._reporter)
+        if LISTED in self._flags:
+            self._reporter.say(f"started  the dashboard is at {state.http}")
+        else:
+            self._say_next_steps(state, absent)
+        self._print_warnings()
+        self._start_backups(state)
+        self._record(state)
+        if browser and state.http:
+            webbrowser.open(state.http)
+
+    def _say_next_steps(self, state: SystemState, absent: Sequence[str] | None) -> None:
         self._reporter.say("")
         self._reporter.say("Next, in another terminal in this folder:")
         for command, what in self._first_steps(state) if absent is None else _steps_in_cluster(state, absent):
@@ -287,11 +304,6 @@ class Supervisor:
         if state.http:
             self._reporter.say(f"Dashboard: {state.http}")
         self._reporter.say("Ctrl-C stops the system." if absent is None else "Ctrl-C stops this machine's nodes.")
-        self._print_warnings()
-        self._start_backups(state)
-        self._record(state)
-        if browser and state.http:
-            webbrowser.open(state.http)
 
     def _print_warnings(self) -> None:
         while self._warnings:

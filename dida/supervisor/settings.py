@@ -11,7 +11,7 @@ from msgspec import structs
 
 from dida.cluster.folder import Machine
 from dida.errors import UserError
-from dida.project.config import CLUSTER_DATA, CONFIG, Project, load, resolved
+from dida.project.config import CLUSTER_DATA, CONFIG, Cluster, Project, load, resolved
 from dida.project.files import FOLDER, StateFolder
 from dida.project.state import generation_of
 from dida.supervisor.node_options import ROLES, node_options
@@ -22,6 +22,8 @@ HAND_OVER = 5
 """Seconds for which a server's storage node waits for others to take over. It has a disk, and they may be too few."""
 REMEMBERED = ("worker_nodes", "operators", "data", "restart", "label")
 """The flags that a cluster's machine keeps, so that plain `dida up` starts it the same way."""
+LISTED = "servers"
+"""The entry of the flags that has DIDA_SERVERS. Only `dida server` sets it."""
 
 
 def given_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
@@ -39,6 +41,11 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     project = load(Path(CONFIG), Project, inherited)
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
+    if LISTED in flags:
+        project = _without_application(project)
+        if machine is None:
+            cluster = structs.replace(project.cluster or Cluster(), servers=tuple(flags[LISTED]))
+            project = structs.replace(project, cluster=cluster)
     if "label" in flags:
         project = structs.replace(project, worker=project.worker | {"label": list(filter(None, flags["label"]))})
     data, operators = (path and os.path.expanduser(path) for path in (project.data, project.operators))
@@ -57,6 +64,18 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     if "host" in flags:
         raise UserError(f"--host is for clusters: add [cluster] to {CONFIG}")
     return project
+
+
+def _without_application(project: Project) -> Project:
+    """Leave an application, with its queues and schedules, to the workers that share its `dida.toml`."""
+    if project.app is None:
+        return structs.replace(project, operators=None)
+    return structs.replace(project, app=None, operators=None, queues={}, schedules={})
+
+
+def worker_count(project: Project, flags: Mapping[str, Any]) -> int:
+    """Return the number of workers on a cluster's machine."""
+    return 0 if LISTED in flags else project.worker_nodes
 
 
 def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,12 @@ STOP_TIMEOUT = 120.0
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
+def interrupt(number: int, frame: object) -> None:
+    """Handle the signal that stops a supervisor. A repeated SIGTERM must not interrupt the stop itself."""
+    signal.signal(signal.SIGTERM, lambda number, frame: None)
+    raise KeyboardInterrupt
+
+
 def _control_of(folder: Path, reporter: Reporter) -> Control | None:
     from dida.supervisor.control import Control
 

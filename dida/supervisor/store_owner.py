@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+
+from dida.backup.repository import Repository
 from dida.blobs.files import Directory, Files, check_mounted
 from dida.blobs.objects import Bucket
 from dida.cluster.folder import MachineFolder
-from dida.errors import DidaError, UserError
-from dida.supervisor.duties import Duty
+from dida.errors import DidaError, Unavailable, UserError
+from dida.project.config import Project
+from dida.supervisor.duties import Duty, describe
 from dida.supervisor.reporter import Reporter
 from dida.text import escape_controls
 
@@ -47,15 +51,13 @@ def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None
     A founder that lists its servers has found them all silent, and may be restoring by hand. It is only warned.
     """
     try:
-        note = _files(place).open(OWNER)
+        servers = _owner(place)
     except DidaError:
         if lists_servers:
             return
         raise
-    if note is None:
+    if servers is None:
         return
-    with note:
-        servers = escape_controls(note.read(MAX_BYTES).decode(errors="replace"))
     what = f"the blob store {place} belongs to the cluster of {servers}"
     if not lists_servers:
         instead = (
@@ -65,3 +67,46 @@ def check_unclaimed(place: str, lists_servers: bool, reporter: Reporter) -> None
     reporter.warn(
         f"{what}: if that still exists, stop this new cluster, which deletes unknown blobs, and use dida join"
     )
+
+
+def check_no_earlier_cluster(project: Project) -> None:
+    """Raise DidaError if the blob store or the backup destination names a cluster, or cannot be read."""
+    places = (
+        ("blob store", project.blobs, _owner),
+        ("backup destination", project.backup.to if project.backup else None, _owner_of_backups),
+    )
+    for what, place, owner in places:
+        try:
+            servers = owner(place) if place else None
+        except (DidaError, OSError) as problem:
+            raise Unavailable(
+                f"no cluster is founded while the {what} cannot be read ({describe(problem)}): correct that, and run"
+                " dida recover if there has been a cluster"
+            ) from None
+        if servers is not None:
+            raise UserError(
+                f"the servers' volumes are empty, but the {what} {place} belongs to the cluster of {servers}: mount"
+                f" its volumes, or run dida recover; for a new cluster, choose another {what}"
+            )
+
+
+def _owner(place: str) -> str | None:
+    note = _files(place).open(OWNER)
+    if note is None:
+        return None
+    with note:
+        return escape_controls(note.read(MAX_BYTES).decode(errors="replace"))
+
+
+def _owner_of_backups(place: str) -> str | None:
+    repository = Repository(place)
+    if "://" not in place:
+        try:
+            os.listdir(repository.where)
+        except FileNotFoundError:  # The first backup creates it.
+            return None
+    for name in reversed(repository.names()):
+        cluster = repository.manifest(name).setup.cluster
+        if cluster is not None:
+            return ", ".join(cluster.servers)
+    return None

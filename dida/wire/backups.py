@@ -10,6 +10,8 @@ from dida.permissions import Permission
 from dida.wire.cluster import ClusterSettings, Roster
 from dida.wire.messages import Counter, Name, Request
 
+FOUNDING_PREFIX = "cluster-"
+
 
 class Generation(Struct, frozen=True):
     """The life of a system since its last recovery. One that was never recovered has the defaults."""
@@ -34,6 +36,11 @@ class Generation(Struct, frozen=True):
     def rank(self) -> tuple[int, str]:
         """The key by which generations are compared."""
         return self.number, self.tie_break
+
+    @property
+    def founding(self) -> str:
+        """The random id of a cluster that `dida server` has founded. Any other is identified by its authority."""
+        return self.system if self.system.startswith(FOUNDING_PREFIX) else ""
 
 
 class Setup(Struct, frozen=True):

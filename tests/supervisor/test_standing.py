@@ -91,7 +91,8 @@ def prepare(cluster, tmp_path, monkeypatch):
 
 
 def test_the_table_has_every_standing():
-    assert {row[0] for row in ROWS.values()} == {each.name for each in Standing}
+    """Only `dida server` knows the empty standing, which test_server.py covers."""
+    assert {row[0] for row in ROWS.values()} == {each.name for each in Standing if each is not Standing.EMPTY}
 
 
 @pytest.mark.parametrize("files", ROWS)

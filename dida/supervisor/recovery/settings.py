@@ -21,6 +21,7 @@ from dida.project.config import CLUSTER_DATA, CONFIG, Project, load
 from dida.project.files import StateFolder
 from dida.security.client import require_tls
 from dida.supervisor import founding
+from dida.supervisor.server.names import SERVERS, find_own_name, listed_servers
 from dida.wire.backups import Setup
 from dida.wire.cluster import ClusterSettings, Ports
 
@@ -94,6 +95,8 @@ def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, 
         raise UserError(f"the backup has blobs: set blobs in {CONFIG} to a bucket or a shared directory")
     name = ""
     if cluster is not None:
+        if host is None and machine is None and os.environ.get(SERVERS):
+            host = find_own_name(listed_servers())
         name = founding.own_name(host or (machine.name if machine else None), cluster.servers)
         founding.listening_address(name, (name,))
         cluster = structs.replace(cluster, ports=_ports(project, cluster.ports, keeps_identity))

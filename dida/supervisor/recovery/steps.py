@@ -41,6 +41,7 @@ from dida.supervisor.recovery import choice, identity
 from dida.supervisor.recovery.lost_blobs import LostBlobs
 from dida.supervisor.recovery.settings import Target, is_elsewhere, target_of
 from dida.supervisor.reporter import Reporter
+from dida.supervisor.server.names import SERVERS
 from dida.supervisor.settings import settings
 from dida.wire.backups import Generation, Secrets, Setup
 
@@ -204,7 +205,8 @@ def _write_storage(
     overdue = restoring.overdue_timers(ghost.state, time_of_day())
     if overdue:
         reporter.say(f"timers   {overdue:,} overdue: sleeps, timeouts, delayed runs and schedules are due at dida up")
-    cluster = str(target.project.storage.get("cluster", "dida"))
+    inherited = target.cluster.defaults.get("storage", {}) if target.cluster else {}
+    cluster = str((inherited | target.project.storage).get("cluster", "dida"))
     owner = {"id": f"s{replica}", "replica": replica, "cluster": cluster, "shard": shard}
     restoring.write_storage(ghost, data / f"s{replica}", owner)
 
@@ -254,5 +256,8 @@ def _say_consequences(saved: float, reporter: Reporter) -> None:
 
 
 def _say_next(target: Target, reporter: Reporter) -> None:
+    if target.cluster and os.environ.get(SERVERS):
+        reporter.say("recovered: dida server starts from this volume, and servers with empty volumes join it")
+        return
     more = ", and add servers with dida invite --role server" if target.cluster else ""
     reporter.say(f"recovered: run dida up{more}")

@@ -1,0 +1,52 @@
+"""`dida server`: one server of a cluster whose processes a platform starts."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from dida.cli.join_token import cleaned
+from dida.cli.output import CONSOLE
+from dida.project.files import FOLDER
+from dida.security.client import require_tls
+from dida.security.variables import take_secret
+from dida.supervisor.stopping import interrupt
+
+CLIENT_TOKENS = ("DIDA_TOKEN", "DIDA_WORKER_TOKEN", "DIDA_RUNNER_TOKEN", "DIDA_ADMIN_TOKEN")
+"""The nodes must not inherit these from a server that was given all of `dida.env`."""
+
+
+@click.command()
+def server() -> None:
+    """Run one server of a cluster, as in a container.
+
+    Give every server the same DIDA_SERVERS (their host names, separated by commas) and DIDA_SERVER_SECRET (from dida
+    secrets). They found or join the cluster by themselves, and run no workers. DIDA_HOST says which of them this is.
+
+    State is kept in the working directory. Port 10001 answers /healthz and /readyz.
+    """
+    with suppress(KeyboardInterrupt):
+        signal.signal(signal.SIGTERM, interrupt)
+        try:
+            _serve()
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+
+def _serve() -> None:
+    require_tls()
+    from dida.security.server_secret import VARIABLE, ServerSecret
+    from dida.supervisor.server.names import listed_servers
+    from dida.supervisor.server.serving import serve
+
+    servers = listed_servers()
+    secret = ServerSecret(take_secret(VARIABLE))
+    invitation = cleaned(take_secret("DIDA_JOIN_TOKEN"))
+    for name in CLIENT_TOKENS:
+        os.environ.pop(name, None)
+        os.environ.pop(f"{name}_FILE", None)
+    serve(Path(FOLDER).absolute(), servers, secret, invitation, CONSOLE)

@@ -1,0 +1,1 @@
+"""What `dida server` adds to the supervisor: it founds or joins its cluster unattended, and answers probes."""

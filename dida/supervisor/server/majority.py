@@ -1,0 +1,48 @@
+"""Keeps a new cluster from taking work while its founder has the only copy of the records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dida.cluster.folder import MachineFolder
+from dida.cluster.generations import Generations
+from dida.cluster.standing import awaited_for_majority
+from dida.errors import DidaError
+from dida.pcs.messages import Tell
+from dida.project.files import StateFolder
+from dida.protocols.clock import sleep
+from dida.security.files import write
+from dida.supervisor.control import Control
+from dida.supervisor.pcs_process import PcsProcess
+from dida.supervisor.progress import WaitingNotice
+from dida.supervisor.reporter import Reporter
+
+INTERVAL = 0.2
+
+
+def is_forming(folder: MachineFolder) -> bool:
+    """Return True if `dida server` has founded this server's cluster, and the server has yet to see a majority."""
+    if folder.machine.role != "server" or StateFolder(folder.path.parent).formed.exists():
+        return False
+    return bool(Generations(folder.path).own().founding)
+
+
+def await_majority(
+    folder: MachineFolder, pcs: PcsProcess, storage_id: str, each_turn: Callable[[], None], reporter: Reporter
+) -> None:
+    """Wait until this server's storage node serves together with those of a majority."""
+    notice = WaitingNotice(reporter)
+    while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):
+        notice.show(f"for {', '.join(awaited)}: the cluster takes work once a majority of its servers has joined")
+        each_turn()
+        pcs.replace_dead_pcs()
+        sleep(INTERVAL)
+    write(StateFolder(folder.path.parent).formed, b"")
+
+
+def _serving(control: Control, storage_id: str) -> list[str]:
+    try:
+        status = control.ask(Tell(storage_id, "status", deadline=2))
+    except DidaError:  # The node is still starting, and its log says if it cannot.
+        return []
+    return list(status["alive"]) if status.get("ready") else []

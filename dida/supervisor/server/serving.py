@@ -1,0 +1,80 @@
+"""The life of `dida server`: it becomes a member, and then runs the same supervisor as `dida up`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from dida.addresses import Address
+from dida.cluster.folder import MachineFolder
+from dida.cluster.standing import Report
+from dida.pcs.data_root import check_data_root
+from dida.project.config import CONFIG
+from dida.project.files import StateFolder
+from dida.project.state import claim, refuse_second_system
+from dida.security import authority
+from dida.security.server_secret import ServerSecret
+from dida.supervisor import founding
+from dida.supervisor.member import Member
+from dida.supervisor.pcs_process import end_leftovers
+from dida.supervisor.reporter import Reporter
+from dida.supervisor.review import check_blob_store, review
+from dida.supervisor.running import Supervisor
+from dida.supervisor.server.bootstrap import Bootstrap
+from dida.supervisor.server.logs import relaying_logs
+from dida.supervisor.server.names import address_to_bind, find_own_name
+from dida.supervisor.server.port import Cipher, ServerPort, inquire
+from dida.supervisor.server.volume import Volume
+from dida.supervisor.settings import LISTED, options_of, settings
+
+
+def serve(folder: Path, servers: tuple[str, ...], secret: ServerSecret, invitation: str, reporter: Reporter) -> None:
+    """Run the server whose `.dida` is `folder` until it is interrupted. Raises DidaError."""
+    refuse_second_system(folder)
+    files = StateFolder(folder)
+    flags = {LISTED: servers}
+    machine = MachineFolder(files.membership).read()
+    project = settings(flags, machine)
+    review(project, Path(CONFIG), reporter)
+    options_of(project, folder.parent, in_cluster=True)  # An invalid option must not become the cluster's default.
+    check_data_root(project.data)
+    ports = (machine.settings if machine else founding.settings_of(project)).ports
+    port = ports.pcs + 1
+    name = find_own_name(servers, machine.name if machine else "")
+    volume = Volume(folder, Path(project.data or ""), servers, name or "")
+    cipher = Cipher(secret)
+    has_claimed = False  # Until then, the record of the system may be that of a process that was killed.
+
+    def is_ready() -> bool:
+        return has_claimed and files.system.exists()
+
+    def ask(server: str) -> Report | str:
+        return inquire(Address(server, port), volume.name, cipher)
+
+    with closing(ServerPort(address_to_bind(name, servers), port, cipher, volume.report, is_ready)):
+        Bootstrap(volume, project, flags, secret, ports.pcs, ask, reporter, invitation).run()
+        if not secret.is_authority(authority.load(files.membership / "ca.pem")):
+            reporter.warn(
+                "note: this cluster's keys do not come from DIDA_SERVER_SECRET, so it refuses the tokens that"
+                " dida secrets has printed with it: use dida token new on a server"
+            )
+        with claim(folder) as lock:
+            has_claimed = True
+            print(os.getpid(), file=lock, flush=True)
+            _supervise(files, flags, reporter)
+
+
+def _supervise(files: StateFolder, flags: Mapping[str, Any], reporter: Reporter) -> None:
+    membership = MachineFolder(files.membership)
+    project = settings(flags, membership.machine)
+    check_blob_store(project, membership)
+    member = Member(files.path, project, flags, reporter)
+    options = options_of(project, files.path.parent, in_cluster=True, listen=member.listen)
+    supervisor = Supervisor(files.path, project, flags, options, reporter)
+    end_leftovers(files.logs)
+    layout = member.with_free_ports()
+    with relaying_logs(files.logs, ["pcs", *(node.id for node in layout.nodes)], reporter):
+        supervisor.supervised(layout, member, browser=False)

@@ -1,0 +1,59 @@
+"""What a server's volume says, to the server itself and to the others that ask."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from pathlib import Path
+from secrets import token_hex
+
+from attrs import evolve
+from msgspec import structs
+
+from dida.cluster import standing
+from dida.cluster.folder import MachineFolder
+from dida.cluster.generations import Generations
+from dida.cluster.registrar import Registrar
+from dida.cluster.standing import Action, Facts, Report
+from dida.disk.folder import storage_folders
+from dida.project.files import StateFolder
+from dida.protocols.clock import utc
+from dida.supervisor.facts import facts_for
+from dida.supervisor.founding import MARKER
+
+INVITATION_LIFETIME = timedelta(minutes=5)
+
+
+class Volume:
+    """The `.dida` and the data directory of a server. Any thread may use it, since it reads the files each time."""
+
+    def __init__(self, folder: Path, data: Path, servers: tuple[str, ...], name: str = "") -> None:
+        self.folder = folder
+        self.data = data
+        self.servers = servers
+        self.name = name
+        """The server's name, once it is known."""
+        self.membership = MachineFolder(StateFolder(folder).membership)
+        self.incarnation = token_hex(8)
+
+    def facts(self) -> Facts:
+        """Return the facts for `dida.cluster.standing`. Raises UserError."""
+        facts = facts_for(self.folder, Action.UP)
+        return evolve(
+            facts,
+            name=facts.name or self.name,
+            listed=self.servers,
+            has_records=bool(storage_folders(self.data)),
+            has_cluster_data=(self.data / MARKER).exists(),
+        )
+
+    def report(self, asker: str) -> Report:
+        """Return the answer to a server that has the secret. A member invites it, unless its name was removed."""
+        report = standing.report_of(self.facts(), self.incarnation)
+        if report.volume != "member":
+            return report
+        servers = self.membership.machine.settings.server_list
+        generation = Generations(self.membership.path).own()
+        invitation = ""
+        if not standing.was_removed(asker, servers, self.membership.roster(), generation):
+            invitation = Registrar(self.membership).invite("server", utc() + INVITATION_LIFETIME)
+        return structs.replace(report, founding=generation.founding, generation=generation.rank, invitation=invitation)
