@@ -39,7 +39,7 @@ from dida.supervisor.reporter import Reporter
 from dida.supervisor.restarting import restart_workers
 from dida.supervisor.roster import CopyServerList
 from dida.supervisor.scripted import Puppetmaster
-from dida.supervisor.server.majority import await_majority, is_forming
+from dida.supervisor.server.majority import await_catching_up, await_majority, is_forming
 from dida.supervisor.settings import LISTED, fixed_part
 from dida.supervisor.stopping import DISCARDED, interrupt
 from dida.supervisor.store_owner import Claim
@@ -167,6 +167,8 @@ class Supervisor:
                 self._reporter.say(
                     f"waiting  {node.id} serves once it has the records, and a majority of the servers is running"
                 )
+                if LISTED in self._flags:
+                    await_catching_up(folder, pcs, node.id, each_turn, self._reporter)
             # A slow import must not stop this machine, which the others need.
             self._warnings = pcs.control.check_imports(layout.nodes, self._project.app, strict=False)
             upkeep.check()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -107,7 +108,7 @@ class Bootstrap:
             except (UserError, Forbidden):
                 raise
             except DidaError as problem:
-                errors.append(f"{member.name} ({plain(problem)})")
+                errors.append(f"{member.name} ({_reason(problem)})")
             else:
                 return None
         return Wait(f"to join through {' or '.join(errors)}")
@@ -138,3 +139,8 @@ class Bootstrap:
 def _cluster_of_records(data: Path) -> str:
     folders = storage_folders(data)
     return str(json.decode((folders[0] / IDENTITY).read_bytes()).get("cluster", "dida")) if folders else ""
+
+
+def _reason(problem: DidaError) -> str:
+    """Return why a join has failed, without the advice for those who run `dida join` by hand."""
+    return re.sub(r": (check the name|give (another )?--host|run dida join|use the line).*", "", plain(problem))

@@ -1,9 +1,12 @@
-"""Keeps a new cluster from taking work while its founder has the only copy of the records."""
+"""The waits of a starting server for the storage: for a new cluster's majority, and for its own copy of the records."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 
+from dida.addresses import Address
+from dida.client.membership import TIMEOUT, Peers, peers_of
 from dida.cluster.folder import MachineFolder
 from dida.cluster.generations import Generations
 from dida.cluster.standing import awaited_for_majority
@@ -16,6 +19,7 @@ from dida.supervisor.control import Control
 from dida.supervisor.pcs_process import PcsProcess
 from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter
+from dida.wire.messages import Status
 
 INTERVAL = 0.2
 
@@ -33,11 +37,35 @@ def await_majority(
     """Wait until this server's storage node serves together with those of a majority."""
     notice = WaitingNotice(reporter)
     while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):
-        notice.show(f"for {', '.join(awaited)}: the cluster takes work once a majority of its servers has joined")
+        if folder.machine.name in awaited:
+            notice.show(f"for {storage_id}, which needs the records and a majority; if they are lost, see dida recover")
+        else:
+            notice.show(f"for {', '.join(awaited)}: the cluster takes work once a majority of its servers has joined")
         each_turn()
         pcs.replace_dead_pcs()
         sleep(INTERVAL)
     write(StateFolder(folder.path.parent).formed, b"")
+
+
+def await_catching_up(
+    folder: MachineFolder, pcs: PcsProcess, storage_id: str, each_turn: Callable[[], None], reporter: Reporter
+) -> None:
+    """Wait while the others serve without this server, so that a rolling update does not stop the next one yet."""
+    notice = WaitingNotice(reporter)
+    others = [address for id, address in folder.machine.settings.on_servers("storage") if id != storage_id]
+    with closing(peers_of(folder, "storage")) as peers:
+        while not _serving(pcs.control, storage_id) and any(_is_serving(peers, each) for each in others):
+            notice.show(f"for {storage_id} to catch up with the other servers")
+            each_turn()
+            pcs.replace_dead_pcs()
+            sleep(INTERVAL)
+
+
+def _is_serving(peers: Peers, node: Address) -> bool:
+    try:
+        return bool(peers.ask(node, Status(), TIMEOUT).object.get("ready"))
+    except DidaError:
+        return False
 
 
 def _serving(control: Control, storage_id: str) -> list[str]:

@@ -1,0 +1,199 @@
+"""`dida server` before its nodes start: its name, its inquiries, and founding on real directories."""
+
+import shutil
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from dida.addresses import Address
+from dida.backup.repository import Manifest, Repository
+from dida.cluster.generations import Generations
+from dida.cluster.registrar import Registrar
+from dida.cluster.standing import Facts, Join, Report, awaited_for_majority, next_step
+from dida.errors import DidaError, Forbidden, UserError
+from dida.pcs.backups import system_name
+from dida.security import tokens
+from dida.security.server_secret import ServerSecret
+from dida.supervisor.founding import mark
+from dida.supervisor.server import names
+from dida.supervisor.server.bootstrap import Bootstrap
+from dida.supervisor.server.port import Cipher, ServerPort, inquire
+from dida.supervisor.server.volume import Volume
+from dida.supervisor.settings import LISTED, settings
+from dida.wire.backups import Setup
+from dida.wire.cluster import ClusterSettings, Ports
+from dida.wire.servers import ServerList
+from tests.support.memory_cluster import SERVERS, MemoryCluster
+from tests.support.reporter import RecordingReporter
+
+SECRET = ServerSecret.generate()
+EMPTY = Report("b", "1", SERVERS, "empty")
+MEMBER = Report("b", "1", SERVERS, "member", "cluster-1", invitation="token")
+
+
+@pytest.fixture(autouse=True)
+def _in_own_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def volume_of(name):
+    return Volume(Path(name, ".dida").absolute(), Path(name, "data"), SERVERS, name)
+
+
+def start_first(**answers):
+    """Let the first server take two steps. Return its volume, and why it still waits."""
+    Path("a").mkdir(exist_ok=True)
+    volumes = {name: volume_of(name) for name in SERVERS}
+    flags = {LISTED: SERVERS}
+
+    def ask(name):
+        return answers.get(name) or volumes[name].report("a")
+
+    bootstrap = Bootstrap(volumes["a"], settings(flags), flags, SECRET, 1, ask, RecordingReporter())
+    wait = bootstrap.run_once() and bootstrap.run_once()
+    return volumes["a"], wait.reason if wait else ""
+
+
+def test_the_first_tokens_are_seeded_only_at_the_founding():
+    volume, _ = start_first()
+    file = volume.membership.path / "tokens"
+    tokens.revoke(file, "runner")
+    assert start_first(b="no answer", c="no answer")[1] == ""
+    assert {each.name for each in tokens.entries(file)} == {"worker", "admin"}
+
+
+@pytest.mark.parametrize(
+    ("answers", "reason"),
+    [
+        ({"b": "no answer"}, "for b (no answer)"),
+        ({"b": replace(EMPTY, listed=("a", "b"))}, "for b (it has another list, DIDA_SERVERS=a,b)"),
+        ({"b": replace(EMPTY, volume="used")}, "for b (its volume is not empty)"),
+        ({"c": EMPTY}, "for c (b answers at its address)"),
+        ({"a": EMPTY}, "for a to resolve to this machine"),
+        ({"b": MEMBER, "c": replace(MEMBER, name="c", founding="cluster-2")}, "different clusters"),
+    ],
+)
+def test_a_waiting_server_names_for_whom(answers, reason):
+    volume, said = start_first(**answers)
+    assert reason in said
+    assert volume.membership.read() is None
+
+
+def test_data_that_has_lost_its_membership_founds_nothing():
+    volume, _ = start_first()
+    mark(volume.data, volume.membership)
+    shutil.rmtree(volume.folder)
+    assert "dida recover" in start_first()[1]
+    with pytest.raises(UserError, match="records of another system"):
+        start_first(b=MEMBER)
+
+
+@pytest.mark.parametrize("setting", ["blobs", "backup.to"])
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_the_traces_of_an_earlier_cluster_prevent_a_founding(tmp_path, setting, is_readable):
+    place = tmp_path / "store"
+    Path("dida.toml").write_text(f'{setting} = "{place}"')
+    if is_readable:
+        repository = Repository(str(place))
+        repository.prepare()
+        setup = Setup(cluster=ClusterSettings(SERVERS, Ports(), 1))
+        repository.commit(Manifest(name=repository.next_name(), time=0, setup=setup))
+        (place / "dida-cluster").write_text("a, b, c")
+    else:
+        place.touch()
+    with pytest.raises(DidaError, match="dida recover"):
+        start_first()
+    assert volume_of("a").report("b").volume == "empty"
+
+
+def test_two_foundings_with_one_secret_stay_apart():
+    old, _ = start_first()
+    generation = Generations(old.membership.path).own()
+    assert system_name(old.folder) == old.membership.machine.settings.defaults["storage"]["cluster"]
+    shutil.rmtree("a")
+    new, _ = start_first()
+    assert system_name(new.folder) != generation.system
+    with pytest.raises(Forbidden, match="different clusters"):
+        Generations(new.membership.path).hear(generation)
+
+
+def test_a_removed_name_gets_no_invitation_even_after_a_recovery(tmp_path):
+    def invited():
+        return [name for name in "bcd" if volume_of("a").report(name).invitation]
+
+    cluster = MemoryCluster(tmp_path)
+    folder = cluster.folder("a")
+    assert invited() == ["b", "c", "d"]
+    folder.learn(replace(folder.machine.settings.server_list, leaving="c").without_leaver())
+    Registrar(folder).remove("c")
+    assert invited() == ["b", "d"]
+    cluster.recover("a")
+    assert invited() == ["b", "d"]
+
+
+def test_a_removed_name_joins_only_with_an_admins_invitation():
+    facts = Facts(name="a", listed=SERVERS)
+    survey = {"b": MEMBER, "c": replace(MEMBER, name="c", invitation="")}
+    with pytest.raises(Forbidden, match="DIDA_JOIN_TOKEN"):
+        next_step(facts, survey, {})
+    assert isinstance(next_step(facts, survey, {}, is_invited=True), Join)
+
+
+def test_a_server_joins_the_newest_generation():
+    recovered = replace(MEMBER, name="c", generation=(5, "x"))
+    assert next_step(Facts(name="a", listed=SERVERS), {"b": MEMBER, "c": recovered}, {}) == Join((recovered,))
+
+
+@pytest.mark.parametrize(
+    ("servers", "serving", "awaited"), [("a", "s1", ""), ("ab", "s1", "b"), ("abc", "s1", "bc"), ("abc", "s1 s3", "")]
+)
+def test_a_new_cluster_waits_for_a_majority(servers, serving, awaited):
+    assert awaited_for_majority(ServerList(tuple(servers), tuple(servers)), serving.split()) == list(awaited)
+
+
+def test_a_server_finds_its_entry_by_host_name_or_by_address(monkeypatch):
+    addresses = {}
+    monkeypatch.setattr(names, "address_of", addresses.get)
+    monkeypatch.setattr(names, "is_free", lambda port, address: address == "local")
+    monkeypatch.setattr("socket.gethostname", lambda: "dida-1")
+    assert names.find_own_name(("dida-0.dida", "dida-1.dida")) == "dida-1.dida"
+    assert names.find_own_name(SERVERS) is None
+    addresses.update(a="remote", b="local", c="remote")
+    assert names.find_own_name(SERVERS) == "b"
+    with pytest.raises(UserError, match="set DIDA_HOST"):
+        names.find_own_name(("a", "c"))
+    monkeypatch.setenv("DIDA_HOST", "C")
+    assert names.find_own_name(SERVERS) == "c"
+    with pytest.raises(UserError, match="its volume belongs to a"):
+        names.find_own_name(SERVERS, joined_as="a")
+
+
+@pytest.mark.parametrize("text", ["", "a,,b", "a,A", "a:2000", "http://a", ",".join("abcdefghij")])
+def test_an_invalid_list_is_refused(monkeypatch, text):
+    monkeypatch.setenv("DIDA_SERVERS", text)
+    with pytest.raises(UserError, match="DIDA_SERVERS"):
+        names.listed_servers()
+
+
+def test_the_port_answers_probes_from_anybody_and_inquiries_only_with_the_secret(port):
+    def status(path):
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:
+            connection.request("GET", path)
+            with connection.getresponse() as response:
+                return response.status
+
+    address = Address("127.0.0.1", port)
+    with closing(ServerPort(address.host, port, Cipher(SECRET), lambda asker: EMPTY, lambda: False)):
+        assert (status("/healthz"), status("/readyz")) == (200, 503)
+        assert inquire(address, "a", Cipher(SECRET)) == EMPTY
+        assert inquire(address, "a", Cipher(ServerSecret.generate())) == "it has another DIDA_SERVER_SECRET"
+
+
+def test_an_answer_counts_only_for_its_own_request():
+    cipher = Cipher(SECRET)
+    answer = cipher.encrypt(b"empty", in_reply_to=cipher.encrypt(b"a"))
+    with pytest.raises(ValueError, match="not authentic"):
+        cipher.decrypt(answer, in_reply_to=cipher.encrypt(b"a"))
