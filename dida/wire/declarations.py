@@ -12,7 +12,7 @@ from dida.wire.settings import build
 
 MAX_DECLARATION = 256 * 1024
 """The maximum size of a declaration as JSON, in bytes. It shares a line with the names of the operators."""
-QUEUE_IS_UNDECLARED = "the queue {0} is new, and holds its runs until a worker declares it"
+QUEUE_IS_UNDECLARED = "the queue {0} is new: unless an admin sets it, it holds its runs until a worker declares it"
 CODE_IS_DEPLOYED = (
     "code from dida deploy is current, and would override this worker's own:"
     " run dida deploy --clear as an admin, and start the worker again"

@@ -34,7 +34,11 @@ class Servers:
         volume.mkdir(exist_ok=True)
         (volume / "dida.toml").write_text(f'blobs = "{self.root}/blobs"\n[storage]\ndrain = 1\n')
         variables["DIDA_SERVERS"] = ",".join(self.host(each + 1) for each in range(self.count))
-        variables |= {"DIDA_HOST": self.host(number), VARIABLE: self.secret, "DIDA_BACKUP_PASSPHRASE": "long enough" * 2}
+        variables |= {
+            "DIDA_HOST": self.host(number),
+            VARIABLE: self.secret,
+            "DIDA_BACKUP_PASSPHRASE": "long enough" * 2,
+        }
         return {"cwd": volume, "env": {**os.environ, **variables}, "stderr": subprocess.STDOUT}
 
     def launch(self, *numbers, **variables):
