@@ -28,6 +28,7 @@ from dida.project.locate import SystemState
 from dida.project.state import generation_of
 from dida.protocols.clock import sleep, time_of_day
 from dida.security.files import write
+from dida.security.variables import take_secret
 from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.control import start_timeout
 from dida.supervisor.declaring import Declare, declare
@@ -71,7 +72,7 @@ class Supervisor:
         self._started = False
         self._warnings: list[str] = []
         """About the application. They are printed last, where they are seen."""
-        self._passphrase = os.environ.pop(PASSPHRASE, "")  # the nodes, and the code that they run, must not get it
+        self._passphrase = take_secret(PASSPHRASE)  # the nodes, and the code that they run, must not get it
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             os.environ.setdefault("MALLOC_ARENA_MAX", "2")  # else glibc reserves 64 MiB for each thread of a worker
 

@@ -34,6 +34,7 @@ from dida.project.state import claim, generation_of
 from dida.protocols.clock import time_of_day, utc
 from dida.replication.recovery import Ghost
 from dida.security.files import write
+from dida.security.variables import secret_from
 from dida.supervisor import facts, founding
 from dida.supervisor.backups import current_plan
 from dida.supervisor.generations import node_folders
@@ -70,7 +71,7 @@ def from_backup(
     known = [each.setup for each in backups]
     secrets = None
     if manifest.secrets and not is_new:
-        secrets = decrypt(manifest.secrets, os.environ.get(PASSPHRASE, ""), setup.authority)
+        secrets = decrypt(manifest.secrets, secret_from(PASSPHRASE), setup.authority)
     target = target_of(folder, manifest, host, is_new, keeps_identity=secrets is not None)
     if not is_new:
         former.check_stopped(setup, secrets, manifest.groups, known)
