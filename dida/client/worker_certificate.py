@@ -97,7 +97,8 @@ class WorkerCertificate:
         raise Unavailable(f"no server answers: {'; '.join(map(plain, problems))}")
 
     def _update_from(self, address: Address) -> None:
-        connection, digest = self._connections.pop(address, None) or (connect_to_server(address, self._access), "")
+        kept = self._connections.pop(address, None)
+        connection, digest = kept or (connect_to_server(address, self._access), "")
         try:
             host = self.host or connection.local_host
             is_due = not self._fresh_from <= time_of_day() < self._fresh_until  # the clock may have been set back

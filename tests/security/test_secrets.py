@@ -127,6 +127,7 @@ def test_what_a_worker_is_shown_is_of_no_use_elsewhere(cluster, tmp_path):
 
 def test_only_a_recovery_undoes_a_revocation_on_a_worker(cluster):
     token_port.TokenPort(Clock(), cluster.host2).revoke("admin")
+    token_port.TokenPort(Clock(), cluster.host1).revoke("runner")  # so that it sends its stale list again
     for _ in range(3):
         cluster.worker.obtain()
         assert cluster.known.find(SECRET.tokens["admin"], DAY) is None
