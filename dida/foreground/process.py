@@ -80,13 +80,16 @@ class WorkerProcess:
 
     def start(self) -> None:
         """Begin, on a running reactor. The reactor stops when the worker has ended."""
-        for number in (signal.SIGTERM, signal.SIGINT):
+        hangup = [] if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
+        for number in (signal.SIGTERM, signal.SIGINT, *hangup):
             signal.signal(number, lambda number, frame: self._reactor.callFromThread(self._on_signal, number))
         self._reactor.addSystemEventTrigger("before", "shutdown", self._shut_down)
         Deferred.fromCoroutine(self._live()).addErrback(lambda failure: self._stop(failure.value))
 
     async def _live(self) -> None:
         await self._obtain_certificate()
+        if self._is_stopping:
+            return
         self._service = self._make_service()
         self._certificate.start(
             lambda refusal: self._reactor.callFromThread(self._stop, refusal),

@@ -126,3 +126,14 @@ def test_a_worker_outlasts_an_outage_and_a_recovery(server, container):
         assert "abab" in server("run ab double --durable")
     process.terminate()
     assert (process.communicate(timeout=60)[1], process.returncode) == ("", 0)
+
+
+@pytest.mark.long
+def test_a_worker_exits_when_its_token_is_revoked(server, container):
+    token = max(server("token new worker old").split(), key=len)
+    process = container.start(server.variables | {"DIDA_TOKEN": token})
+    until("it is ready", lambda: container.probe("/readyz") == 200, 60)
+    server("token revoke old")
+    (line,) = process.communicate(timeout=60)[1].splitlines()
+    assert "revoked" in line
+    assert process.returncode == 5

@@ -62,3 +62,13 @@ def test_a_worker_that_finishes_all_steps_limits_only_the_wait_for_its_reports()
     assert not answer.called
     clock.advance(1)
     assert answer.called
+
+
+def test_a_worker_that_finishes_all_steps_has_time_to_report_even_without_a_drain_time() -> None:
+    """Otherwise it would end before its schedulers know that it is leaving."""
+    clock = Clock()
+    draining = Draining(clock, "w1", None, lambda: False, lambda: 0, lambda: None)
+    draining.finishes_all = True
+    answer = draining.begin(Drain(within=0), ends=True)
+    clock.advance(1)
+    assert not answer.called

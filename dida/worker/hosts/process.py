@@ -267,7 +267,9 @@ class RunnerProcess(ChildProcess):
         if status or self.steps or (self.launch.source.app and not self.spares_programs):
             self.kill_group()  # what it has started would stay for ever, or go on beside the steps that run again
         self.ended = self._why(status)
-        if self.manifest is not None and (self.busy or not (self.was_closed or self.steps) or self.dump):
+        is_orderly = self.was_closed and not (status or self.steps)  # a parent may end before its children are reaped
+        is_unexpected = not is_orderly and (self.busy or not (self.was_closed or self.steps))
+        if self.manifest is not None and (is_unexpected or self.dump):
             _log.warn("runner {pid} has ended: {why}", pid=self.pid, why=self.ended)
         self._on_change(self)
         questions, steps = self._questions, self.steps

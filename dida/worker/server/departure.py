@@ -102,9 +102,9 @@ class Draining:
         if self.finishes_all and self._late is not None:
             self._late.cancel()
             self._on_late(has_waited=True)
+        elif ends and self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
+            self._late.reset(request.within)
         if ends:
-            if self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
-                self._late.reset(request.within)
             return answer
 
         def waits_no_more(result: Any) -> Any:

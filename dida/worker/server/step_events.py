@@ -12,10 +12,10 @@ from dida.chains.worker.effects import Outcome, StepFailed, StepLost, StepSupers
 from dida.protocols.clock import monotonic, time_of_day
 from dida.runner.printing import Printed
 
-RECENT_LINES = 50
+RECENT_LINES = 200
 """The number of lines at the end of the output in which a traceback is looked for."""
-COMPARED = 200
-"""The number of characters by which a line of a traceback is recognized."""
+COMPARED_LINES, COMPARED_WIDTH = 4, 200
+"""How much of a traceback, from its innermost frame on, it is recognized by. A long message may have been cut."""
 
 
 class StepEvents(Printed):
@@ -67,12 +67,12 @@ class StepEvents(Printed):
         self._emit("output", level=level, text=text)
 
     def _has_printed(self, trace: str) -> bool:
-        """Return True if the output has the traceback from its innermost frame on. Celery and Django log it."""
+        """Return True if the output has the traceback already, as Celery and Django log it."""
         _, frame, rest = trace.rpartition('  File "')
         if not frame:
             return False
         output = "\n".join(self._recent)
-        return all(line.strip()[:COMPARED] in output for line in (frame + rest).splitlines())
+        return all(line.strip()[:COMPARED_WIDTH] in output for line in (frame + rest).splitlines()[:COMPARED_LINES])
 
     def _emit(self, kind: Kind, **details: Any) -> None:
         request = self._request
