@@ -40,6 +40,7 @@ TIME_OF_DAY = {
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.celery.message",  # a task's eta is a time of day
+    "dida.worker.server.step_events",
     "dida.worker.server.step_log",
     "dida.worker.server.driver",
     "dida.worker.server.node",
@@ -60,6 +61,7 @@ DATES = {
     "dida.cli.live",
     "dida.cluster.exchange",
     "dida.cluster.registrar",
+    "dida.console.work_log",
     "dida.django.arguments",
     "dida.django.results",
     "dida.functions.comparison",

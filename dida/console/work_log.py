@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from msgspec import to_builtins
 
 from dida.chains.work_events import WorkEvent
 from dida.text import escape_controls
 
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LEVELS = {"STDOUT": "info", "STDERR": "info", "GAP": "warn", "WARNING": "warn"}
 _LEVELS_OF_EVENTS = {"failed": "error", "interrupted": "warn"}
 
@@ -53,7 +54,7 @@ def notice_as_json(time: float, level: str, text: str, node: str) -> str:
 
 
 def _timestamp(time: float) -> str:
-    return datetime.fromtimestamp(time, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return (_EPOCH + timedelta(seconds=time)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _lines(prefix: str, text: str) -> str:
