@@ -60,6 +60,7 @@ DATES = {
     "dida.cli.deploy",
     "dida.cli.live",
     "dida.cluster.exchange",
+    "dida.supervisor.server.volume",  # the lifetime of an invitation
     "dida.cluster.registrar",
     "dida.console.work_log",
     "dida.django.arguments",

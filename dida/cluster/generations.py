@@ -65,7 +65,8 @@ class Generations:
 
         own = self.own().founding
         if own and generation.founding and generation.founding != own:
-            raise Forbidden(f"{own} and {generation.founding} are different clusters with the same secret")
+            text = f"{own} and {generation.founding} were founded separately with the same secret"
+            raise Forbidden(text, object={"other_founding": True})
         if generation.rank <= self.highest().rank:
             return
         key = load(self._folder / "ca.pem").public_key()

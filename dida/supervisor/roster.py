@@ -33,6 +33,8 @@ class CopyRoster(Duty):
         self.name = f"copy the roster from {server.host}"
         self.server_error = ""
         """Why the server did not deliver in the last round."""
+        self._own_name = folder.machine.name
+        self._is_foreign = False
         self._server = server
         self._exchange = exchange
         self._sync = RosterSync(folder, server, peers)
@@ -51,8 +53,16 @@ class CopyRoster(Duty):
             raise
         except DidaError as error:
             self.server_error = plain(error)
+            self._is_foreign = bool(error.object.get("other_founding"))
         else:
             self.server_error = ""
+            self._is_foreign = False
+
+    def problems(self) -> Sequence[str]:
+        if not self._is_foreign:
+            return ()
+        what = f"{self._server.host} belongs to another cluster than {self._own_name} ({self.server_error})"
+        return [f"{what}: stop the one that has the wrong volume"]
 
 
 class KeepRoster(Duty):

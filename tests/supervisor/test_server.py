@@ -4,8 +4,10 @@ import shutil
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from dida.addresses import Address
@@ -18,6 +20,8 @@ from dida.pcs.backups import system_name
 from dida.security import tokens
 from dida.security.server_secret import ServerSecret
 from dida.supervisor.founding import mark
+from dida.supervisor.generations import Exchange
+from dida.supervisor.roster import CopyRoster
 from dida.supervisor.server import names
 from dida.supervisor.server.bootstrap import Bootstrap
 from dida.supervisor.server.port import Cipher, ServerPort, inquire
@@ -25,6 +29,7 @@ from dida.supervisor.server.volume import Volume
 from dida.supervisor.settings import LISTED, settings
 from dida.wire.backups import Setup
 from dida.wire.cluster import ClusterSettings, Ports
+from dida.wire.messages import Ok
 from dida.wire.servers import ServerList
 from tests.support.memory_cluster import SERVERS, MemoryCluster
 from tests.support.reporter import RecordingReporter
@@ -116,8 +121,12 @@ def test_two_foundings_with_one_secret_stay_apart():
     shutil.rmtree("a")
     new, _ = start_first()
     assert system_name(new.folder) != generation.system
-    with pytest.raises(Forbidden, match="different clusters"):
-        Generations(new.membership.path).hear(generation)
+    reply = Ok((), {"highest": to_builtins(generation), "behind": False})
+    peers = SimpleNamespace(ask=lambda *request: reply)
+    duty = CopyRoster(new.membership, Address("b", 1), peers, Exchange(new.membership, peers))
+    duty.run_once(0)
+    [problem] = duty.problems()
+    assert "b belongs to another cluster than a" in problem
 
 
 def test_a_removed_name_gets_no_invitation_even_after_a_recovery(tmp_path):
