@@ -170,6 +170,11 @@ class Nodes(Struct, eq=False):
     servers: KnownServers = field(default_factory=KnownServers)
 
 
+def _is_flow(operator: Operator) -> bool:
+    definition = getattr(operator, "__dida__", None)
+    return bool(getattr(definition, "is_flow", False))
+
+
 def _call_info(operators: Sequence[Operator], form: str) -> CallInfo | None:
     if not any(map(callable, operators)):
         return CallInfo(form) if form else None
@@ -486,6 +491,8 @@ class Conversation:
         text = input if isinstance(input, str) else encode(input, "the input")
         id = as_base_type(key) if key is not None else self.new_id()
         texts = plain(text, *self.names(operators := list(operators)))
+        if any(map(_is_flow, operators)):
+            options["durable"] = True  # a scheduler without workers cannot tell that it is a flow
         return Run(
             texts[0],
             tuple(texts[1:]),
