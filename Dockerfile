@@ -1,13 +1,17 @@
-# One machine of a DIDA cluster. compose.yaml shows how to start it.
+# The image of DIDA's servers, and a base for applications. See docs/howto/containers.md.
 FROM python:3.13-slim
-COPY . /src
-RUN pip install --no-cache-dir '/src[tls]' && rm -r /src \
-    && useradd --create-home --home-dir /var/lib/dida dida \
+RUN --mount=target=/src,rw \
+    pip install --no-cache-dir --require-hashes -r /src/requirements/image.lock \
+    && pip install --no-cache-dir --no-index --no-build-isolation '/src[tls,s3]'
+# This writes Twisted's plugin cache, which the user below cannot do.
+RUN twistd --help > /dev/null
+# The compose.yaml of release 0.4.0 needs /run/invitation, and its volumes belong to user 1000.
+RUN useradd --uid 1000 --create-home --home-dir /var/lib/dida dida \
     && install --directory --owner dida --mode 700 /run/invitation
-USER dida
-# The machine's key, its records, its logs and the environments of deployments are all here.
+USER 1000
+# A server keeps its keys and records here.
 WORKDIR /var/lib/dida
 VOLUME /var/lib/dida
-EXPOSE 2000 4001-4002 5001 8080 10000
+EXPOSE 2000 4001-4002 5001 8080-8081 10000-10001
 ENTRYPOINT ["dida"]
 CMD ["up"]

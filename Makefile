@@ -26,7 +26,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity manifests
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -111,6 +111,10 @@ cluster: $(READY) ## kill the machines of a cluster under load, with certificate
 year: $(READY) ## resize, damage, lose and recover a cluster under load (needs root, Prometheus and strace; 10 minutes)
 	$(compile)
 	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
+
+containers: $(READY) ## play the Kubernetes manifests and compose.yaml under load (needs root and bubblewrap; 8 minutes)
+	$(compile)
+	@$(BIN)/pytest -v --fail-on-skip -m "not smoke" tests/system/test_containers.py
 
 chains: $(READY) ## kill workers, schedulers and storage nodes while chains run
 	@DIDA_LONG=1 $(BIN)/pytest -s tests/system/test_chains.py tests/system/test_lost_writes.py
@@ -281,12 +285,23 @@ parity-%: $(READY)
 	    opentelemetry-instrumentation-celery 'sentry-sdk>=3' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
 	@PYTHONDONTWRITEBYTECODE= build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py
 
+# The schemas take 100 MB, so they stay out of the development environment. An unknown kind only causes a warning.
+manifests: $(READY)
+	@$(BIN)/uv venv -q --clear --python $(BIN)/python build/$@
+	@$(BIN)/uv pip install -q --python build/$@ check-jsonschema==0.40.0 kubernetes-validate==1.37.0
+	@build/$@/bin/check-jsonschema --builtin-schema vendor.compose-spec compose.yaml
+	@found=$$(build/$@/bin/kubernetes-validate --strict --quiet examples/kubernetes/*.yaml) && test -z "$$found" \
+	    || { echo "$$found"; exit 1; }
+	$(say) "manifests" "ok"
+
 compiled = CUSTOM_COMPILE_COMMAND="make lock" $(BIN)/pip-compile --quiet --upgrade --generate-hashes --allow-unsafe \
     --strip-extras --no-emit-index-url --no-emit-find-links --no-emit-trusted-host
 lock: $(READY)
 	@$(compiled) --extra test --extra develop --extra otel --extra tls --extra s3 --output-file requirements/dev.lock pyproject.toml
 	@$(compiled) --build-deps-for editable --constraint requirements/dev.lock \
 	    --output-file requirements/runtime.lock pyproject.toml
+	@$(compiled) --extra tls --extra s3 --build-deps-for wheel --constraint requirements/dev.lock \
+	    --output-file requirements/image.lock pyproject.toml
 	@for each in dask ray; do $(compiled) --extra $$each --constraint requirements/dev.lock \
 	    --output-file requirements/$$each.lock pyproject.toml || exit; done
 	$(say) "lock" "ok"

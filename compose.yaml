@@ -1,51 +1,68 @@
-# Three servers in containers:
+# Three servers, and two workers that run an example application. See docs/howto/containers.md.
 #
-#   docker compose up --detach --wait host1
-#   token=$(docker compose exec host1 dida invite --role server -o value)
-#   echo "$token" | docker compose exec -T host1 tee /run/invitation/token >/dev/null
-#   docker compose up --detach
-#   docker compose exec host1 dida status
+#   dida secrets > dida.env
+#   docker compose --env-file dida.env up
 #
-# The token is passed in a volume, because Compose recreates a container whose environment changes.
-# A server that has joined needs no token to start again.
+# Do not list dida.env under env_file, which would give a service all four secrets.
 x-server: &server
   build: .
-  init: true
+  command: [server]
+  environment:
+    DIDA_SERVERS: host1,host2,host3
+    DIDA_SERVER_SECRET: ${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
+  configs:
+    - {source: settings, target: /var/lib/dida/dida.toml}
+  healthcheck:
+    test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:10001/readyz')"]
+    interval: 10s
+    start_period: 2m
   restart: unless-stopped
   stop_grace_period: 2m
-  entrypoint: [sh, -c, '[ "$$1" = join ] && export DIDA_JOIN_TOKEN="$$(cat /run/invitation/token)"; exec dida "$$@"', sh]
-  healthcheck:
-    test: [CMD, dida, status]
-    interval: 10s
 
 services:
   host1:
     <<: *server
     hostname: host1
-    command: [up]
-    configs:
-      - {source: settings, target: /var/lib/dida/dida.toml}
-    volumes: [host1:/var/lib/dida, invitation:/run/invitation]
-    ports: [127.0.0.1:8080:8080]
+    volumes: ["host1:/var/lib/dida"]
+    ports: ["127.0.0.1:8080:8080"]
   host2:
     <<: *server
     hostname: host2
-    command: [join, host1:10000]
-    volumes: [host2:/var/lib/dida, invitation:/run/invitation]
+    volumes: ["host2:/var/lib/dida"]
   host3:
     <<: *server
     hostname: host3
-    command: [join, host1:10000]
-    volumes: [host3:/var/lib/dida, invitation:/run/invitation]
+    volumes: ["host3:/var/lib/dida"]
+  worker:
+    # Replace this with your application's image.
+    build:
+      context: examples/celery_shop
+      additional_contexts: {dida: "service:host1"}
+    entrypoint: [dida]
+    command: [worker, --probe-port, "8081"]
+    environment:
+      DIDA_URL: host1,host2,host3
+      DIDA_TOKEN: ${DIDA_WORKER_TOKEN:?run dida secrets > dida.env, and pass --env-file dida.env}
+    # This makes Compose stop the workers first, while they can still report their results.
+    depends_on: [host1, host2, host3]
+    deploy:
+      replicas: 2
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:8081/readyz')"]
+      interval: 10s
+      start_period: 2m
+    restart: unless-stopped
+    # Allow more time than your longest task takes.
+    stop_grace_period: 1h
 
 configs:
   settings:
     content: |
-      [cluster]
-      servers = ["host1", "host2", "host3"]
+      # The servers' dida.toml, for settings such as blobs and [backup].
 
 volumes:
-  invitation:
   host1:
   host2:
   host3:
+  # Only the compose.yaml of release 0.4.0 mounts this volume.
+  invitation:

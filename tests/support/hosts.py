@@ -45,16 +45,21 @@ class Hosts:
             self._plug(switch, "cable", "left")
             self._plug(switch, "cable2", "right")
             for number in self.numbers:
-                host = self._namespace(str(number))
-                port = f"p{number}"
-                _ip("-n", switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
-                self._plug(switch, port, "left" if number <= left else "right")
-                _ip("-n", host, "address", "add", f"10.77.0.{number}/24", "dev", "eth0")
-                for device in ("eth0", "lo"):
-                    _ip("-n", host, "link", "set", device, "up")
+                self.add(number, "left" if number <= left else "right")
         except Unmakeable:
             self.end()
             raise
+
+    def add(self, number: int, bridge: str = "left") -> None:
+        """Create a host, and plug it into one of the switches."""
+        switch = f"{self._tag}-sw"
+        host = self._namespace(str(number))
+        port = f"p{number}"
+        _ip("-n", switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", host)
+        self._plug(switch, port, bridge)
+        _ip("-n", host, "address", "add", f"10.77.0.{number}/24", "dev", "eth0")
+        for device in ("eth0", "lo"):
+            _ip("-n", host, "link", "set", device, "up")
 
     def _namespace(self, suffix: str) -> str:
         name = f"{self._tag}-{suffix}"

@@ -1,28 +1,23 @@
 """A cluster whose machines are loopback addresses: founding, joining, roles, removal, and every way to be refused."""
 
-import re
-import shlex
 import socket
 import ssl
-import subprocess
 import sys
 import time
 import urllib.error
 import urllib.request
 from contextlib import closing
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import yaml
 
 from dida.addresses import Address
 from dida.client.sockets import Connection
 from dida.cluster.folder import MachineFolder
 from dida.errors import DidaError
 from dida.security.client import Access
-from tests.support.machines import DIDA, Machine
-from tools.harness.nodes import ROOT, free_port, until
+from tests.support.machines import Machine
+from tools.harness.nodes import free_port, until
 
 pytestmark = pytest.mark.system
 OPERATORS = """
@@ -232,48 +227,6 @@ def test_a_project_becomes_a_cluster_and_keeps_everything(cluster, tmp_path):
     finally:
         for each in all:
             each.power_off()
-
-
-def test_the_command_lines_of_the_compose_file(tmp_path):
-    """Each container's name becomes an address. No image is built."""
-    compose = yaml.safe_load((ROOT / "compose.yaml").read_text())
-    assert 'ENTRYPOINT ["dida"]' in (ROOT / "Dockerfile").read_text()
-    all = {name: Machine(tmp_path / name, f"127.0.46.2{name[-1]}") for name in compose["services"]}
-    first, port, token, started = all["host1"], free_port(), "", []
-
-    def localized(text):
-        return re.sub(r"host\d", lambda name: all[name[0]].name, text).replace(":10000", f":{port + 3}")
-
-    def start(name):
-        service = compose["services"][name]
-        assert "environment" not in service and "invitation:/run/invitation" in service["volumes"]
-        shell, flag, script, *rest = service["entrypoint"]
-        script = script.replace("$$", "$").replace("exec dida", f"exec {shlex.join(DIDA)}")
-        script = script.replace("/run/invitation", str(tmp_path))
-        (tmp_path / "token").write_text(f"{token}\r\n")
-        words = [shell, flag, script, *rest, *map(localized, service["command"]), "--host", all[name].name]
-        started.append(all[name].popen(words, stdout=subprocess.DEVNULL))
-        until(f"{name} has started", (all[name].folder / ".dida/system.json").exists, 60)
-        all[name](" ".join(compose["services"][name]["healthcheck"]["test"][2:]))
-
-    settings = localized(compose["configs"]["settings"]["content"])
-    (first.folder / "dida.toml").write_text(f"ports = {port}\nworker-nodes = 1\n{settings}")
-    try:
-        start("host1")
-        token = first(re.search(r"exec host1 dida (invite .*?)\)", (ROOT / "compose.yaml").read_text())[1])
-        start("host2")
-        assert not any(token.encode() in Path(f"/proc/{pid}/environ").read_bytes() for pid in all["host2"].processes())
-        start("host3")
-        started[-1].terminate()
-        started[-1].wait(60)
-        token = ""
-        start("host3")
-        first.becomes("healthy")
-    finally:
-        for machine in all.values():
-            machine.power_off()
-        for process in started:
-            process.wait()
 
 
 def test_a_server_that_leaves_loses_its_key_and_no_client_takes_its_name(tmp_path):

@@ -1,0 +1,58 @@
+"""Runs the services of a Compose file with their own commands, variables, volumes and health checks."""
+
+import re
+import time
+
+import yaml
+from attrs import evolve
+
+from tests.support.containers.runtime import Image
+from tools.harness.nodes import ROOT
+
+
+class Compose:
+    def __init__(self, runtime, path, variables, source=ROOT):
+        """`variables` is the content of `--env-file`, and `source` the release of DIDA in the images."""
+        self.variables = variables
+        self._runtime = runtime
+        self._file = yaml.safe_load(path.read_text())
+        self._source = source
+
+    def up(self, *names):
+        """Start one container of each service, and return them once they are healthy."""
+        containers = [self.start(name) for name in names]
+        for name, container in zip(names, containers, strict=True):
+            self._await_health(self._file["services"][name], container)
+        return containers
+
+    def start(self, name):
+        service = self._file["services"][name]
+        build = service["build"]
+        image = Image.read(ROOT / (build if isinstance(build, str) else build["context"]))
+        image = evolve(image, source=self._source)
+        for config in service.get("configs", []):
+            content = self._file["configs"][config["source"]]["content"]
+            image = image.with_files({config["target"]: self._runtime.file(content)})
+        volumes = {"/tmp": self._runtime.temporary_directory()}
+        for mount in service.get("volumes", []):
+            volume, target = mount.split(":")
+            assert volume in self._file["volumes"]
+            volumes[target] = self._runtime.volume(volume, image.user, image.user, 0o700)
+        command = [self._interpolate(word) for word in service.get("entrypoint", image.entrypoint) + service["command"]]
+        variables = {key: self._interpolate(value) for key, value in service.get("environment", {}).items()}
+        container = self._runtime.run(service.get("hostname", "3f2a9c81d7e4"), image, command, variables, volumes)
+        self._runtime.publish(name, container.address)
+        return container
+
+    def _interpolate(self, text):
+        return re.sub(r"\$\$|\$\{(\w+):\?[^}]*\}", lambda match: self.variables[match[1]] if match[1] else "$", text)
+
+    def _await_health(self, service, container):
+        form, *command = service["healthcheck"]["test"]
+        assert form == "CMD"
+
+        def is_healthy():
+            time.sleep(0.5)
+            return container.exec(*command).returncode == 0
+
+        container.await_condition("is healthy", is_healthy)

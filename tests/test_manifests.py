@@ -1,0 +1,53 @@
+"""Rules for the container files that neither their schemas nor tests/system/test_containers.py can check."""
+
+import re
+
+import yaml
+
+from tests.support.containers.kubernetes import read_manifests
+from tools.harness.nodes import ROOT
+
+
+def secrets_in(definition):
+    return set(re.findall(r"DIDA_\w+_(?:SECRET|TOKEN)|env_file|envFrom", str(definition)))
+
+
+def locked_versions(name):
+    return dict(re.findall(r"^(\S+)==(\S+)", (ROOT / "requirements" / name).read_text(), re.MULTILINE))
+
+
+def test_each_service_gets_only_its_own_secret():
+    services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
+    resources = read_manifests()
+    for worker in (services.pop("worker"), resources["Deployment"]):
+        assert secrets_in(worker) == {"DIDA_WORKER_TOKEN"}
+    for server in (*services.values(), resources["StatefulSet"]):
+        assert secrets_in(server) == {"DIDA_SERVER_SECRET"}
+
+
+def test_the_secrets_enter_no_image_or_repository():
+    assert "**/dida.env" in (ROOT / ".dockerignore").read_text().split()
+    assert "dida.env" in (ROOT / ".gitignore").read_text().split()
+
+
+def test_servers_find_each_other_before_they_are_ready():
+    resources = read_manifests()
+    servers, service = resources["StatefulSet"]["spec"], resources["Service"]
+    assert servers["podManagementPolicy"] == "Parallel"
+    assert servers["serviceName"] == service["metadata"]["name"]
+    assert service["spec"]["clusterIP"] == "None"
+    assert service["spec"]["publishNotReadyAddresses"]
+    assert service["spec"]["selector"] == servers["template"]["metadata"]["labels"]
+
+
+def test_evictions_leave_a_majority_of_the_servers():
+    resources = read_manifests()
+    servers, budget = resources["StatefulSet"]["spec"], resources["PodDisruptionBudget"]["spec"]
+    assert budget["selector"] == servers["selector"]
+    assert budget["maxUnavailable"] < servers["replicas"] / 2
+
+
+def test_the_image_has_tls_and_s3_in_the_tested_versions():
+    image = locked_versions("image.lock")
+    assert image.keys() >= {"obstore", "pyopenssl", *locked_versions("runtime.lock")}
+    assert image.items() <= locked_versions("dev.lock").items()
