@@ -89,10 +89,10 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     require_tls()
     from dida.cluster.invitations import Invitation
     from dida.supervisor import joining
+    from dida.supervisor.call_back import retry_until_reached
 
-    token = cleaned(
-        "".join([token or secret_from(TOKEN), *click.get_current_context().args])
-    )  # a shell splits it at a line break
+    rest = click.get_current_context().args  # a shell splits the token at a line break
+    token = cleaned("".join([token or secret_from(TOKEN), *rest]))
     flags = given_flags(given)
     address = Address.parse(server)
     folder = Path(FOLDER).absolute()
@@ -106,7 +106,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     if invited is not None and role not in (None, invited):
         raise Forbidden(f"the token is for the role {invited}: get one with dida invite --role {role}")
     if invited is None or invited in WITH_NODES:
-        joining.join_with_nodes(folder, address, token, flags, CONSOLE)
+        retry_until_reached(lambda: joining.join_with_nodes(folder, address, token, flags, CONSOLE), CONSOLE)
         _become_up(flags, detach)
     for_nodes = [*(name for name in flags if name != "host"), *["detach"] * detach]
     if for_nodes:

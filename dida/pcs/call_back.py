@@ -6,7 +6,6 @@ from typing import Any
 
 from twisted.internet import defer
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
-from twisted.internet.task import deferLater
 
 from dida.addresses import Address
 from dida.protocols.endpoints import HostnameEndpoint, connectProtocol
@@ -14,23 +13,11 @@ from dida.protocols.links import OneRequest
 
 TIMEOUT = 2.0
 """The seconds allowed for connecting, and again for the answer."""
-RETRY_DELAYS = (0.0, 1.0)
-"""The seconds before each attempt. A new machine's name may take a moment to resolve."""
 
 
 async def why_unreachable(reactor: Any, address: Address, nonce: str) -> str:
     """Return why the machine with that nonce cannot be reached at an address, or an empty string if it can."""
-    problem = ""
-    for delay in RETRY_DELAYS:
-        await deferLater(reactor, delay)
-        problem = await _call(reactor, address, nonce.encode())
-        if not problem:
-            break
-    return problem
-
-
-async def _call(reactor: Any, address: Address, nonce: bytes) -> str:
-    call = OneRequest(b"", len(nonce))
+    call = OneRequest(b"", len(nonce.encode()))
     endpoint = HostnameEndpoint(reactor, address.host.encode(), address.port, TIMEOUT)
     try:
         await connectProtocol(endpoint, call).addTimeout(TIMEOUT, reactor)
@@ -45,4 +32,4 @@ async def _call(reactor: Any, address: Address, nonce: bytes) -> str:
     finally:
         if deadline.active():
             deadline.cancel()
-    return "" if answer == nonce else "something else answers there"
+    return "" if answer == nonce.encode() else "something else answers there"

@@ -124,6 +124,8 @@ class ClusterPort:
         try:
             enrolment = server.renew(request, utc()) if isinstance(request, Renew) else await self._join(request)
         except DidaError as problem:
+            if "waiting_for" in problem.object:  # the invitation is valid, and the machine is meant to try again
+                raise
             self._failures.pop(host, None)
             self._failures[host] = now + debt + FORGIVEN_AFTER
             if len(self._failures) > MAX_ADDRESSES:
@@ -149,7 +151,9 @@ class ClusterPort:
         problem = await why_unreachable(self._reactor, address, nonce)
         if problem:
             advice = "give --host a name or an IP address that the servers can reach, and check the firewall"
-            raise Unavailable(f"{self._machine.name} cannot reach this machine at {address} ({problem}): {advice}")
+            where = f"this machine at {address} ({problem})"
+            awaited = f"{self._machine.name} to reach {where}"
+            raise Unavailable(f"{self._machine.name} cannot reach {where}: {advice}", object={"waiting_for": awaited})
 
     async def _change(self, add: str = "", remove: str = "") -> None:
         """Change the list of servers, provided that all other machines can follow.

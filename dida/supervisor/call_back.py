@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import secrets
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
-from dida.errors import UserError
+from dida.errors import Unavailable, UserError
+from dida.protocols.clock import monotonic, sleep
+from dida.supervisor.progress import WaitingNotice
+from dida.supervisor.reporter import Reporter
 
 POLL_INTERVAL = 0.05
+RETRY_INTERVAL = 1.0
+RETRY_PERIOD = 30.0
+"""The seconds for which `dida join` waits for DNS or a firewall to catch up with a new machine."""
 
 
 @contextmanager
@@ -37,3 +43,20 @@ def answering(address: str, port: int) -> Iterator[str]:
         finally:
             finished.set()
             thread.join()
+
+
+def retry_until_reached(join: Callable[[], None], reporter: Reporter) -> None:
+    """Repeat a join while the server cannot call back. Raises its error once `RETRY_PERIOD` has passed."""
+    notice = WaitingNotice(reporter)
+    deadline = None
+    while True:
+        try:
+            join()
+            return
+        except Unavailable as problem:
+            awaited = problem.object.get("waiting_for")
+            deadline = deadline or monotonic() + RETRY_PERIOD
+            if not awaited or monotonic() >= deadline:
+                raise
+        notice.show(f"for {awaited}, for up to {RETRY_PERIOD:g} s in all")
+        sleep(RETRY_INTERVAL)

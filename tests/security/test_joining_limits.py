@@ -5,11 +5,12 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 from pytest_twisted import ensureDeferred
+from twisted.internet.task import Clock
 
 from dida.cluster import registrar
 from dida.cluster.folder import MachineFolder
 from dida.errors import BadRequest, Forbidden, Unavailable
-from dida.pcs.cluster import ClusterPort
+from dida.pcs.cluster import MAX_FAILURES, ClusterPort
 from dida.protocols.clock import utc
 from dida.supervisor import call_back, leaving
 from dida.wire.cluster import MAX_MEMBERS, ClusterSettings, Member, Ports, Roster
@@ -69,18 +70,38 @@ def test_remove_says_when_it_voids_an_invitation(tmp_path):
 
 
 @ensureDeferred
-async def test_a_machine_joins_only_if_its_name_leads_to_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("dida.pcs.call_back.RETRY_DELAYS", (0.0,))
+async def test_a_machine_joins_only_if_its_name_leads_to_it(tmp_path):
     folder = MachineFolder(tmp_path / "a")
     ports = Ports(workers=free_port())
     registrar.found(folder, "a", ClusterSettings(("a",), ports, 60), 1, utc())
     port = ClusterPort(the_reactor(), folder.path)
     request = request_of(registrar.Registrar(folder), tmp_path, "127.0.0.1", utc())
-    with pytest.raises(Unavailable, match=rf"cannot reach this machine at 127.0.0.1:{ports.workers}.*--host"):
-        await port.enrol(replace(request, nonce="nobody listens"), "peer")
+    for _ in range(MAX_FAILURES + 1):  # waiting does not lock the machine out
+        with pytest.raises(Unavailable, match=rf"cannot reach this machine at 127.0.0.1:{ports.workers}.*--host") as no:
+            await port.enrol(replace(request, nonce="nobody listens"), "peer")
+    assert no.value.object["waiting_for"].startswith("a to reach this machine")
     with call_back.answering("127.0.0.1", ports.workers) as nonce:
         with pytest.raises(Unavailable, match="something else answers"):
             await port.enrol(replace(request, nonce="of another machine"), "peer")
         assert len(folder.roster().members) == 1
         await port.enrol(replace(request, nonce=nonce), "peer")
     assert len(folder.roster().members) == 2
+
+
+def test_a_join_waits_for_its_name_for_a_stated_time(monkeypatch):
+    clock, reporter = Clock(), RecordingReporter()
+    monkeypatch.setattr(call_back, "monotonic", clock.seconds)
+    monkeypatch.setattr(call_back, "sleep", clock.advance)
+
+    def join(**details):
+        if clock.seconds() < 40:
+            raise Unavailable("no", object=details)
+
+    with pytest.raises(Unavailable):
+        call_back.retry_until_reached(join, reporter)
+    assert not reporter.lines
+    with pytest.raises(Unavailable):
+        call_back.retry_until_reached(lambda: join(waiting_for="DNS"), reporter)
+    assert (clock.seconds(), reporter.lines[0]) == (30, "waiting  for DNS, for up to 30 s in all")
+    call_back.retry_until_reached(lambda: join(waiting_for="DNS"), reporter)
+    assert clock.seconds() == 40
