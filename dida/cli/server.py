@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +12,7 @@ from dida.cli.join_token import cleaned
 from dida.cli.output import CONSOLE
 from dida.project.files import FOLDER
 from dida.security.client import require_tls
-from dida.security.variables import take_secret
+from dida.security.variables import drop_secret, take_secret
 from dida.supervisor.stopping import interrupt
 
 CLIENT_TOKENS = ("DIDA_TOKEN", "DIDA_WORKER_TOKEN", "DIDA_RUNNER_TOKEN", "DIDA_ADMIN_TOKEN")
@@ -47,6 +46,5 @@ def _serve() -> None:
     secret = ServerSecret(take_secret(VARIABLE))
     invitation = cleaned(take_secret("DIDA_JOIN_TOKEN"))
     for name in CLIENT_TOKENS:
-        os.environ.pop(name, None)
-        os.environ.pop(f"{name}_FILE", None)
+        drop_secret(name)
     serve(Path(FOLDER).absolute(), servers, secret, invitation, CONSOLE)

@@ -503,9 +503,7 @@ class ReconnectingClient(LineClientListener):
     def _unreachable(self, failure: Failure) -> Any:
         if failure.check(CancelledError) and not self._stopped:
             return failure  # the caller has cancelled the request
-        known = (
-            failure.value if failure.check(Unreachable, errors.Forbidden) else None
-        )  # the node is not what it should be
+        known = failure.value if failure.check(Unreachable, errors.Forbidden) else None  # these explain the refusal
         problem = Failure(known or Unreachable(f"no connection to {self.address}"))
         if self._stopped:
             return problem

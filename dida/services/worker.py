@@ -246,7 +246,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     """The service that the options describe; its port is bound already."""
     reactor = default_reactor(reactor, options)
     sandbox = "" if options["operator-sandbox"] == "none" else options["operator-sandbox"]
-    build = build_of(options.app, options["operators"], os.environ) if options.foreground else ""
+    build = build_of(options.app, os.environ) if options.foreground and options.app else ""
     me = NodeAddress(options["id"], options.address)
     operators = Operators(
         reactor,

@@ -14,9 +14,7 @@ def build(directory, files, **variables):
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(text)
-    return build_of(
-        AppOrigin(str(directory), App(("shop.tasks",), (".",)), str(directory / "dida.toml")), "", variables
-    )
+    return build_of(AppOrigin(str(directory), App(("shop.tasks",), (".",)), str(directory / "dida.toml")), variables)
 
 
 def test_copies_of_an_image_have_one_build_whatever_they_have_written(tmp_path):

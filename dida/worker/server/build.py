@@ -22,15 +22,13 @@ MAX_LENGTH = 200
 HASH_LENGTH = 12
 
 
-def build_of(origin: AppOrigin | None, folder: str, variables: Mapping[str, str]) -> str:
-    """Return the build of an application, or without one that of an operators folder. Raises UserError."""
+def build_of(origin: AppOrigin, variables: Mapping[str, str]) -> str:
+    """Return the build of an application. Raises UserError."""
     given = variables.get("DIDA_BUILD", "").strip()
     if len(given) > MAX_LENGTH or not given.isprintable():
         raise UserError(f"DIDA_BUILD must be one line of at most {MAX_LENGTH} characters: use a tag or a commit")
     if given:
         return given
-    if origin is None:
-        return _hash([folder])
     roots = [os.path.normpath(os.path.join(origin.directory, root)) for root in origin.app.path]
     return _hash([*filter(None, [origin.config]), *roots, *_named_packages(origin.app, roots)])
 
