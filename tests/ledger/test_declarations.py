@@ -192,3 +192,9 @@ def test_a_run_creates_no_queue_where_no_worker_can_declare_it():
 def test_a_declaration_must_fit_a_line():
     with pytest.raises(UserError, match="256 KiB"):
         image(1, input="x" * 300_000)
+
+
+def test_a_draining_worker_does_not_hold_up_a_change(leader):
+    leader.live(30, a=image(1))
+    del leader.workers["a"]  # the catalog keeps its declaration until it is gone
+    assert leader.live(30, b=image(2)) == (2, 2)

@@ -1,5 +1,8 @@
 """`dida secrets`, secrets in files, and the rules for worker tokens, without processes."""
 
+import socket
+import ssl
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,7 +13,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import fail, succeed
 from twisted.internet.task import Clock
 
-from dida.addresses import split_urls
+from dida.addresses import Address, split_urls
 from dida.cli.join_token import hidden
 from dida.cli.protect import secrets
 from dida.cli.start import init
@@ -19,19 +22,19 @@ from dida.client.sensitive import sensitive_file
 from dida.cluster import registrar
 from dida.cluster.folder import MachineFolder
 from dida.cluster.generations import Generations
-from dida.errors import BadRequest, Unavailable, UserError
+from dida.errors import BadRequest, Forbidden, Unavailable, UserError
 from dida.pcs import tokens as token_port
 from dida.protocols.clock import utc
 from dida.security import authority, tokens
 from dida.security.identity import Identity
-from dida.security.pinning import pin_in, pin_of
+from dida.security.pinning import fetch_authority, pin_in, pin_of
 from dida.security.proofs import digest_of, token_for
 from dida.security.server_secret import ServerSecret
 from dida.security.variables import secret_from, take_secret
 from dida.wire.backups import Generation
 from dida.wire.cluster import Roster
 from dida.wire.messages import Ok
-from dida.wire.tokens import NewToken
+from dida.wire.tokens import Certify, NewToken
 from tests.security.test_cluster_port import SETTINGS, join, request_of
 
 SECRET = ServerSecret("dida-secret." + "a" * 43)
@@ -163,3 +166,37 @@ async def test_worker_tokens_and_release_0_4_exclude_each_other(first, tmp_path,
     old_release = replace(request_of(first, tmp_path / "gpu2", "worker", "gpu2"), worker_tokens=False)
     with pytest.raises(BadRequest, match="cannot read worker tokens"):
         registrar.Registrar(first).check(old_release, utc())
+
+
+@pytest.mark.parametrize(
+    ("role", "host", "reason"), [("runner", "pod", "role worker"), ("worker", "host1", "a server")]
+)
+def test_a_certificate_needs_a_worker_token_and_no_servers_name(first, tmp_path, role, host, reason):
+    request = Certify(key=request_of(first, tmp_path / "pod", "worker", "pod").key, host=host)
+    with pytest.raises(Forbidden, match=reason):
+        token_port.TokenPort(Clock(), first).certify(request, tokens.Token.with_role("0" * 64, role, "x"), "10.0.0.9")
+
+
+def test_a_certificate_counts_only_until_its_token_expires(cluster, tmp_path):
+    tag = authority.token_tag_of(authority.load(tmp_path / f"{cluster.worker.id}.pem"))
+    file = tmp_path / "expiring"
+    file.write_text(f"{digest_of(SECRET.tokens['worker'])} worker pods {DAY}\n")
+    assert tokens.Tokens(file).worker_tags(DAY) == {tag}
+    assert not tokens.Tokens(file).worker_tags("2027-01-02")
+
+
+def test_only_the_pinned_authority_is_taken_from_a_handshake(tmp_path):
+    """This also covers the private method of `ssl` that is needed before Python 3.13."""
+    pem = authority.create(tmp_path, "dida", utc(), SECRET.authority_key)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem, pem.with_suffix(".key"))
+
+    def fetch(secret):
+        with ThreadPoolExecutor(1) as thread, socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.settimeout(30)
+            thread.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True).close())
+            return fetch_authority(Address(*listener.getsockname()), pin_in(secret.tokens["admin"]), 30)
+
+    assert fetch(SECRET) == pem.read_text()
+    with pytest.raises(Forbidden, match="another authority"):
+        fetch(ServerSecret.generate())

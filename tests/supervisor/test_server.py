@@ -1,6 +1,7 @@
 """`dida server` before its nodes start: its name, its inquiries, and founding on real directories."""
 
 import shutil
+import subprocess
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -12,9 +13,10 @@ from msgspec.structs import replace
 
 from dida.addresses import Address
 from dida.backup.repository import Manifest, Repository
+from dida.cli import server as command
 from dida.cluster.generations import Generations
 from dida.cluster.registrar import Registrar
-from dida.cluster.standing import Facts, Join, Report, awaited_for_majority, next_step
+from dida.cluster.standing import Facts, Join, Report, awaited_for_majority, next_step, report_of
 from dida.errors import DidaError, Forbidden, UserError
 from dida.pcs.backups import system_name
 from dida.security import tokens
@@ -206,3 +208,24 @@ def test_an_answer_counts_only_for_its_own_request():
     answer = cipher.encrypt(b"empty", in_reply_to=cipher.encrypt(b"a"))
     with pytest.raises(ValueError, match="not authentic"):
         cipher.decrypt(answer, in_reply_to=cipher.encrypt(b"a"))
+
+
+def test_a_volume_with_records_does_not_answer_empty():
+    assert report_of(Facts(name="b", listed=SERVERS, has_records=True), "1").volume == "used"
+
+
+@pytest.mark.parametrize("suffix", ["", "_FILE"])
+def test_child_processes_inherit_no_secret(monkeypatch, suffix):
+    monkeypatch.setenv("DIDA_SERVERS", "a")
+    for name, value in SECRET.variables.items():
+        Path(name).write_text(value)
+        monkeypatch.setenv(name + suffix, name if suffix else value)
+    inherited = []
+
+    def serve(*arguments):
+        inherited.extend(line.partition("=")[0] for line in subprocess.getoutput("env").splitlines())
+
+    monkeypatch.setattr("dida.supervisor.server.serving.serve", serve)
+    command._serve()
+    assert "DIDA_SERVERS" in inherited
+    assert not {name + suffix for name in SECRET.variables}.intersection(inherited)
