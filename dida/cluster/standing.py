@@ -80,6 +80,7 @@ class Facts:
     """True if the project has records from outside the cluster, or the user asks for a temporary system."""
     listed: tuple[str, ...] = ()
     """The names in DIDA_SERVERS. Only `dida server` sets this fact and the following ones."""
+    founding: str = ""
     has_records: bool = False
     has_cluster_data: bool = False
     """True if the data directory is marked as a cluster's, even though the membership may be gone."""
@@ -235,15 +236,15 @@ def next_step(facts: Facts, survey: Survey, previous: Survey, is_invited: bool =
     standing = standing_of(facts)
     if facts.role not in (None, "server"):
         raise UserError(f"this directory is the {facts.role} {facts.name} of a cluster: give the server its own volume")
+    members = [it for name, it in survey.items() if isinstance(it, Report) and (it.name, it.volume) == (name, "member")]
     if standing is Standing.MEMBER:
-        return Start()
+        return _start_step(facts, members)
     require(facts, Action.JOIN)
     if standing is Standing.SUPERSEDED and not is_invited:
         what = f"a newer generation of the cluster was recovered on {facts.recovered_on}"
         raise Forbidden(f"{facts.name} has stopped, because {what}: give it an empty volume, or {_INVITE_AGAIN}")
     if standing in (Standing.REMOVED, Standing.LEFT) and not is_invited:
         raise _removed_error(facts.name)
-    members = [it for name, it in survey.items() if isinstance(it, Report) and (it.name, it.volume) == (name, "member")]
     if members:
         return _join_step(facts.name, members, is_invited)
     obstacles = {name: _obstacle(name, survey.get(name), facts.listed) for name in facts.listed if name != facts.name}
@@ -271,6 +272,17 @@ def _obstacle(name: str, report: Report | str | None, listed: tuple[str, ...]) -
     if report.listed != listed:
         return f"it has another list, DIDA_SERVERS={','.join(report.listed)}"
     return "" if report.volume == "empty" else "its volume is not empty"
+
+
+def _start_step(facts: Facts, members: list[Report]) -> Start | Wait:
+    """Keep a stray volume out of a later founding, which has the same authority and would accept its scheduler."""
+    others = [each.name for each in members if each.founding not in ("", facts.founding)]
+    if facts.founding and 2 * len(others) > len(facts.listed):
+        return Wait(
+            f"for {', '.join(others)}, which belong to another cluster than this volume ({facts.founding}):"
+            " give this server an empty volume, or stop them"
+        )
+    return Start()
 
 
 def _join_step(name: str, members: list[Report], is_invited: bool) -> Join | Wait:

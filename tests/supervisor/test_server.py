@@ -229,3 +229,11 @@ def test_child_processes_inherit_no_secret(monkeypatch, suffix):
     command._serve()
     assert "DIDA_SERVERS" in inherited
     assert not {name + suffix for name in SECRET.variables}.intersection(inherited)
+
+
+def test_a_volume_of_another_founding_does_not_start_among_a_majority():
+    volume, _ = start_first()
+    assert "another cluster" in start_first(b=MEMBER, c=replace(MEMBER, name="c"))[1]
+    assert start_first(b=MEMBER, c="no answer")[1] == ""
+    own = volume.report("b")
+    assert start_first(b=replace(own, name="b"), c=replace(own, name="c"))[1] == ""

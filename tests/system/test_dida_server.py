@@ -1,5 +1,6 @@
 """The life of a cluster of `dida server` processes, each on a loopback address of its own."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -101,6 +102,9 @@ def test_one_server_grows_to_three_and_a_removed_name_needs_an_invitation(server
     servers.start(1)
     servers.run(1, "put", "key", "value")
     assert "s1 | " in servers.output(1)
+    nodes = json.loads(servers.run(1, "status", "-o", "json"))["nodes"]
+    environments = [Path(f"/proc/{node['pid']}/environ").read_bytes() for node in nodes if "pid" in node]
+    assert len(environments) >= 3 and not any(servers.secret.encode() in each for each in environments)
     assert "-w1" not in servers.run(1, "restart")
     servers.count = 3
     servers.start(2, 3)

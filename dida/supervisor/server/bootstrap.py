@@ -76,7 +76,7 @@ class Bootstrap:
         if isinstance(own, str) or own.incarnation != volume.incarnation:  # DNS may still have an earlier address.
             reason = own if isinstance(own, str) else "another server answers there"
             return Wait(f"for {volume.name} to resolve to this machine ({reason})")
-        survey = self._survey() if facts.role is None or self._invitation else {}
+        survey = self._survey()
         step = standing.next_step(volume.facts(), survey, self._previous, bool(self._invitation))
         self._previous = survey
         match step:

@@ -42,6 +42,7 @@ class Volume:
             facts,
             name=facts.name or self.name,
             listed=self.servers,
+            founding=Generations(self.membership.path).own().founding,
             has_records=bool(storage_folders(self.data)),
             has_cluster_data=(self.data / MARKER).exists(),
         )
