@@ -60,7 +60,7 @@ def _view_for(folder: MachineFolder, id: str) -> WorkerView:
 
 def _check_host(host: str, peer: str, settings: ClusterSettings) -> None:
     """Refuse a server's name. A server that is listed by its IP address shares that with a worker on its machine."""
-    if not is_host_name(host):
+    if not is_host_name(host) or host.count(":") == 1:
         raise BadRequest(f"invalid host {shown(host)}: set DIDA_HOST to a host name or an IP address, without a port")
     if _canonical(host) in map(_canonical, settings.servers) and _canonical(host) != _canonical(peer):
         raise Forbidden(f"{host} is the name of a server: set DIDA_HOST to the worker's own address, or unset it")

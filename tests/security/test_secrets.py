@@ -200,3 +200,8 @@ def test_only_the_pinned_authority_is_taken_from_a_handshake(tmp_path):
     assert fetch(SECRET) == pem.read_text()
     with pytest.raises(Forbidden, match="another authority"):
         fetch(ServerSecret.generate())
+
+
+def test_a_host_with_a_port_is_not_taken_for_an_ipv6_address(cluster, tmp_path):
+    with pytest.raises(BadRequest, match="without a port"):
+        worker_certificate.WorkerCertificate(tmp_path, ["host1"], SECRET.tokens["worker"], "db:4001").obtain()
