@@ -7,15 +7,14 @@ import os
 import re
 from pathlib import Path
 
-from dida.security.tokens import ROLES
-from dida.security.variables import SECRETS_FILE
+from dida.permissions import OF_PEOPLE
 
 KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
 _HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
 _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
 """The header with the beginning of a key, also within a string."""
 _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
-_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(ROLES)}) ".encode())
+_TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}|worker) ".encode())
 _TOKEN = re.compile(rb"(?:dida2\.[\w-]{43}\.)?[\w-]{43}\s*")
 _SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
 """A server secret, or a token that names its authority."""
@@ -26,6 +25,8 @@ _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
 
 def sensitive_file(path: Path, content: bytes) -> str:
     """Return what makes a file sensitive, such as "a private key"; empty if nothing does."""
+    from dida.security.variables import SECRETS_FILE  # a worker without TLS does not load that package
+
     is_code = path.suffix in (".py", ".pyi")
     if content.startswith(_SQLITE) or path.suffix in _DATABASE_SUFFIXES or _belongs_to_database(path):
         return "a SQLite database"
