@@ -53,7 +53,9 @@ class Member:
     @property
     def listen(self) -> str:
         """The nodes' `--listen`; empty if their URL says it."""
-        return "" if self.address == founding.address_of(self.name) else self.address
+        if self.address == founding.address_of(self.name):
+            return ""
+        return f"[{self.address}]" if ":" in self.address else self.address
 
     def _updated(self, machine: Machine) -> ClusterSettings:
         """Return the cluster's settings with the changes in `dida.toml`, if those are possible."""
