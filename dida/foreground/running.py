@@ -50,11 +50,13 @@ def run(
         for number in ENDING:  # Python would restore the fatal default while it exits
             signal.signal(number, (lambda number, frame: sys.exit(0)) if worker.must_restart else signal.SIG_IGN)
         certificate.stop()
+    if worker.error is None and not worker.must_restart:
+        _log.info("stopped")
+    output.flush()
     if worker.error is not None:
         raise worker.error
     if worker.must_restart:
         _restart(environment | {"DIDA_URL": os.environ["DIDA_URL"]})
-    _log.info("stopped")
 
 
 def _temporary_directory() -> TemporaryDirectory[str]:
