@@ -182,7 +182,7 @@ class Children:
         backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
         labels = self._ledger.jobs.labels
         label = catalog.of(run.code).label_of(job.operator)
-        is_patient = job.call is not None and job.call.awaits_operator
+        is_patient = bool(labels.operators_to_await(job))
         is_patient |= self._builds.is_missing(run.build, workers)  # the operator may return with its build
         lacks_operator = is_patient and not catalog.has_operator(job.operator, run.code, workers)
         if lacks_operator or ((label or run.label) and not catalog.with_label(label, workers)):

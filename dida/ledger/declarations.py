@@ -55,7 +55,7 @@ class Declarations:
         """Return True if a queue is missing, in a system where a worker may yet come and declare it."""
         if not queue or queue in self._jobs.backlogs:
             return False
-        return bool(self._environment.catalog.declarations) or self._environment.has_worker_token()
+        return self._environment.expects_images()
 
     def create_undeclared(self, queue: str) -> bool:
         """Create a run's missing queue if that is allowed, and return whether it did. Raises BadRequest."""

@@ -55,6 +55,10 @@ class LedgerEnvironment:
         what = "ended runs or idempotency keys"
         self.clock_jumps = ClockJumps(what, self.now(), self.wall(), self.warn)
 
+    def expects_images(self) -> bool:
+        """Return True if a `dida worker` may come at any time, with other queues and operators."""
+        return bool(self.catalog.declarations) or self.has_worker_token()
+
     def supports(self, format: int) -> bool:
         """Return True if every scheduler and every known worker understands a format, from 5 on."""
         return self.scheduler_format >= format and all(each >= format for each in self.catalog.older_formats.values())

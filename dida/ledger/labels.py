@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from dida.chains.catalog import worker_with
@@ -28,7 +28,7 @@ class Need(NamedTuple):
     """That of its operator and that of its queue, separated by a space."""
     pool: bool
     operator: str = ""
-    """An operator that no worker has yet (`CallInfo.awaits_operator`)."""
+    """An operator that no worker has yet."""
     code: str = ""
     """The version of the code that lacks it."""
 
@@ -66,11 +66,19 @@ class LabelledSteps:
                 return current
         return job.code
 
+    def operators_to_await(self, job: Job) -> Sequence[str]:
+        """Return the operators for which a run waits, instead of failing, while no worker has them."""
+        if job.call is not None and job.call.awaits_operator:
+            return job.operators[len(job.steps) :]
+        if not self._environment.expects_images() or self.code_for(job):
+            return ()
+        if job.parent and job.operator not in self._environment.catalog.ever:
+            return ()  # a flow comes with the operators that it calls, so the name is a mistake
+        return (job.operator,)
+
     def awaited_operator(self, job: Job) -> Need | None:
         """Return what a run needs if it waits until a worker has its operators."""
-        if job.call is None or not job.call.awaits_operator:
-            return None
-        for operator in job.operators[len(job.steps) :]:
+        for operator in self.operators_to_await(job):
             need = Need(self.of_queue(job), False, operator, self.code_for(job))
             if not self._is_found(need):
                 return need

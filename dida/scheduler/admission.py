@@ -53,6 +53,7 @@ class Admission:
         self._runs = runs = machine.runs
         self._known = machine.known
         self._check_code = machine.election.check_code
+        self._expects_images = machine.election.environment.expects_images
         self._workers = workers
         self._max_line = max_line
         self._submit = submit
@@ -68,8 +69,7 @@ class Admission:
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
         if self._known(request) is not None:
             return self._start(request)
-        awaits_operator = request.call is not None and request.call.awaits_operator
-        if request.durable and (awaits_operator or not self._workers.reachable or self._has_operators(request)):
+        if request.durable and (self._may_await_operators(request) or self._has_operators(request)):
             return self._start(request)
         if self._needs_no_reports(request) and self._has_worker and self._has_operators(request):
             return self._start(request)
@@ -100,6 +100,12 @@ class Admission:
         self._for_worker.close(problem)
 
     # --- one line -------------------------------------------------------------------------------
+
+    def _may_await_operators(self, request: Run) -> bool:
+        """Return True if a durable run is accepted even though no worker has its operators."""
+        if not self._workers.reachable or (request.call is not None and request.call.awaits_operator):
+            return True
+        return not self._runs.catalog.current and self._expects_images()
 
     def _needs_no_reports(self, request: Run) -> bool:
         """Return True if nobody can report any more that the request was received before."""

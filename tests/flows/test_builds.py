@@ -295,3 +295,23 @@ def test_every_flow_ends_after_any_order_of_rollouts_outages_and_failovers(seed,
     assert {fleet.jobs.all[run].phase for run in runs} == {"done"}
     assert sum(job.operator == "charge" for job in fleet.jobs.all.values()) == len(signals)
     assert all(worker.startswith("new") for operator, worker in fleet.calls if operator == "receipt")
+
+
+@pytest.mark.parametrize("is_launched", [False, True])
+def test_a_run_waits_for_the_image_that_has_its_operator(is_launched):
+    fleet = Fleet("new-1")
+    fleet.environment.has_worker_token = lambda: True
+    run = fleet.submit("", ("receipt",))
+    if is_launched:
+        fleet.advance()
+    fleet.scale("old-1")
+    if is_launched:
+        fleet.fail_over()
+    fleet.work()
+    fleet.advance(2 * fleet.runs.deadline)
+    fleet.work()
+    (problem,) = problems_of(fleet.ledger, fleet.runs.children.values())
+    assert "waiting for a worker that has receipt" in problem
+    fleet.scale("new-2")
+    fleet.work()
+    assert fleet.ledger.jobs.all[run].phase == "done"

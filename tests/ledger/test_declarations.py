@@ -28,6 +28,7 @@ class Leader(StoredLedger):
         """Let exactly these workers live for so long, and return the queue's and the schedule's numbers."""
         for id in {*self.workers, *workers}:
             self.environment.catalog.on_declaration(id, workers.get(id))
+            self.environment.catalog.on_list(id, ["a"])
         self.workers = workers
         self.started = self.advance() + self.advance(seconds)
         queue, schedule = self.ledger.table[Queue].get("mail"), self.ledger.table[Schedule].get("report")
@@ -168,6 +169,7 @@ def test_a_queue_that_a_run_has_created_holds_its_runs_until_it_is_declared(lead
 
 @pytest.mark.parametrize("action", ["set", "resume"])
 def test_an_admin_can_release_the_runs(leader, action):
+    leader.live(0, old=Declaration())
     run = leader.submit(queue="mail")
     leader.answer(ChangeQueue(action, "mail"))
     assert leader.advance() == [run]
