@@ -76,7 +76,7 @@ def _keeper(file: Path | None, url: str | None) -> Path | _Servers:
             return folder.path / TOKENS
         has_own_file = os.path.isfile(TOKENS) and os.environ.get(TLS)  # a system that was protected by hand
         url = os.environ.get("DIDA_URL")
-        if not url or has_own_file or not pin_in(secret_from(TOKEN)):
+        if not url or has_own_file or not pin_in(secret_from(TOKEN).strip()):
             if machine is not None:
                 raise UserError(
                     f"a cluster's tokens are kept on its servers: run this on {machine.settings.servers[0]}"

@@ -56,7 +56,7 @@ def worker(
             raise UserError(f"--label: {problem}")
     if not os.environ.get("DIDA_URL"):
         raise UserError("DIDA_URL is not set: name the servers, as in DIDA_URL=a,b,c")
-    if not (token := secret_from(TOKEN)):
+    if not (token := secret_from(TOKEN).strip()):
         raise UserError(f"{TOKEN} is not set: give it the worker token from dida secrets or dida token new worker NAME")
     host = _own_host()
 

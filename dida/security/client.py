@@ -75,9 +75,9 @@ class Access(Struct):
     @classmethod
     def given(cls, tls: str | os.PathLike[str] | None = None, token: str | None = None) -> Access:
         """Return what is given here, or by DIDA_TLS and DIDA_TOKEN; UserError if a file is missing or wrong."""
-        where, token = tls or os.environ.get(TLS), token or secret_from(TOKEN)
+        where, token = tls or os.environ.get(TLS), (token or secret_from(TOKEN)).strip()
         if not where:
-            return cls.pinned(token.strip())
+            return cls.pinned(token)
         stamp = _stamp(Path(where))
         context = _context(Path(where))
         return cls(context, token or None, _cluster_of(context), Path(where).absolute(), stamp)

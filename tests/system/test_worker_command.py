@@ -79,12 +79,16 @@ def container(tmp_path):
 
 
 def test_a_worker_serves_logs_and_finishes_its_tasks_after_sigterm(server, container):
-    process = container.start(server.variables)
+    with dida.connect(server.variables["DIDA_URL"], token=server.variables["DIDA_TOKEN"]) as client:
+        early = client.options(durable=True).submit("double", "before any worker has it")
+    with_newline = {"DIDA_TOKEN": server.variables["DIDA_TOKEN"] + "\n"}  # as `echo TOKEN | base64` leaves it
+    process = container.start(server.variables | with_newline)
     until("it is ready", lambda: container.probe("/readyz") == 200, 60)
     with dida.connect(server.variables["DIDA_URL"], token=server.variables["DIDA_TOKEN"]) as client:
         large = client.submit("double", "x" * 2_000_000)
         assert len(large.value(60)) == 4_000_000
         assert container.events(large) == ["started", "output", "succeeded"]
+        until("the early run has succeeded", lambda: "succeeded" in container.events(early))
         assert client.call("send", "ab") == "abab"
         slow = client.submit("wait_for", str(container.root / "go"))
         until("the task has started", lambda: container.events(slow))
