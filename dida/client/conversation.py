@@ -280,12 +280,24 @@ class Conversation:
         if schedulers:
             self.nodes.schedulers = sorted(schedulers, key=silent.__contains__)
         if not (self.nodes.schedulers or len(self.nodes.replicas) or is_complete):
-            urls = " ".join(map(str, self.nodes.urls))
-            if isinstance(problem, DidaError) and problem.code in (FORBIDDEN, TLS_REQUIRED):
-                raise problem  # somebody is there
-            is_local = any(url.host == "localhost" or is_loopback(url.host) for url in self.nodes.urls)
-            where = "" if is_local else " on its machine, and check the network"
-            raise Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): is it running? try dida up{where}")
+            raise self._with_advice(problem)
+
+    def _with_advice(self, problem: DidaError) -> DidaError:
+        """Return the error for a discovery that has found no node."""
+        urls = " ".join(map(str, self.nodes.urls))
+        if problem.code == FORBIDDEN:
+            return problem
+        if problem.code == TLS_REQUIRED:
+            return errors.TlsRequired(
+                f"the system at {urls} is protected: set DIDA_TOKEN, or DIDA_TLS for certificates"
+            )
+        if isinstance(problem, errors.Untrusted):
+            advice = "use the names that the servers were given, and this system's token or certificates"
+        elif any(url.host == "localhost" or is_loopback(url.host) for url in self.nodes.urls):
+            advice = "is it running? try dida up"
+        else:
+            advice = "is it running? try dida up on its machine, and check the network"
+        return Unavailable(f"cannot reach a DIDA node at {urls} ({problem}): {advice}")
 
     def _learn_servers(self, source: Address, nodes: KnownNodes) -> None:
         """Take the list of servers from a reply, unless that is from some worker machine."""
