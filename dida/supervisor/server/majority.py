@@ -13,7 +13,7 @@ from dida.cluster.standing import awaited_for_majority
 from dida.errors import DidaError
 from dida.pcs.messages import Tell
 from dida.project.files import StateFolder
-from dida.protocols.clock import sleep
+from dida.protocols.clock import monotonic, sleep
 from dida.security.files import write
 from dida.supervisor.control import Control
 from dida.supervisor.pcs_process import PcsProcess
@@ -22,6 +22,8 @@ from dida.supervisor.reporter import Reporter
 from dida.wire.messages import Status
 
 INTERVAL = 0.2
+USUAL_START = 15.0
+"""The seconds for which a storage node that does not serve yet is no reason to suspect a loss."""
 
 
 def is_forming(folder: MachineFolder) -> bool:
@@ -36,9 +38,11 @@ def await_majority(
 ) -> None:
     """Wait until this server's storage node serves together with those of a majority."""
     notice = WaitingNotice(reporter)
+    started = monotonic()
     while awaited := awaited_for_majority(folder.machine.settings.server_list, _serving(pcs.control, storage_id)):
         if folder.machine.name in awaited:
-            notice.show(f"for {storage_id}, which needs the records and a majority; if they are lost, see dida recover")
+            advice = "; if they are lost, see dida recover" if monotonic() - started > USUAL_START else ""
+            notice.show(f"for {storage_id}, which needs the records and a majority{advice}")
         else:
             notice.show(f"for {', '.join(awaited)}: the cluster takes work once a majority of its servers has joined")
         each_turn()
