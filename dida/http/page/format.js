@@ -5,6 +5,9 @@ export const count = (number) => number.toLocaleString("en");
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const rounded = (number) => number.toLocaleString("en", { maximumSignificantDigits: number < 10 ? 2 : 3 });
 
+/** Shorten the generated id of a `dida worker` to the digits that tell it from the others. */
+export const shortId = (id) => id.replace(/^worker\.([0-9a-f]{6})[0-9a-f]{10}$/, "$1");
+
 export function took(ms) {
   if (ms === null || ms === undefined) return "–";
   if (ms < 999.5) return ms < 1 ? "< 1 ms" : `${Math.round(ms)} ms`;

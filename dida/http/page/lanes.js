@@ -1,4 +1,5 @@
 // The last minute's steps on a canvas: a lane for each worker, a bar for each step.
+import { shortId } from "./format.js";
 
 export const WINDOW = 60;
 const HEIGHT = 26;
@@ -34,7 +35,7 @@ export function paint(canvas, lanes, runs, now, colours) {
   lanes.forEach((id, lane) => {
     const y = HEIGHT * lane + 4;
     pen.fillStyle = quiet;
-    pen.fillText(id.slice(0, 9), 10, y + 14);
+    pen.fillText(shortId(id).slice(0, 9), 10, y + 14);
     pen.fillStyle = line;
     pen.fillRect(left, y + 20, width - left - 8, 1);
   });

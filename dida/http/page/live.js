@@ -3,7 +3,7 @@ import { get, now as clock } from "./api.js";
 import { inProgress, schedulerNotes } from "./attention.js";
 import charts from "./charts.js";
 import { h, render } from "./dom.js";
-import { count, exceptionFirst, phaseOf, time, took } from "./format.js";
+import { count, exceptionFirst, phaseOf, time, took, shortId } from "./format.js";
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
 import { watch } from "./stream.js";
 import { facts, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
@@ -95,7 +95,7 @@ const failureTable = (runs) => [
 
 function nodeTables(nodes) {
   const some = (title, role, columns, numbers) => section(title, table(["node", "state", ...columns.map((name) => `${name}:number`)],
-    nodes.filter((node) => node.role === role).map((node) => [nodeName(node), state(node.state), ...numbers(node)]), "None is known."));
+    nodes.filter((node) => node.role === role).map((node) => [nodeName(node, shortId(node.id)), state(node.state), ...numbers(node)]), "None is known."));
   return [
     some("Schedulers", "scheduler", ["open runs and calls"], (node) => [node.going_on]),
     some("Workers", "worker", ["active steps", "executed"], (node) => [node.active, node.executed]),

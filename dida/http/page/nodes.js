@@ -3,7 +3,7 @@ import { button, needs } from "./actions.js";
 import { tell } from "./api.js";
 import { h, render } from "./dom.js";
 import { watch } from "./stream.js";
-import { code, nodeName, problem, state, table } from "./ui.js";
+import { code, nodeName, note, problem, state, table } from "./ui.js";
 
 const SHORT = { storage: ["view", "records", "reads", "writes", "updateifs"], worker: ["active", "executed", "failed"], scheduler: ["runs", "going_on", "done", "failed"] };
 const counters = (node) => (SHORT[node.role] ?? []).filter((name) => name in node).map((name) => `${name.replace("going_on", "in progress")} ${node[name]}`).join(", ");
@@ -18,7 +18,7 @@ export default function nodes(main, { signal }) {
     if (kind !== "nodes") return;
     known = data.nodes;
     render(list, table(["node", "role", "address", "state", "details:text", "actions:actions"], known.map((node) => [
-      nodeName(node), node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || counters(node),
+      [...nodeName(node), node.ephemeral && note(node.hostname)], node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || counters(node),
       button("Look", () => look(node), { "aria-label": `Look at ${node.id}` })]), "No node is known."));
   }, signal);
 
@@ -39,7 +39,7 @@ export default function nodes(main, { signal }) {
     };
     const members = Object.entries(node).filter(([name]) => !["id", "notes"].includes(name));
     details.replaceChildren(h("h2", {}, node.id), h("p", { className: "tools" }, node.role === "worker" ? act("Drain", "drain") : null, node.role !== "http" ? act("Crash", "crash") : null), said,
-      ...(node.notes ?? []).map((note) => h("p", {}, note)),
+      ...(node.notes ?? []).map((text) => h("p", {}, text)),
       table(["member", "value:text"], members.map(([name, value]) => [name, typeof value === "object" ? JSON.stringify(value) : String(value)]), ""),
       h("h2", {}, "End of its output"), h("div", { className: "sheet" }, output));
     details.scrollIntoView({ block: "nearest" });

@@ -7,7 +7,7 @@ const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent
 /** A state, told apart by shape and word as well as by colour. */
 export const state = (name) => h("span", { className: `state ${name}` }, h("span", { "aria-hidden": "true" }, `${SHAPES[name] ?? "○"} `), name);
 export const tag = (text) => [" ", h("span", { className: "tag" }, text)];
-export const nodeName = (node) => [node.id, node.leader && tag(node.leading ? "leader" : "standby")];
+export const nodeName = (node, name = node.id) => [name, node.leader && tag(node.leading ? "leader" : "standby")];
 export const code = (text) => h("span", { className: "code" }, text);
 export const note = (...text) => h("div", { className: "quiet small" }, text);
 export const block = (text) => h("div", { className: "sheet" }, h("pre", { tabIndex: 0 }, text));
