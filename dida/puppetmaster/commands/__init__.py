@@ -62,7 +62,7 @@ _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
     *("drain", "top", "backup", "recover", "restore", "data", "init", "completion", "ca", "token", "shell"),
     *("logs", "stream", "published", "ask", "upgrade"),
-    *("service", "invite", "join", "remove", "leave"),
+    *("service", "invite", "join", "remove", "leave", "server", "secrets"),
 )
 """The commands of `dida` that the console lacks."""
 
