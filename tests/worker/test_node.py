@@ -678,7 +678,8 @@ async def test_outputs_too_long_for_a_line(stage: Stage) -> None:
     """Outputs that together are longer than a line fail their own run, and no other on the same connection."""
     stage.operator("return 'x' * 500_000")
     reason = await stage.reason("Op@w1", "Op@w2", "Op@w1")
-    assert reason.startswith("Op at position 2 on w1 was executed, but the outcome of its run has 1500")
+    size = reason.removeprefix("Op at position 2 on w1 was executed, but the outcome of its run has ").split()[0]
+    assert 1_500_000 < int(size) < 1_502_000  # the rest includes durations, whose digits vary
     assert "over the line length limit (1048576)" in reason
     assert stage.told.failed[0].position == 2
 
