@@ -56,7 +56,7 @@ def broker_of(app: Any) -> Destination:
 def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
     if collector.get(None) is not None:
-        destination = replace(destination, timeout=max(destination.timeout, TIMEOUT_IN_TASK))
+        destination = replace(destination, timeout=max(destination.timeout, TIMEOUT_IN_TASK), retry_connecting=True)
     try:
         with shared_client(destination, monotonic() + destination.timeout + wait, action) as client:
             yield client

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -28,6 +29,7 @@ from dida.wire.options import options_of
 from dida.wire.runs import Run
 
 DEFAULT_URL = "localhost:2000"
+RECONNECT_SECONDS = 0.5
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -42,6 +44,8 @@ class Destination(msgspec.Struct, frozen=True):
     """Where the user gives the url, for errors."""
     directory: str = ""
     """A place in which to look for the project, besides the current directory."""
+    retry_connecting: bool = False
+    """True if the first connection is retried until the timeout. Otherwise each node is tried once."""
 
 
 @define
@@ -175,13 +179,24 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
     drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(found.tls, destination.token), talk.nodes.servers))
     try:
-        drive(talk.find(timeout=destination.timeout / min(len(urls), 2)))
+        _find_nodes(talk, drive, destination.timeout / min(len(urls), 2), destination.retry_connecting)
         if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:
             _check_owner(drive(talk.ask_leader(Status())).object.get("project"), found.owner or found.root)
     except BaseException:
         drive.connections.close()
         raise
     return talk, drive
+
+
+def _find_nodes(talk: Conversation, drive: Driver, timeout: float, retry: bool) -> None:
+    while True:
+        try:
+            drive(talk.find(timeout=timeout))
+            return
+        except Unavailable:
+            if not retry:
+                raise
+        time.sleep(_call.get().left(RECONNECT_SECONDS))
 
 
 def _check_owner(owner: str | None, project: str | Path) -> None:
