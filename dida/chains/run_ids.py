@@ -41,6 +41,14 @@ def computed(id: str, input: str, operators: Sequence[str], application: str) ->
     return f"r{int(number[0]) if number else 0}-{''.join(characters)}"
 
 
+def outbox_run_id(key: str) -> str:
+    """Return the id of the run that an outbox row starts.
+
+    The key is random and never reused. The input is left out, because the relay may move it to the blob store.
+    """
+    return computed(f"{key} ", "", (), "")
+
+
 class RunIds:
     """The ids that clients gave their runs, and the short ids of runs."""
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dida import errors
 from dida.chains.messages import Permit
 from dida.chains.records import short_id
-from dida.chains.run_ids import LENGTH, computed
+from dida.chains.run_ids import LENGTH, computed, outbox_run_id
 from dida.chains.run_record import RunRecord
 from dida.errors import BadRequest, DidaError
 from dida.ledger import calendar
@@ -53,7 +53,7 @@ from dida.wire.live import AskFlow
 from dida.wire.messages import Ok, Request
 from dida.wire.options import options_of
 from dida.wire.results import PutResult
-from dida.wire.runs import FAILED, Cancel, Run
+from dida.wire.runs import FAILED, OUTBOX_KEY, Cancel, Run
 
 MAX_QUEUES = 1000
 SUFFIX = 4
@@ -218,12 +218,15 @@ class Ledger:
         return {"warning": warning} if warning else {}
 
     def _run(self, it: Run) -> Ok:
-        id = computed(it.id or f"{self.term}:{self.jobs.number + 1}", it.input, it.operator, it.application)
+        name = it.id or f"{self.term}:{self.jobs.number + 1}"
+        is_from_outbox = name.startswith(OUTBOX_KEY)
+        id = outbox_run_id(name) if is_from_outbox else computed(name, it.input, it.operator, it.application)
         known = self.jobs.retention.runs.get(it.id or "")
         warning = self._warning()
         if known is None:
             self.jobs.check_room()
-            if it.id and it.retry:  # the key may have had a run before, whose id the storage and others still know
+            if it.id and it.retry and not is_from_outbox:
+                # The key may have had a run before, whose id the storage and others still know.
                 id += computed(f"{self.environment.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
             job = Job(id, it.input, it.operator, client_id=it.id or "", traceparent=it.traceparent, call=it.call)
             job.set_options(it)

@@ -38,6 +38,8 @@ _durable_options = attrgetter(*(option.member for option in sent(RunOptions).val
 MAX_SUMMARY = 200
 SENT_BY = "sent-by/"
 """An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
+OUTBOX_KEY = "dida-outbox/"
+"""The prefix of an outbox row's idempotency key. The id of its run follows from the key alone."""
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
 
