@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dida.chains.records import short_id
 from dida.chains.run_record import RunRecord
 from dida.errors import ID_IN_USE, DidaError
+from dida.wire.runs import OUTBOX_SUFFIX
 
 LENGTH = 14
 """Characters of the computed part: 83 bits, so nobody finds another request with the same id."""
@@ -46,7 +47,7 @@ def outbox_run_id(key: str) -> str:
 
     The key is random and never reused. The input is left out, because the relay may move it to the blob store.
     """
-    return computed(f"{key} ", "", (), "")
+    return computed(f"{key} ", "", (), "") + OUTBOX_SUFFIX
 
 
 class RunIds:

@@ -5,6 +5,7 @@ The verbs between the scheduler and its workers are in `dida.chains.messages`.
 
 from __future__ import annotations
 
+import re
 from operator import attrgetter
 from typing import Annotated, ClassVar, Literal, Self, get_args
 
@@ -40,6 +41,8 @@ SENT_BY = "sent-by/"
 """An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
 OUTBOX_KEY = "dida-outbox/"
 """The prefix of an outbox row's idempotency key. The id of its run follows from the key alone."""
+OUTBOX_SUFFIX = "sql"
+"""The end of that id. No other kind of id has the same length."""
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
 
@@ -67,6 +70,11 @@ class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     input: str
     queue: ClientId = ""
     priority: Priority | None = None
+
+
+def is_outbox_run(id: str) -> bool:
+    """Return True for the id of a run that comes from an outbox row, and so may not have been sent yet."""
+    return re.fullmatch(f"r0-[0-9A-Za-z]{{14}}{OUTBOX_SUFFIX}", id) is not None
 
 
 def final_phase(state: str, reason: str) -> str:
@@ -228,6 +236,8 @@ class ListOperators(Request, frozen=True):
     code: ClientId = ""
     since: float = 0.0
     """From a scheduler: the current deployment, and when it became current."""
+    has_databases: bool = False
+    """From a scheduler: True if that deployment needs a relay."""
     semantics: int = 0
     """From a scheduler: the newest rules for flows that it knows. The reply has the newest that both know."""
     permission: ClassVar[Permission] = Permission.VIEWER
