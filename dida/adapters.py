@@ -35,3 +35,6 @@ ADAPTERS = (
     Adapter("celery", "dida.celery", ("apply_async", "request_stack")),
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
+
+RELAY_MODULE = "dida.sql.relay_process"
+"""The main module of the process that relays an application's SQL outboxes."""

@@ -240,6 +240,7 @@ class Deploying:
         }
         for field in ("flows", "pooled"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
+        merged["has_databases"] = any(each.has_databases for each in manifests)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
         if len(set(installers.values())) > 1:
             advice = "they can read one file differently, so give all workers the same"

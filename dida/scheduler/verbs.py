@@ -21,6 +21,7 @@ from dida.scheduler.archiving import Archiver
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import Driver
 from dida.scheduler.history import History
+from dida.scheduler.relayed import accept_batch
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
 from dida.scheduler.watching import Watching
@@ -33,6 +34,7 @@ from dida.wire.durable import Retry, Signal, Tree
 from dida.wire.history import DeleteRuns, PullHistory, PushHistory
 from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
+from dida.wire.relay import KeptRuns, RelayRuns
 from dida.wire.results import GetResults, PutResult
 from dida.wire.runs import GOING_ON, Cancel, Changes, FindBlobs, ListRuns, ListWorkers, Result, Run, Stats
 
@@ -98,6 +100,20 @@ class ClientVerbs(NodeCommands, ABC):
         except DidaError:
             return _goes_on(Failure(), started)
         return reply.addErrback(_goes_on, started) if isinstance(reply, Deferred) else reply
+
+    def cmd_relay(self, request: RelayRuns) -> Answer:
+        def here(request: RelayRuns) -> Answer:
+            self.election.ledger()
+            return Deferred.fromCoroutine(accept_batch(request, self._admission.admit, self._history.archiver))
+
+        return self._router.route(request, here)
+
+    def cmd_kept_runs(self, request: KeptRuns) -> Answer:
+        def here(request: KeptRuns) -> Answer:
+            jobs = self.election.ledger().jobs.all
+            return ok(runs=[run for run in request.runs if run in jobs or self.runs.shown(run)])
+
+        return self._router.route(request, here)
 
     def cmd_result(self, request: Result) -> Answer:
         return self._about(request, lambda run, request, seconds: self.results.of(run, seconds, request.detail))

@@ -402,10 +402,12 @@ class Workers:
             elif worker.id not in self._catalog.builds:  # the last list of an image still holds
                 self._catalog.on_unknown(worker.id)
 
+        deployed = self._catalog.bundles.get(self._catalog.current)
         request = ListOperators(
             semantics=SEMANTICS,
             code=self._catalog.current,
             since=self._catalog.deployed,
+            has_databases=bool(deployed and deployed.manifest and deployed.manifest.has_databases),
             deadline=self.timing.ask_timeout,
         )
         return worker.link.ask(request, request.deadline).addBoth(answered)

@@ -65,6 +65,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
     """The queues that the settings of its frameworks name."""
+    has_databases: bool = False
+    """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
 
 
 def bounded_warnings(warnings: list[str]) -> list[str]:

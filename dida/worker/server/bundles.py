@@ -98,7 +98,7 @@ class Bundles:
         worker: tuple[str, str],
         project: str,
     ) -> None:
-        self._project = project
+        self.project = project
         self._worker = worker
         self._reactor = reactor
         self._pool = pool
@@ -171,7 +171,7 @@ class Bundles:
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
                 source = replace(source, worker=self._worker, labels=self._settings.labels)
-                version.runners, version.admitted = runners_for(self._settings, source, self._project), True
+                version.runners, version.admitted = runners_for(self._settings, source, self.project), True
                 self.tidy()
             return version.runners
         finally:
@@ -262,7 +262,7 @@ class Bundles:
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
             seconds = min(import_timeout(runners.source.app, self._settings.timeout + 5), 0.8 * request.deadline)
-            check = partial(_inspected, runners.source, version.environment, engines, seconds, self._project)
+            check = partial(_inspected, runners.source, version.environment, engines, seconds, self.project)
             found = await self._in_thread(check, request.deadline)
             runners.warm_up()  # so that the first runs need not wait for the import
             if runners.source.app and (why := await runners.try_import(max(0.0, ends - self._reactor.seconds()))):

@@ -350,6 +350,7 @@ class WorkerNode(NodeCommands):
             names = OperatorNames({}, [], {}, {}, {}, [])
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         self.versions.resize_pool()
+        self.versions.relays.follow(request)
         more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
@@ -432,6 +433,7 @@ class WorkerNode(NodeCommands):
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),
             **(self.versions.app.status() if self.versions.app else {}),
+            **self.versions.relays.status(),
             **({"ephemeral": True} if self.ephemeral else {}),
             **({"build": self.build} if self.build else {}),
             reports=self.reports.waiting,

@@ -81,6 +81,11 @@ class OwnApp:
         self._current.runners.warm_up()
 
     @property
+    def runners(self) -> Runners:
+        """Those of the newest generation."""
+        return self._current.runners
+
+    @property
     def all_runners(self) -> list[Runners]:
         """Those of every generation that may have processes."""
         return [each.runners for each in (*self._old, self._current)]

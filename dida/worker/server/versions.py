@@ -23,6 +23,7 @@ from dida.worker.server.bundles import Bundles
 from dida.worker.server.execution import Operators
 from dida.worker.server.listing import OperatorNames
 from dida.worker.server.own_app import OwnApp
+from dida.worker.server.relays import Relays
 
 T = TypeVar("T")
 MAX_RELOADS = 10
@@ -35,6 +36,7 @@ class Versions:
     def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, app: OwnApp | None) -> None:
         self.bundles = bundles
         self.app = app
+        self.relays = Relays(operators.runner_settings, bundles, app, bundles.project)
         self.concurrency = 0
         """The number of pool processes that the current code wants on a machine, or 0."""
         self._reactor = reactor
@@ -54,13 +56,15 @@ class Versions:
     def stop(self) -> None:
         """Let the runners close their resources, and end them."""
         self._turns.stop()
+        self.relays.stop()
         self.bundles.stop()
         if self.app is not None:
             self.app.stop()
         ends = self._reactor.seconds() + CLOSE_TIMEOUT + 1
-        for each in self.all_runners:
+        groups = [*self.all_runners, *self.relays.hosts]
+        for each in groups:
             each.close()
-        for each in self.all_runners:
+        for each in groups:
             each.stop(ends)
 
     async def run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:

@@ -1,0 +1,80 @@
+"""Keeps the process running that relays the SQL outboxes of one version of an application.
+
+It is a fresh interpreter that executes no steps. So no step can block it, and a forking parent gets neither its threads
+nor its connections.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dida.adapters import RELAY_MODULE
+from dida.runner import messages as m
+from dida.runner.code.source import CodeSource
+from dida.worker.hosts.group import RunnerGroup, RunnerSettings
+from dida.worker.hosts.process import RunnerProcess
+
+SILENT_AFTER = 10.0
+"""The seconds without a message after which the process is killed."""
+MAX_STUCK_BEATS = 60
+"""It is also killed after so many heartbeats, a second apart, during which a database's relay has made no progress."""
+STABLE_BEATS = 5
+"""The heartbeats with progress after which the ends of earlier processes are forgotten."""
+
+
+class RelayProcess(RunnerProcess):
+    """A worker's side of the process."""
+
+    module = RELAY_MODULE
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.good_beats = 0
+        self.stuck_beats = 0
+
+    def on_message(self, message: m.ToWorker) -> None:
+        if isinstance(message, m.Beat):
+            self.good_beats += not message.stuck
+            self.stuck_beats = self.stuck_beats + 1 if message.stuck else 0
+        super().on_message(message)
+
+
+class RelayHost(RunnerGroup):
+    """Has at most one process, which `warm_up` replaces if it has ended."""
+
+    kind = RelayProcess
+
+    def __init__(self, settings: RunnerSettings, source: CodeSource, directory: str) -> None:
+        super().__init__(settings, source, directory)
+        self._has_died = False
+        self._trouble = ""
+
+    @property
+    def failure(self) -> str:
+        """Why it is not relaying. A single crash does not count, because the next process takes over at once."""
+        return f"cannot start: {self.problem}" if self.problem else self._trouble
+
+    def warm_up(self) -> None:
+        """Start the process, unless it runs or has just failed to start."""
+        if not (self._all or self._has_just_failed()):
+            self._spawn()
+
+    def _on_change(self, runner: RunnerProcess) -> None:
+        if runner.ended and runner.manifest is not None:
+            if self._has_died:
+                self._trouble = f"keeps being restarted: it {runner.ended}"
+            self._has_died = True
+        super()._on_change(runner)
+
+    def _review(self, runner: RunnerProcess) -> None:
+        assert isinstance(runner, RelayProcess)
+        if not runner.usable:
+            return
+        if runner.stuck_beats >= MAX_STUCK_BEATS:
+            self._trouble = "has hung for a minute: check the database for locks, and the network"
+            runner.on_violation(self._trouble)
+        elif runner.is_silent(SILENT_AFTER):
+            runner.on_violation("has stopped answering")
+        elif runner.good_beats >= STABLE_BEATS:
+            self._has_died = False
+            self._trouble = ""

@@ -1,0 +1,122 @@
+"""Decides which version of the code relays the SQL outboxes on this worker: the current one, if it has a database.
+
+An earlier version's relay goes on until the next has been imported. Without a database there is no process or timer.
+"""
+
+from __future__ import annotations
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from dida.runner.code.source import CodeSource
+from dida.runner.failures import CodeLacking
+from dida.wire.runs import ListOperators
+from dida.worker.hosts.group import TICK, RunnerSettings
+from dida.worker.hosts.relay import RelayHost
+from dida.worker.server.bundles import Bundles
+from dida.worker.server.own_app import OwnApp
+
+_log = Logger()
+
+
+class Relays:
+    """The relay processes of one worker. `directory` is where the application's `env-file` is."""
+
+    def __init__(self, settings: RunnerSettings, bundles: Bundles, app: OwnApp | None, directory: str) -> None:
+        self._settings = settings
+        self._bundles = bundles
+        self._app = app
+        self._directory = directory
+        self._current: RelayHost | None = None
+        self._old: list[RelayHost] = []
+        self._deployment = ""
+        self._installing: Deferred[None] | None = None
+        self._install_problem = ""
+        self._is_stopped = False
+        self._ticks = LoopingCall(self._tick)
+        self._ticks.clock = settings.reactor
+
+    @property
+    def hosts(self) -> list[RelayHost]:
+        """Those of every version that may have a process."""
+        return [*self._old, self._current] if self._current else list(self._old)
+
+    def status(self) -> dict[str, object]:
+        """Return what the worker's `status` says about them."""
+        members: dict[str, object] = {}
+        if pids := [pid for host in self.hosts for pid in host.pids]:
+            members["relays"] = pids
+        if failure := self._install_problem or (self._current and self._current.failure):
+            members["problems"] = [f"the outbox relay {failure}"]
+        return members
+
+    def follow(self, request: ListOperators) -> None:
+        """Switch to the current code. The schedulers ask for the operators regularly, and name the deployment."""
+        if self._is_stopped or not request.semantics:
+            return
+        if request.since:  # a standby does not know
+            self._deployment = request.code
+        if not self._deployment:
+            self._follow_own_app()
+        elif request.since:
+            self._follow_deployment(request.has_databases)
+
+    def stop(self) -> None:
+        """Start no further process. The caller ends those of the `hosts`."""
+        self._is_stopped = True
+        if self._installing is not None:
+            self._installing.cancel()
+        if self._ticks.running:
+            self._ticks.stop()
+
+    def _follow_own_app(self) -> None:
+        if self._app is None:
+            self._switch_to(None)
+        elif (manifest := self._app.runners.manifest) is not None:
+            self._switch_to(self._app.runners.source if manifest.has_databases else None)
+
+    def _follow_deployment(self, has_databases: bool) -> None:
+        imported = self._bundles.current_manifest(None)  # a scheduler of 0.4.0 has stored the manifest without the flag
+        if not (has_databases or (imported and imported.has_databases)):
+            self._switch_to(None)
+        elif self._installing is None or self._installing.called:
+            self._installing = Deferred.fromCoroutine(self._install(self._deployment))
+            self._installing.addErrback(lambda bug: _log.failure("starting the outbox relay ended in a bug", bug))
+
+    async def _install(self, code: str) -> None:
+        """Fetch a deployment now. No step may ever ask for it, since all of them may be waiting in the outbox."""
+        version = self._bundles.enter(code)
+        try:
+            runners = version.ready or await self._bundles.install(code, version, "")
+        except CodeLacking as problem:
+            self._install_problem = f"cannot start: it {problem}"
+        except CancelledError:
+            return
+        else:
+            if code == self._deployment and not self._is_stopped:
+                self._switch_to(runners.source)
+        finally:
+            self._bundles.leave(version)
+
+    def _switch_to(self, source: CodeSource | None) -> None:
+        self._install_problem = ""
+        previous = self._current
+        if source is (previous.source if previous else None):  # the sources before and after a reload are equal
+            return
+        if previous is not None:
+            self._old.append(previous)
+        self._current = RelayHost(self._settings, source, self._directory) if source else None
+        if not self._ticks.running:
+            self._ticks.start(TICK)
+
+    def _tick(self) -> None:
+        current = self._current
+        if current is not None:
+            current.warm_up()
+        for host in self._old:
+            if current is None or current.manifest is not None or host.manifest is None:
+                host.close()
+        self._old = [host for host in self._old if host.pids]
+        if not self.hosts:
+            self._ticks.stop()
