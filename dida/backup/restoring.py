@@ -22,8 +22,9 @@ from dida.disk.folder import DataFolder
 from dida.disk.history import Archive
 from dida.errors import Damaged
 from dida.ledger.history import History
+from dida.ledger.identity import rename_after_recovery
 from dida.ledger.leadership import Leader
-from dida.ledger.rows import DEFAULT_QUEUE, ENDED, QUEUED, RUNNING, Job, Postponed, Queue, Schedule
+from dida.ledger.rows import DEFAULT_QUEUE, ENDED, QUEUED, RUNNING, TAGS, Job, KnownOutbox, Postponed, Queue, Schedule
 from dida.ledger.table import LEADER, STAGED, Table, Writes
 from dida.replication.config import Config
 from dida.replication.gossip import ReplicaState
@@ -73,6 +74,18 @@ def replace_leader(state: ReplicaState, url: str) -> None:
     write_rows(state, dict.fromkeys(key for key in rows if key.startswith(STAGED)))
     new = msgspec.structs.replace(old, url=url, urls=(), staged=0, after={})
     write_rows(state, {LEADER: msgspec.json.encode(new).decode() if url else None})
+
+
+def rename_system(state: ReplicaState, token: str, is_separate: bool) -> None:
+    """Give the system another name, so that it relays no SQL outbox until it is told to."""
+    table = Table(_rows(state))
+    rename_after_recovery(table, token, is_separate)
+    write_rows(state, table.flush()[0])
+
+
+def has_outbox(state: ReplicaState) -> bool:
+    """Return True if the system has been relaying an SQL outbox."""
+    return any(key.startswith(f"{TAGS[KnownOutbox]}/") for key in _rows(state))
 
 
 def pause(state: ReplicaState) -> int:

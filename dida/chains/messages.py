@@ -21,6 +21,7 @@ from dida.wire.live import LIVE, Emit, Once
 from dida.wire.logs import ReadLogs
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.options import MAX_DELAY
+from dida.wire.outbox import OUTBOX
 from dida.wire.relay import RELAY
 from dida.wire.results import PutResult
 from dida.wire.runs import (
@@ -466,6 +467,7 @@ SCHEDULER = (
     *DURABLE,
     *RELAY,
     *HISTORY,
+    *OUTBOX,
     BackupHistory,
     BackupBlobs,
     *LIVE,

@@ -35,6 +35,7 @@ COMMANDS = {
     "live": ("logs", "stream", "published", "ask", "upgrade"),
     "retry": ("retry",),
     "queues": ("queue", "schedule"),
+    "outbox": ("outbox",),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
     "nodes": ("status", "workers", "operators", "drain", "top"),
     "backup": ("backup", "recover"),
@@ -48,7 +49,7 @@ LONG_RUNNING = ("up", "join", "server", "worker")
 """The commands that can be the first process of a container."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
-    "Runs": ("runs", "live", "retry", "queues"),
+    "Runs": ("runs", "live", "retry", "queues", "outbox"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster", "server", "worker"),

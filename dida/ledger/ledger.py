@@ -22,6 +22,7 @@ from dida.ledger.declarations import Declarations
 from dida.ledger.deployments import Deployments
 from dida.ledger.effects import LedgerEnvironment, ResultStored
 from dida.ledger.jobs import Jobs
+from dida.ledger.outboxes import Outboxes
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.results import Results
 from dida.ledger.retention import KEY_AGE, RESEND_AGE
@@ -99,6 +100,7 @@ class Ledger:
         self.schedules = Schedules(self.jobs)
         self.declarations = Declarations(self.jobs, self.schedules, self._queue)
         self.results = Results(table, environment)
+        self.outboxes = Outboxes(table, environment.now())
 
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""

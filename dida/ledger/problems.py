@@ -16,6 +16,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
     problems += ledger.declarations.problems()
+    problems += ledger.outboxes.problems(ledger.environment.now())
     try:
         ledger.jobs.check_room()
     except Unavailable as refusal:  # a task that sends another one keeps its process until there is room

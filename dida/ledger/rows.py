@@ -425,6 +425,21 @@ class Rollout(Row, eq=False):
     """The ids of the recent changes."""
 
 
+class Identity(Row, eq=False):
+    """The name by which this system owns SQL outboxes. There is at most one such row, and it needs format 5."""
+
+    name: str
+    homes: dict[str, str] = {}
+    """The data directory of each scheduler that has led outside a cluster, by which a copy is recognized."""
+
+
+class KnownOutbox(Row, eq=False):
+    """An SQL outbox that workers have relayed. Its id is the name of the database, and it needs format 5."""
+
+    system: str
+    """The name that this system had then."""
+
+
 TAGS: dict[type[Row], str] = {
     Job: "Job",
     PendingCompensation: "Debt",
@@ -446,5 +461,7 @@ TAGS: dict[type[Row], str] = {
     Bundle: "Bundle",
     BundlePart: "BundlePart",
     Rollout: "Rollout",
+    Identity: "Identity",
+    KnownOutbox: "Outbox",
 }
 """The tags are part of the stored format, so they stay the same when a class is renamed."""

@@ -14,12 +14,13 @@ from dida.errors import NoSuchRun, Unavailable
 from dida.scheduler.archiving import Archiver
 from dida.scheduler.blobs import Sweeper
 from dida.scheduler.driver import Driver
+from dida.scheduler.outboxes import OutboxControl
 from dida.scheduling.blobs import last_uses
 from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry
 from dida.wire.messages import Ok, Request
-from dida.wire.runs import GOING_ON, ListRuns
+from dida.wire.runs import GOING_ON, ListRuns, is_outbox_run
 
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
@@ -38,7 +39,9 @@ class History:
         archiver: Archiver | None,
         saved: Callable[[str], Any],
         sweeper: Sweeper,
+        outboxes: OutboxControl,
     ) -> None:
+        self._outboxes = outboxes
         self._sweeper = sweeper
         self.archiver = archiver
         self._machine = machine
@@ -130,6 +133,8 @@ class History:
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
+        # Their rows go first: after a recovery has lost the tombstones, a row that was left could be resent.
+        await self._outboxes.erase([id for id in places if is_outbox_run(id)], request.deadline)
         orphans = request.is_everything and "next" not in page
         calls, complete = await self._archived_calls(list(places), orphans)
         uses = await self.archiver.read(self.archiver.archive.blobs, [*places, *calls]) if self.archiver else {}

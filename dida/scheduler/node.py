@@ -43,6 +43,7 @@ from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import SHUTTING_DOWN, Driver
 from dida.scheduler.history import History
 from dida.scheduler.metrics import ledger_metrics
+from dida.scheduler.outboxes import OutboxControl
 from dida.scheduler.presence import Presence
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
@@ -103,9 +104,11 @@ class SchedulerNode(ClientVerbs):
         failover: bool = False,
         archive: Archive | None = None,
         blob_grace: float = GRACE,
+        data: str | None = None,
+        project: str | None = None,
     ) -> None:
         """`keeping` saves the runs on disk; without it they are gone with the process. `on_end` gets each run that has
-        ended."""
+        ended. The directories `data` and `project` tell this system from its copies."""
         self._on_end = on_end
         self.me = me
         self.runs = runs
@@ -142,7 +145,9 @@ class SchedulerNode(ClientVerbs):
         self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
-        self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper)
+        home = "" if failover else data and ascii(os.path.realpath(data))
+        self._outboxes = OutboxControl(self.machine, self.driver, deadlines, home, project or str(me.address))
+        self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper, self._outboxes)
         self._blob_export = BlobExport(
             reactor, blob_grace, lambda: named_blobs(self.machine) | result_blobs(self.machine)
         )
@@ -172,7 +177,7 @@ class SchedulerNode(ClientVerbs):
         self.driver.stop()
         self.storage_client.stop()
         self.workers.stop()
-        for waiting in (self._router, self.results, self._watching, self._admission):
+        for waiting in (self._router, self.results, self._watching, self._admission, self._outboxes.waiting):
             waiting.close(Unavailable(SHUTTING_DOWN))
         return Deferred.fromCoroutine(self._close_files(self._keeping)) if self._keeping is not None else None
 
@@ -274,7 +279,8 @@ class SchedulerNode(ClientVerbs):
         drained = [({"worker": id}, when) for id, when in self.workers.drained.items()]
         yield Metric("worker_drained_timestamp_seconds", "When a worker was last drained.", drained)
         faults = [({"part": part}, int(bool(fault))) for part, fault in self._faults.items()]
-        yield Metric("scheduler_fault", "1 if it cannot save runs, write its history or sweep the blob store.", faults)
+        faults.append(({"part": "outbox"}, int(bool(self._outboxes.problems))))
+        yield Metric("scheduler_fault", "1 if saving runs, the history, the blob sweep or an outbox fails.", faults)
         yield gauge("ready", "1 if runs can be started.", int(self.ready))
 
     # --- verbs for workers ----------------------------------------------------------------------
@@ -307,6 +313,7 @@ class SchedulerNode(ClientVerbs):
         if isinstance(event, NewRole):
             if event.deposed:
                 self.results.close(NotLeading(LEADER_CHANGED))
+                self._outboxes.waiting.close(NotLeading(LEADER_CHANGED))
             if self._archiver is not None:
                 self._archiver.catch_up()
             self._router.on_role()
@@ -397,6 +404,7 @@ class SchedulerNode(ClientVerbs):
             if self._archiver is not None:
                 self._archiver.tick(now)
             self._sweeper.tick(now)
+            self._outboxes.tick(bool(self.workers.reachable))
             self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again
             _log.failure("the periodic work of the scheduler ended in a bug")

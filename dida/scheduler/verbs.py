@@ -21,6 +21,7 @@ from dida.scheduler.archiving import Archiver
 from dida.scheduler.deploying import Deploying
 from dida.scheduler.driver import Driver
 from dida.scheduler.history import History
+from dida.scheduler.outboxes import OutboxControl
 from dida.scheduler.relayed import accept_batch
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
@@ -57,6 +58,7 @@ class ClientVerbs(NodeCommands, ABC):
     _deploying: Deploying
     _history: History
     _keeping: Keeping | None
+    _outboxes: OutboxControl
     _router: Router
     _watching: Watching
 
@@ -227,6 +229,11 @@ class ClientVerbs(NodeCommands, ABC):
             return await self._history.delete(request.at(self.election.environment.wall()))
 
         return self._router.route(request, lambda request: Deferred.fromCoroutine(delete(request)))
+
+    def cmd_outbox(self, request: Request) -> Answer:
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(self._outboxes.answer(request)))
+
+    cmd_outboxes = cmd_report_outbox = cmd_outbox
 
     def cmd_pull_history(self, request: PullHistory) -> Answer:
         archiver = self._own_archiver()

@@ -133,6 +133,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         failover=bool(options["failover"]),
         archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
+        data=options["data"],
+        project=options["project"],
     )
     if (tokens := tls.tokens()) is not None:
         node.election.environment.has_worker_token = tokens.has_worker_token

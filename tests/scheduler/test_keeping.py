@@ -229,7 +229,7 @@ async def test_a_full_disk(disks: Disks, system: System, monkeypatch: Any, logge
     assert isinstance(refused, Error)
     assert refused.words == ("no new run is accepted until runs can be saved: no room",)
     assert (await system.ask("status")).object["faults"] == ["runs"]
-    assert faults_in_metrics(system) == {"runs": 1, "history": 0, "blobs": 0}
+    assert faults_in_metrics(system) == {"runs": 1, "history": 0, "blobs": 0, "outbox": 0}
     disk.problem = None
     assert (await outcome).words[0] == "done"
     assert system.scheduler._notes == []

@@ -200,6 +200,10 @@ def _write_storage(
 ) -> None:
     restoring.replace_leader(ghost.state, target.scheduler)
     restoring.skip_lost_versions(ghost.state, time_of_day(), SystemRandom())
+    restoring.rename_system(ghost.state, token_hex(6), is_separate=pause)
+    if restoring.has_outbox(ghost.state):
+        command = "adopt" if pause else "resend --since TIME, with a time before the one above"
+        reporter.say(f"outbox   sends nothing until you run dida outbox {command}")
     running = restoring.pause(ghost.state) if pause else 0
     if running:
         reporter.warn(f"dida up repeats the steps that were under way ({running:,}): keep it away from live services")
