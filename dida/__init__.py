@@ -49,6 +49,7 @@ _PUBLIC = {
         "flows.errors": "StepFailed Cancelled",
     },
     "clients": {"client.sync": "connect Client Run", "": "aio"},
+    "sql": {"": "sql"},
     "results": {
         "client.outcomes": "Outcome",
         "client.live": "StreamItem",
@@ -74,6 +75,7 @@ if TYPE_CHECKING:
     # <!-- table: imports -->
     from dida import aio as aio
     from dida import errors as errors
+    from dida import sql as sql
     from dida.blobs.handle import Blob as Blob
     from dida.chains.records import StepMeta as StepMeta
     from dida.client.live import StreamItem as StreamItem
@@ -114,7 +116,7 @@ if TYPE_CHECKING:
     from dida.wire.logs import LogLine as LogLine
     # <!-- end -->
 else:
-    __all__ = list(_MODULES)
+    __all__ = [name for name in _MODULES if name != "sql"]  # a star import must not replace psycopg's `sql`
 
 sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 

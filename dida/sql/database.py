@@ -1,0 +1,145 @@
+"""The interface to an application's database, over which every rule is written once for both ORMs.
+
+The rules are blocking code. `Database.call_async` runs such code for a coroutine, and `Database.wait` lets it await.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar
+
+from dida.errors import UserError
+from dida.sql import registry
+from dida.sql.errors import Failure, classify
+
+T = TypeVar("T")
+
+ISOLATION_LEVELS = ("read committed", "repeatable read", "serializable")
+
+
+def isolation_sql(isolation: str) -> str:
+    """Return an isolation level as SQL spells it. Raises ValueError."""
+    if isolation not in ISOLATION_LEVELS:
+        raise ValueError(f"invalid isolation {isolation!r}: use one of {', '.join(map(repr, ISOLATION_LEVELS))}")
+    return isolation.upper()
+
+
+def supported_vendor(name: str) -> str:
+    """Return the vendor for an ORM's name of a database product. Raises UserError."""
+    if name not in ("postgresql", "mysql", "mariadb", "sqlite"):
+        raise UserError(f"dida.sql does not support {name}: use PostgreSQL, MySQL, MariaDB or SQLite")
+    return "mysql" if name == "mariadb" else name
+
+
+class Connection(ABC):
+    """Runs statements in one transaction, and raises the ORM's exceptions.
+
+    Parameters are written `:name`. A list, which must not be empty, is expanded: `id IN :ids`.
+    """
+
+    vendor: str
+
+    @abstractmethod
+    def execute(self, sql: str, /, **parameters: Any) -> int:
+        """Run a statement, and return the number of rows that it matched."""
+
+    @abstractmethod
+    def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
+        """Run a query, and return its rows."""
+
+    def insert(self, table: str, /, **values: Any) -> None:
+        """Insert one row."""
+        placeholders = ", ".join(f":{column}" for column in values)
+        self.execute(f"INSERT INTO {table} ({', '.join(values)}) VALUES ({placeholders})", **values)
+
+
+class Database(ABC):
+    """A database of the application. Creating one registers it, and opens no connection."""
+
+    is_async = False
+    """True if `begin`, and the statements of `current`, only work inside `call_async`."""
+    can_await = True
+    """True if `wait` works, so that a transaction can have an `async def` body."""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name in messages and in the status. It contains no password."""
+
+    @property
+    @abstractmethod
+    def vendor(self) -> str:
+        """`postgresql`, `mysql` (also for MariaDB) or `sqlite`."""
+
+    @property
+    @abstractmethod
+    def in_transaction(self) -> bool:
+        """True if `begin` would only create a savepoint."""
+
+    @abstractmethod
+    def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:
+        """Open a transaction that the application's code shares. It commits unless the block raises.
+
+        Inside another one it is a savepoint, with the outer isolation level. SQLite is always serializable.
+        """
+
+    @abstractmethod
+    def current(self, session: Any = None) -> Connection:
+        """Return the connection of the caller's transaction, or that of a SQLAlchemy session."""
+
+    @abstractmethod
+    def run(self, work: Callable[[Connection], T]) -> T:
+        """Call `work` in a transaction, and block until it has committed, even if the database is async.
+
+        `work` should only run statements. SQLite waits for its write lock only if the first of them is a write.
+        """
+
+    def execute(self, sql: str, /, **parameters: Any) -> int:
+        """Run one statement as `run` does, and return the number of rows that it matched."""
+        return self.run(lambda connection: connection.execute(sql, **parameters))
+
+    def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
+        """Run one query as `run` does, and return its rows."""
+        return self.run(lambda connection: connection.rows(sql, **parameters))
+
+    @abstractmethod
+    async def call_async(self, work: Callable[[], T]) -> T:
+        """Call blocking code that uses `begin` or `current`, without blocking the event loop."""
+
+    @abstractmethod
+    def wait(self, awaitable: Awaitable[T]) -> T:
+        """Await something on the caller's event loop, from inside `call_async`."""
+
+    def failure(self, error: BaseException) -> Failure | None:
+        """Return the kind of a database error, or None for any other exception."""
+        cause = self._driver_error(error)
+        return None if cause is None else classify(self.vendor, cause)
+
+    def explain(self, error: BaseException) -> str:
+        """Describe an error of one of DIDA's own statements in one line, without the statement's parameters."""
+        if self.failure(error) is Failure.MISSING_TABLE:
+            return f"DIDA's tables are missing: {self._migration_advice()}"
+        if isinstance(error, UserError):
+            return str(error)
+        cause = self._driver_error(error) or error
+        first_line = str(cause).strip().partition("\n")[0]
+        return f"{type(cause).__name__}: {first_line}"
+
+    @abstractmethod
+    def release(self) -> None:
+        """Give up the connection that this thread holds outside a transaction, if there is one."""
+
+    def close(self) -> None:
+        """Unregister the database, and close the connections that DIDA has opened."""
+        registry.unregister(self)
+        self.release()
+
+    @abstractmethod
+    def _driver_error(self, error: BaseException) -> BaseException | None:
+        """Return the driver's exception behind one of the ORM, or None if it is not a database error."""
+
+    @abstractmethod
+    def _migration_advice(self) -> str:
+        """Return what the user must do to create the tables."""

@@ -1,0 +1,148 @@
+"""`dida.sql.Django`: transactions and statements on one of Django's connections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.apps import apps
+from django.db import Error, connections, router, transaction
+
+from dida.errors import UserError
+from dida.sql import registry
+from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
+from dida.sql.django.apps import SqlConfig
+from dida.sql.errors import Failure
+
+T = TypeVar("T")
+
+_PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
+
+
+class Django(Database):
+    """The database with this alias in Django's `DATABASES`."""
+
+    def __init__(self, alias: str = "default") -> None:
+        if not isinstance(alias, str):
+            raise TypeError(f'dida.sql.Django takes an alias in DATABASES, such as "default", not {alias!r}')
+        self.alias = alias
+        registry.register(self)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Django) and other.alias == self.alias
+
+    def __hash__(self) -> int:
+        return hash(self.alias)
+
+    @property
+    def name(self) -> str:
+        return self.alias
+
+    @property
+    def vendor(self) -> str:
+        return supported_vendor(self._connection.vendor)
+
+    @property
+    def in_transaction(self) -> bool:
+        return bool(self._connection.in_atomic_block)
+
+    @property
+    def _connection(self) -> Any:
+        if self.alias not in connections.settings:
+            raise UserError(f"DATABASES has no alias {self.alias!r}: use {' or '.join(map(repr, connections))}")
+        return connections[self.alias]
+
+    @contextmanager
+    def begin(self, isolation: str | None = None) -> Iterator[Connection]:
+        is_outermost = not self.in_transaction
+        connection = self.current()
+        try:
+            if is_outermost and not self._connection.get_autocommit():
+                raise UserError(
+                    f"autocommit is off for the database {self.alias!r}, so nothing would commit: enable it"
+                )
+            with transaction.atomic(self.alias):
+                if isolation and is_outermost and self.vendor != "sqlite":
+                    connection.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation_sql(isolation)}")
+                yield connection
+        except Error as error:
+            if self.failure(error) is Failure.DISCONNECTED:
+                self.release()  # Django itself only reconnects between requests
+            raise
+
+    def current(self, session: Any = None) -> Connection:
+        if session is not None:
+            raise TypeError("Django has no sessions: call db.submit inside transaction.atomic()")
+        return _Connection(self._connection)
+
+    def run(self, work: Callable[[Connection], T]) -> T:
+        with self.begin() as connection:
+            return work(connection)
+
+    async def call_async(self, work: Callable[[], T]) -> T:
+        return await sync_to_async(work)()
+
+    def wait(self, awaitable: Awaitable[T]) -> T:
+        async def result() -> T:
+            return await awaitable
+
+        return async_to_sync(result)()  # its queries come back to this thread, and so to this transaction
+
+    def release(self) -> None:
+        for connection in connections.all(initialized_only=True):
+            if connection.alias == self.alias and not connection.in_atomic_block:
+                with suppress(Error):  # it is broken already
+                    connection.close()
+
+    def _driver_error(self, error: BaseException) -> BaseException | None:
+        if not isinstance(error, Error):
+            return None
+        if isinstance(error, transaction.TransactionManagementError):  # its cause is an error that was caught
+            return error
+        return error.__cause__ or error
+
+    def _migration_advice(self) -> str:
+        command = "run manage.py migrate" + ("" if self.alias == "default" else f" --database {self.alias}")
+        if not apps.is_installed(SqlConfig.name):
+            return f'add "{SqlConfig.name}" to INSTALLED_APPS, and {command}'
+        models = apps.get_app_config(SqlConfig.label).get_models()
+        if not all(router.allow_migrate_model(self.alias, model) for model in models):
+            return (
+                f"let DATABASE_ROUTERS migrate the app {SqlConfig.label} there, {command} --fake {SqlConfig.label} zero,"
+                " and migrate again"
+            )
+        return command
+
+
+class _Connection(Connection):
+    def __init__(self, connection: Any) -> None:
+        self.vendor = supported_vendor(connection.vendor)
+        self._connection = connection
+
+    def execute(self, sql: str, /, **parameters: Any) -> int:
+        with self._executed(sql, parameters) as cursor:
+            return int(cursor.rowcount)
+
+    def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
+        with self._executed(sql, parameters) as cursor:
+            return list(cursor.fetchall())
+
+    @contextmanager
+    def _executed(self, sql: str, parameters: dict[str, Any]) -> Iterator[Any]:
+        values: list[Any] = []
+
+        def placeholder(match: re.Match[str]) -> str:
+            value = parameters[match[1]]
+            if isinstance(value, list | tuple):
+                values.extend(value)
+                return f"({', '.join(['%s'] * len(value))})"
+            values.append(value)
+            return "%s"
+
+        statement = _PARAMETER.sub(placeholder, sql.replace("%", "%%"))
+        with self._connection.cursor() as cursor:
+            cursor.execute(statement, values)
+            yield cursor

@@ -1,0 +1,16 @@
+"""The two tables, which are the same for both ORMs. Times are seconds since 1970.
+
+`dida.sql.django.models` and `dida.sql.sqlalchemy.metadata` declare them. The owner and the relays' lease are rows of
+the receipts table. They have their value in `result` and no `created_at`, so the cleanup never deletes them.
+"""
+
+OUTBOX = "dida_outbox"
+RECEIPTS = "dida_receipts"
+
+OWNER_KEY = "dida:owner"
+LEASE_KEY = "dida:lease"
+
+MAX_KEY_LENGTH = 255
+"""The characters in a key, a run id or a digest. MySQL cannot index text of unlimited length."""
+MYSQL_COLLATION = "utf8mb4_bin"
+"""MySQL's default collations ignore case, and a database's default character set may lack most of Unicode."""

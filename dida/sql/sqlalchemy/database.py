@@ -1,0 +1,245 @@
+"""`dida.sql.SQLAlchemy`: transactions and statements on the application's sessions.
+
+An `AsyncSession` wraps an ordinary session, which works inside one of SQLAlchemy's greenlets. Both kinds therefore
+share this code. `sqlalchemy.ext.asyncio` is only imported for async sessions, because it requires greenlet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
+
+from sqlalchemy import CursorResult, Engine, bindparam, event, exc, text
+from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from dida.client.forks import PerProcess
+from dida.errors import NonRetryable, UserError
+from dida.sql import registry
+from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
+from dida.sql.errors import Failure
+from dida.sql.sqlalchemy.pools import Pools
+
+T = TypeVar("T")
+
+_sessions: ContextVar[tuple[Any, ...]] = ContextVar("sessions", default=())
+"""The sessions that `begin` has opened in this context."""
+_OPENED_BY = "dida.database"
+"""The key in a session's `info` that has its database. It is removed at the end, since a task may outlive that."""
+
+
+class SQLAlchemy(Database):
+    """The database of a `sessionmaker` or an `async_sessionmaker`, or of a scoped session over one of them."""
+
+    def __init__(self, sessions: Callable[[], Any]) -> None:
+        self._factory: Any = getattr(sessions, "session_factory", sessions)
+        self._scope: Any = getattr(sessions, "registry", None)
+        self.is_async = self.can_await = hasattr(getattr(self._factory, "class_", None), "sync_session_class")
+        if not (self.is_async or isinstance(self._factory, sessionmaker)):
+            raise TypeError(
+                "dida.sql.SQLAlchemy takes a sessionmaker, an async_sessionmaker or a scoped session,"
+                f" not {type(sessions).__name__}"
+            )
+        inherited: list[Pools] = []  # never finalized, since their connections belong to the parent process
+        self._pools = PerProcess(partial(Pools, os.getpid()), inherited.append)
+        registry.register(self)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SQLAlchemy) and other._factory is self._factory
+
+    def __hash__(self) -> int:
+        return hash(self._factory)
+
+    @property
+    def name(self) -> str:
+        name = self._database_name()
+        alike = [
+            each for each in registry.databases() if isinstance(each, SQLAlchemy) and each._database_name() == name
+        ]
+        return f"{name}-{alike.index(self) + 1}" if self in alike[1:] else name
+
+    def _database_name(self) -> str:
+        try:
+            url = _bind_of(self._factory()).engine.url
+        except UserError:
+            return "unbound"
+        return str(os.path.basename(url.database or url.get_backend_name()))
+
+    @property
+    def vendor(self) -> str:
+        return supported_vendor(_bind_of(self._factory()).dialect.name)
+
+    @property
+    def session(self) -> Any:
+        """The session of the running `@db.transaction` function, or else the current scoped session."""
+        if (session := self._open_session()) is not None:
+            return session
+        if self._scope is not None:
+            return self._scope()
+        raise NonRetryable("there is no session outside a @db.transaction function: submit with db.using(session)")
+
+    @property
+    def in_transaction(self) -> bool:
+        return self._open_session() is not None
+
+    def _open_session(self) -> Any:
+        return next((each for each in _sessions.get() if each.info.get(_OPENED_BY) == self), None)
+
+    @contextmanager
+    def begin(self, isolation: str | None = None) -> Iterator[Connection]:
+        if self.in_transaction:
+            with _blocking(self.session).begin_nested():
+                yield self.current()
+            return
+        with self._transaction(isolation) as session, self._shared(session):
+            connection = _Connection(session)
+            if connection.vendor == "sqlite":
+                # Python's driver only begins before a write, so an earlier savepoint would commit on its own.
+                driver: Any = _blocking(session).connection().connection.driver_connection
+                if not driver.in_transaction:
+                    connection.execute("BEGIN IMMEDIATE")
+            yield connection
+            _blocking(session).flush()  # its listeners may use db.session
+
+    @contextmanager
+    def _transaction(self, isolation: str | None = None) -> Iterator[Any]:
+        session = self._new_session()
+        with _blocking(session) as blocking:
+            _connect(blocking, isolation)
+            yield session
+            blocking.commit()
+
+    def _new_session(self) -> Any:
+        session = self._factory()
+        bind = _bind_of(session)
+        if not isinstance(bind, Engine):  # a test has bound the sessions to its own connection
+            return session
+        pools = self._pools.get()
+        pools.leave_parent(bind)
+        if not self.is_async or type(_blocking(session)).get_bind is not Session.get_bind:
+            return session
+        from sqlalchemy.ext.asyncio import AsyncEngine
+
+        own = AsyncEngine(self.wait(pools.for_this_loop(bind)))
+        declared = self._factory.kw.get("binds") or {}
+        binds = {key: own if engine.sync_engine is bind else engine for key, engine in declared.items()}
+        return self._factory(bind=own, binds=binds)
+
+    @contextmanager
+    def _shared(self, session: Any) -> Iterator[None]:
+        """Lend a session to the application's code, as `db.session` and as the scoped session."""
+        scope = self._scope
+        previous = scope() if scope and scope.has() else None
+        if scope:
+            scope.set(session)
+        session.info[_OPENED_BY] = self
+        event.listen(_blocking(session), "before_commit", _refuse_early_commit)
+        token = _sessions.set((*_sessions.get(), session))
+        try:
+            yield
+        finally:
+            _sessions.reset(token)
+            session.info.pop(_OPENED_BY, None)
+            if previous is not None:
+                scope.set(previous)
+            elif scope:
+                scope.clear()
+
+    def current(self, session: Any = None) -> Connection:
+        if session is None:
+            session = self.session
+        elif hasattr(session, "session_factory"):  # a scoped session
+            session = session()
+        if not isinstance(_blocking(session), Session):
+            raise TypeError(f"db.using takes a Session or an AsyncSession, not {type(session).__name__}")
+        return _Connection(session)
+
+    def run(self, work: Callable[[Connection], T]) -> T:
+        def transact() -> T:
+            with self._transaction() as session:
+                return work(_Connection(session))
+
+        return self._pools.get().call_blocking(transact) if self.is_async else transact()
+
+    async def call_async(self, work: Callable[[], T]) -> T:
+        if self.is_async:
+            return await greenlet_spawn(work)
+        return await asyncio.to_thread(work)
+
+    def wait(self, awaitable: Awaitable[T]) -> T:
+        return await_only(awaitable)
+
+    def failure(self, error: BaseException) -> Failure | None:
+        if isinstance(error, exc.DBAPIError) and error.connection_invalidated:
+            return Failure.DISCONNECTED
+        return super().failure(error)
+
+    def release(self) -> None:
+        """Do nothing, because every transaction returns its connection to the pool."""
+
+    def close(self) -> None:
+        super().close()
+        self._pools.get().close()
+
+    def _driver_error(self, error: BaseException) -> BaseException | None:
+        if isinstance(error, exc.StatementError):
+            return error.orig
+        return error if isinstance(error, exc.SQLAlchemyError) else None
+
+    def _migration_advice(self) -> str:
+        return "call dida.sql.tables(metadata) beside your models, then generate and apply a migration"
+
+
+def _blocking(session: Any) -> Session:
+    blocking: Session = getattr(session, "sync_session", session)
+    return blocking
+
+
+def _bind_of(session: Any) -> Any:
+    try:
+        return _blocking(session).get_bind()
+    except exc.UnboundExecutionError:
+        raise UserError("the sessionmaker has no engine: give it bind=engine when its module is imported") from None
+
+
+def _connect(session: Session, isolation: str | None) -> None:
+    bind = session.get_bind()
+    options = {}
+    if isolation and isinstance(bind, Engine) and bind.dialect.name != "sqlite":
+        options["isolation_level"] = isolation_sql(isolation)
+    try:
+        connection = session.connection(execution_options=options)
+    except Exception as error:
+        if isinstance(error, OSError) or hasattr(error, "sqlstate"):  # SQLAlchemy does not wrap these for asyncpg
+            raise exc.OperationalError(None, None, error) from error
+        raise
+    if connection._is_autocommit_isolation():
+        raise UserError("the engine has no transactions: give dida.sql one whose isolation_level is not AUTOCOMMIT")
+
+
+def _refuse_early_commit(session: Session) -> None:
+    if _OPENED_BY in session.info and not session.in_nested_transaction():
+        raise NonRetryable("a @db.transaction function commits when it returns: replace its commit() with flush()")
+
+
+class _Connection(Connection):
+    def __init__(self, session: Any) -> None:
+        self.vendor = supported_vendor(_bind_of(session).dialect.name)
+        self._session = _blocking(session)
+
+    def execute(self, sql: str, /, **parameters: Any) -> int:
+        with self._executed(sql, parameters) as result:
+            return result.rowcount
+
+    def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
+        return [tuple(row) for row in self._executed(sql, parameters)]
+
+    def _executed(self, sql: str, parameters: dict[str, Any]) -> CursorResult[Any]:
+        lists = [name for name, value in parameters.items() if isinstance(value, list | tuple)]
+        statement = text(sql).bindparams(*(bindparam(name, expanding=True) for name in lists))
+        return self._session.connection().execute(statement, parameters)

@@ -1,0 +1,104 @@
+"""Keeps pooled connections in the process and on the event loop that opened them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable
+from threading import Lock, Thread
+from typing import Any, TypeVar
+
+from sqlalchemy import Engine, Pool, QueuePool
+from sqlalchemy.util import greenlet_spawn
+
+T = TypeVar("T")
+
+
+class Pools:
+    """One process's view of the application's engines. `creator` is the id of the process that declared them."""
+
+    def __init__(self, creator: int) -> None:
+        self._is_forked = os.getpid() != creator
+        self._lock = Lock()
+        self._inherited: dict[Engine, Pool] = {}
+        """Kept alive, because some drivers end the parent's session when a connection is garbage collected."""
+        self._copies: dict[tuple[asyncio.AbstractEventLoop, Engine], tuple[Engine, AsyncIterator[None]]] = {}
+        self._background: _BackgroundLoop | None = None
+
+    def leave_parent(self, engine: Engine) -> None:
+        """Give the engine a new pool if this process has inherited its present one."""
+        if self._is_forked and isinstance(engine.pool, QueuePool):
+            with self._lock:
+                if engine not in self._inherited:
+                    self._inherited[engine] = engine.pool
+                    engine.dispose(close=False)
+
+    async def for_this_loop(self, engine: Engine) -> Engine:
+        """Return a copy of an async engine, with a pool that belongs to the running loop and is closed with it."""
+        if not isinstance(engine.pool, QueuePool):  # there is no pool, or the database is in memory
+            return engine
+        key = asyncio.get_running_loop(), engine
+        if key not in self._copies:
+            for other in list(self._copies):
+                if other[0].is_closed():
+                    self._copies.pop(other, None)
+            copy = _with_new_pool(engine)
+            disposal = _dispose_at_shutdown(copy)
+            self._copies[key] = copy, disposal
+            await anext(disposal)
+        return self._copies[key][0]
+
+    def call_blocking(self, work: Callable[[], T]) -> T:
+        """Call code that uses an async engine on a background loop, and wait for its result."""
+        with self._lock:
+            self._background = self._background or _BackgroundLoop()
+            loop = self._background.loop
+        return asyncio.run_coroutine_threadsafe(greenlet_spawn(work), loop).result()
+
+    def close(self) -> None:
+        """Stop the background loop, and close its connections."""
+        with self._lock:
+            background, self._background = self._background, None
+        if background:
+            background.stop()
+
+
+def _with_new_pool(engine: Engine) -> Engine:
+    copy: Any = Engine(
+        engine.pool.recreate(),
+        engine.dialect,
+        engine.url,
+        echo=engine.echo,
+        execution_options=engine.get_execution_options(),
+        hide_parameters=engine.hide_parameters,
+    )
+    # Share the application's event listeners, in the way that Engine.execution_options does.
+    copy.dispatch = copy.dispatch._join(engine.dispatch)
+    copy._has_events = True
+    return copy  # type: ignore[no-any-return]
+
+
+async def _dispose_at_shutdown(engine: Engine) -> AsyncIterator[None]:
+    """asyncio has no shutdown hook, but it closes a loop's suspended generators."""
+    try:
+        yield
+    finally:
+        await greenlet_spawn(engine.dispose)
+
+
+class _BackgroundLoop:
+    STOP_TIMEOUT = 5.0
+
+    def __init__(self) -> None:
+        self._stopped = asyncio.Event()
+        self.loop = asyncio.new_event_loop()
+        self._thread = Thread(target=self._run, name="dida-sql", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            runner.run(self._stopped.wait())
+
+    def stop(self) -> None:
+        self.loop.call_soon_threadsafe(self._stopped.set)
+        self._thread.join(self.STOP_TIMEOUT)
