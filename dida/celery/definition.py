@@ -17,6 +17,7 @@ from dida.celery.direct import message_for
 from dida.celery.epilogue import record_ending
 from dida.celery.interception import intercept_methods
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.celery.sql import TaskStep, prepare_task
 from dida.celery.worker import worker_of
 from dida.client.lowlevel import offer_operators
 from dida.client.sync import Client
@@ -26,6 +27,7 @@ from dida.functions.definition import Definition
 from dida.functions.encoding import Codec
 from dida.functions.parameters import Arguments, Parameters
 from dida.functions.signature import Bound, Input, Signature
+from dida.functions.sql_step import MARK, current_step
 from dida.runner.policy import MAX_RETRIES
 
 FORM = "celery"
@@ -69,6 +71,9 @@ class TaskDefinition(Definition):
         super().__init__(_function_of(task), {"name": "task", "isolation": isolation, "timeout": inf, **retries})
         self.name = operator_name(task.name)
         self.task = task
+        self.sql = getattr(task.run, MARK, None)
+        if self.sql is not None:
+            prepare_task(task)
 
     @cached_property
     def path_end(self) -> str:
@@ -100,7 +105,7 @@ class _TaskSignature:
         self._task = task
         self._parameters = Parameters(lambda *args, **kwargs: None, task.name)
         with suppress(UserError, TypeError, ValueError):
-            self._parameters = Parameters(task.run, task.name)
+            self._parameters = Parameters(getattr(task, "_orig_run", task.run), task.name)
         self.text = self._parameters.text
         self.schema = self._parameters.schema
         self.result = _Result(Any)
@@ -130,6 +135,8 @@ class _TaskSignature:
         else:
             arguments = Arguments(*json.loads(text)) if form == FORM else self._parameters.read(text, form)
             message = message_for(self._task, arguments, str(context.uuid()))
+        if (step := current_step.get()) is not None:
+            current_step.set(TaskStep(step.mark, self._task, context))
         return Delivery(self._task, message, context).execute()
 
 

@@ -43,14 +43,14 @@ def intercepting(ending: Ending | None) -> Iterator[None]:
 def _intercept_backend(backend: Any) -> None:
     if MARKER not in vars(backend):
         for name in ("mark_as_done", "mark_as_failure", "mark_as_revoked"):
-            setattr(backend, name, _around_mark(_method(backend, name), name))
+            setattr(backend, name, _around_mark(method_of(backend, name), name))
         setattr(backend, MARKER, True)
 
 
 def intercept_methods(task: Any) -> None:
     """Wrap the methods by which a task's body replaces the task, and reports its progress."""
-    task.on_replace = _around_replace(task, _method(task, "on_replace"))
-    task.update_state = _around_update_state(task, _method(task, "update_state"))
+    task.on_replace = _around_replace(task, method_of(task, "on_replace"))
+    task.update_state = _around_update_state(task, method_of(task, "update_state"))
 
 
 def build_tracer(task: Any, hostname: str) -> Any:
@@ -79,7 +79,7 @@ def _replaced(task: Any, name: str, wrapper: Function) -> Iterator[None]:
                 members[name] = original
 
 
-def _method(owner: Any, name: str) -> Function:
+def method_of(owner: Any, name: str) -> Function:
     """Return a method that is about to be wrapped. A test may still patch it in the class afterwards."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -90,7 +90,8 @@ def _method(owner: Any, name: str) -> Function:
     return own
 
 
-def _ending_of(task: Any) -> Ending | None:
+def ending_of(task: Any) -> Ending | None:
+    """Return the ending of a task whose delivery is under way. An eager call has none."""
     ending = _current.get()
     is_own = ending is not None and ending.task is task and ending.pid == os.getpid()
     return ending if is_own and not task.request.is_eager else None
@@ -101,7 +102,7 @@ def _around_body(task: Any, body: Function) -> Function:
 
     @wraps(body)
     def call_body(*args: Any, **kwargs: Any) -> Any:
-        ending = _ending_of(args[0] if task is None else task)
+        ending = ending_of(args[0] if task is None else task)
         if ending is None or ending.has_entered:
             return body(*args, **kwargs)
         return ending.call_body(body, args, kwargs)
@@ -112,7 +113,7 @@ def _around_body(task: Any, body: Function) -> Function:
 
 def _around_before_start(task: Any, original: Function) -> Function:
     def before_start(*args: Any) -> None:
-        ending = _ending_of(task)
+        ending = ending_of(task)
         if ending is None or not ending.is_inherited:
             original(*args)
 
@@ -121,7 +122,7 @@ def _around_before_start(task: Any, original: Function) -> Function:
 
 def _around_replace(task: Any, original: Function) -> Function:
     def on_replace(sig: Any) -> Any:
-        ending = _ending_of(task)
+        ending = ending_of(task)
         return original(sig) if ending is None else ending.replace(original, sig)
 
     return on_replace
@@ -129,7 +130,7 @@ def _around_replace(task: Any, original: Function) -> Function:
 
 def _around_update_state(task: Any, original: Function) -> Function:
     def update_state(*args: Any, **kwargs: Any) -> Any:
-        ending = _ending_of(task)
+        ending = ending_of(task)
         return original(*args, **kwargs) if ending is None or ending.may_update_state() else None
 
     return update_state

@@ -16,6 +16,8 @@ from dida.functions.exception_groups import leaves
 from dida.functions.large import at_once, in_thread, is_small, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
+from dida.functions.signature import Signature
+from dida.functions.sql_step import NO_STATE, SqlStep, current_step, sql_body
 from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
 from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, transact
@@ -49,10 +51,21 @@ class FunctionCall:
         call = partial(self._call, Context, arguments)
         if self._definition.atomic:
             return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
+        step = self._announce_sql_step(Context, text)
         try:
-            return self._signature.result.encode_large(call(None), "result")
+            output = self._signature.result.encode_large(call(None), "result")
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
+        return output if step is None else step.original(output)
+
+    def _announce_sql_step(self, context: type[Context | AsyncContext], text: str) -> SqlStep | None:
+        step = None
+        if (mark := self._definition.sql) is not None:
+            step = SqlStep(mark, text, self._signature.result, partial(self._context, context, None))
+        if current_step.get() is not step:  # in a test, an attempt may run inside another one
+            current_step.set(step)
+            sql_body.set(None)
+        return step
 
     async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
         """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
@@ -73,15 +86,19 @@ class FunctionCall:
         values = next(arguments)
         if not self._signature.has_context:
             return self._signature.call(values)
+        return self._signature.call(values, self._context(context, state))
+
+    def _context(self, context: type[Context | AsyncContext], state: AsyncState | None) -> Context | AsyncContext:
         call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
         live = LiveStep(self._link, call, self._definition.atomic, self._blocking)
-        ctx = context(self._run, self._position, self._input, self._own_storage, self._link, state, live)
-        return self._signature.call(values, ctx)
+        return context(self._run, self._position, self._input, self._own_storage, self._link, state, live)
 
     @property
     def _own_storage(self) -> Any:
         if self._definition.atomic:
             return _NoStorage("ctx.storage would bypass the transaction of an atomic step: use ctx.state")
+        if self._definition.sql is not None and isinstance(self._signature, Signature):  # an adapter's ctx is its own
+            return _NoStorage(NO_STATE)
         return self._guard(self._storage) if self._link.durability == Durability.LIVE else self._storage
 
     async def _atomically(self, storage: Caller, call: Callable[[AsyncTransaction], Awaitable[Any]]) -> str:
@@ -136,6 +153,7 @@ class AsyncFunctionCall(FunctionCall):
 
         if self._definition.atomic:
             return await self._atomically(self._storage.call, call)
+        step = self._announce_sql_step(AsyncContext, text)
         state = AsyncState(self._own_storage.call)
         try:
             result = await call(state)
@@ -145,7 +163,8 @@ class AsyncFunctionCall(FunctionCall):
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
         state.check_awaited()
-        return await self._encoded(result)
+        output = await self._encoded(result)
+        return output if step is None else step.original(output)
 
 
 class _NoStorage(Storage):

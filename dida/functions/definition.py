@@ -19,6 +19,7 @@ from dida.functions.exception_groups import leaves
 from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
+from dida.functions.sql_step import MARK
 from dida.records import is_class_name, label_problem
 from dida.wire.runs import CallInfo
 
@@ -124,6 +125,11 @@ class Definition:
         if not is_class_name(self.name):
             raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
         self.atomic = bool(self.options.get("atomic"))
+        self.sql: Any = getattr(function, MARK, None)
+        """The mark of `@db.transaction` if this is an SQL step, and otherwise None."""
+        if self.sql is not None and (self.atomic or self.is_flow or self.options.get("loop") == "twisted"):
+            kind = "be a flow" if self.is_flow else "be atomic" if self.atomic else 'have loop="twisted"'
+            raise TypeError(f"{self.name} has @db.transaction, so it cannot {kind}: give its SQL a step of its own")
         self.label: str = self.options.get("on") or ""
         if (label := self.options.pop("on", None)) is not None and (problem := label_problem(label)):
             raise TypeError(f"{self.name} has an {problem}")

@@ -24,7 +24,7 @@ from dida.chains.messages import Ended, Execute, Failed
 from dida.chains.records import Assignment, Meta, Step, steps
 from dida.chains.texts import NotAnOutput
 from dida.chains.worker import effects
-from dida.functions.definition import Target, definition_in, definition_of, name_of
+from dida.functions.definition import Definition, Target, definition_in, definition_of, name_of
 from dida.functions.encoding import encode
 from dida.functions.large import loaded
 from dida.functions.live import RecordOnce
@@ -65,6 +65,8 @@ class Execution:
     """The number of storage calls of each step, in its last attempt."""
     reason: str = ""
     """Why a flow that was allowed to fail has failed."""
+    sql_commits: tuple[int, ...] = ()
+    """The positions of a chain's SQL steps that have committed."""
 
 
 def run_chain(
@@ -99,6 +101,8 @@ async def execute_chain(
     kept = storage if isinstance(storage, MemoryStorage) else MemoryStorage(storage)
     chain = tuple(Assignment(name_of(it), at, f"w{at % 2 + 1}", "memory", 1) for at, it in enumerate(targets))
     meta = kept.new_run()
+    if any(isinstance(each, Definition) and each.sql for each in targets):  # its receipts outlast this storage
+        meta.run += os.urandom(8).hex()
     request = Execute(
         meta=meta,
         input=encode(input, "the input"),
@@ -111,7 +115,7 @@ async def execute_chain(
         start=START,
         blobs=local_blobs(),
     )
-    around = _WithoutScheduler(kept, [operator_for(each, folder) for each in targets])
+    around = _WithoutScheduler(kept, [operator_for(each, folder) for each in targets], crash)
     workers = LocalWorkers(kept, around, crash, meanwhile, zombie)
     await workers.execute(request)
     assert workers.request is not None
@@ -121,7 +125,9 @@ async def execute_chain(
     done = around.outcome.chain
     output = expanded(loaded(request.blobs, done[-1].output))
     calls = tuple(workers.calls.get(position, 0) for position in range(len(done)))
-    return Execution(output, tuple(steps(done)), workers.request.meta, kept, crash, calls)
+    return Execution(
+        output, tuple(steps(done)), workers.request.meta, kept, crash, calls, sql_commits=tuple(around.sql_commits)
+    )
 
 
 def every_crash(
@@ -132,12 +138,14 @@ def every_crash(
     meanwhile: Meanwhile = None,
     zombie: bool = False,
 ) -> Iterator[Execution]:
-    """Execute the chain once for each moment at which a worker can die: after each storage call of each step, and at
-    its end. `meanwhile` and `zombie` are those of `run_chain`."""
+    """Execute the chain once for each moment at which a worker can die: after each storage call of each step, at its
+    end, and after each SQL commit. `meanwhile` and `zombie` are those of `run_chain`."""
     calm = run_chain(operators, input, records, folder=folder)
     for position, calls in enumerate(calm.calls):
         for call in (*range(1, calls + 1), None):
             yield run_chain(operators, input, records, Crash(position, call), folder, meanwhile, zombie)
+    for number, position in enumerate(calm.sql_commits, 1):
+        yield run_chain(operators, input, records, Crash(position, sql_commit=number), folder, meanwhile, zombie)
 
 
 class NotDeterministic(Exception):
@@ -147,15 +155,23 @@ class NotDeterministic(Exception):
 class _WithoutScheduler(Surroundings):
     """The surroundings of a chain that nobody has submitted. Its steps may still emit, and call `once`."""
 
-    def __init__(self, storage: MemoryStorage, operators: Sequence[policy.Operator]) -> None:
+    def __init__(self, storage: MemoryStorage, operators: Sequence[policy.Operator], crash: Crash | None) -> None:
         super().__init__(lambda: storage.node.now, lambda: START)
         self.outcome: Ended | Failed | None = None
+        self.sql_commits: list[int] = []
+        self._position = 0
+        self._crash = crash
         self._operators = operators
         self._records: dict[tuple[int, str], RecordOnce] = {}
         self._defaults: dict[int, str] = {}
 
     def operator(self, request: Execute) -> policy.Operator:
+        self._position = request.next
         return self._operators[request.next]
+
+    def dies_after_sql_commit(self) -> bool:
+        self.sql_commits.append(self._position)
+        return self._crash is not None and self._crash.sql_commit == len(self.sql_commits)
 
     def live(self, request: Execute) -> MemoryLive:
         return MemoryLive(self._records, request.next)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
 from dida.flows.definition import FlowDefinition
 from dida.functions.encoding import encode
 from dida.testing import chains
 from dida.testing.chains import Execution, NotDeterministic, Operators, target_of
 from dida.testing.client import local_client
+from dida.testing.ledger import LocalScheduler
 from dida.testing.worker import Crash, Meanwhile
 from dida.wire.runs import GOING_ON
 
@@ -30,6 +32,7 @@ def every_crash(
 
     A flow is run once for each of its events, at which scheduler and worker both lose their memory. It gets the
     ``signals`` one by one whenever it is waiting. `meanwhile` and `zombie` are those of `run_chain`.
+    In both, a worker also dies after the commit of each SQL step.
 
     :raises NotDeterministic: if a replay differs.
     :raises RunFailed: if a flow fails. With ``may_fail`` the execution has a ``reason`` instead.
@@ -39,15 +42,16 @@ def every_crash(
         yield from chains.every_crash(operators, input, records, folder, meanwhile, zombie)
         return
 
-    def execute(event: int) -> tuple[Execution, int]:
-        def crashes(turn: int) -> bool:
-            if turn == event and meanwhile is not None:
+    def execute(crash: Crash) -> tuple[Execution, LocalScheduler]:
+        def crashes(chosen: int | None, number: int) -> bool:
+            if number == chosen and meanwhile is not None:
                 meanwhile(system.storage)
-            return turn == event
+            return number == chosen
 
         with local_client(folder) as client:
             system = client.system
-            system.durable.crashes = crashes
+            system.durable.crashes = partial(crashes, crash.event)
+            system.durable.dies_after = partial(crashes, crash.sql_commit)
             for key, value in (records or {}).items():
                 system.storage.write(key, encode(value, f"the value for {key!r}"))
             run = client.run(encode(input, "the input"), chain)
@@ -58,9 +62,12 @@ def every_crash(
             if (status := run.status())["phase"] == "parked":
                 raise NotDeterministic(status["reason"])
             end, steps = run.outcome() if may_fail else run.result(), system.durable.ledger.job(run.id).steps
-            meta, crash = system.storage.new_run(), Crash(0, event=event)
+            meta = system.storage.new_run()
             meta.run = run.id
-            return Execution(end.output, steps, meta, system.storage, crash, reason=end.reason), system.durable.turns
+            return Execution(end.output, steps, meta, system.storage, crash, reason=end.reason), system.durable
 
-    for event in range(1, execute(0)[1] + 1):
-        yield execute(event)[0]
+    _, calm = execute(Crash(0))
+    for event in range(1, calm.turns + 1):
+        yield execute(Crash(0, event=event))[0]
+    for number in range(1, calm.sql_commits + 1):
+        yield execute(Crash(0, sql_commit=number))[0]

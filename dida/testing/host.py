@@ -20,6 +20,7 @@ from twisted.internet.defer import Deferred
 
 from dida.functions.large import may_block
 from dida.functions.resources import close_resources, open_resources
+from dida.functions.sql_step import after_commit
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
 from dida.runner.deferreds import run_on_reactor
@@ -40,6 +41,8 @@ class InTest:
         """The exception by which the attempt has failed, with its traceback."""
         self.after_call: Callable[[m.Call], BaseException | None] = lambda call: None
         """It is called when a storage call has been made. What it returns is raised by that call and all later ones."""
+        self.after_sql_commit: Callable[[], BaseException | None] = lambda: None
+        """The same for the commit of an SQL step."""
         self._operator = operator
         self._client = client
         self._lock = RLock()
@@ -52,6 +55,7 @@ class InTest:
         start = replace(connection.open(0, self._replies.append, "objects"), timeout=inf)
         variables = copy_context()
         variables.run(may_block.set, True)
+        variables.run(after_commit.set, self._on_sql_commit)
         self._connection = connection
         self._attempt = Attempt(start, self, connection.printed, variables, self._keep_error)
         if not self._operator.policy.asynchronous:
@@ -64,6 +68,11 @@ class InTest:
             raise self.error
         connection.receive(done)
         return done
+
+    def _on_sql_commit(self) -> None:
+        self._death = self._death or self.after_sql_commit()
+        if self._death is not None:
+            raise self._death
 
     def _keep_error(self, error: BaseException) -> None:
         self.error = error

@@ -138,6 +138,9 @@ class LocalScheduler:
         self.turns = 0
         self.crashes: Callable[[int], bool] = lambda turn: False
         """Whether scheduler and worker lose their memory before the turn of that number."""
+        self.sql_commits = 0
+        self.dies_after: Callable[[int], bool] = lambda sql_commit: False
+        """Whether the worker dies after the SQL commit of that number."""
         self.records: dict[str, str] = {}
         self.storage_state: dict[str, bool] = {}
         """What the storage says of itself with each commit."""
@@ -393,6 +396,10 @@ class _ForRun(Surroundings):
         if request.next not in self._run.defaults:
             self._scheduler.report(Defaults(self._run.id, text, request.next))
         return self._run.defaults.get(request.next, text)
+
+    def dies_after_sql_commit(self) -> bool:
+        self._scheduler.sql_commits += 1
+        return self._scheduler.dies_after(self._scheduler.sql_commits)
 
     def printed(self, request: Execute) -> Printed:
         root = request.parent.root if request.parent else ""

@@ -54,6 +54,8 @@ class Crash:
     update: int | None = None
     event: int | None = None
     """Of a flow, from 1; only `every_crash` sets it."""
+    sql_commit: int | None = None
+    """The worker dies just after the run's SQL commit of that number, from 1."""
 
     def __attrs_post_init__(self) -> None:
         if self.call is not None and self.update is not None:
@@ -91,6 +93,10 @@ class Surroundings:
         """Take a report for the scheduler."""
         raise NotImplementedError
 
+    def dies_after_sql_commit(self) -> bool:
+        """Take note that an SQL step has committed, and return True if its worker is to die now."""
+        return False
+
     def take_turn(self, turn: Turn) -> Mapping[str, Any] | None:
         """Return the members of the reply to a flow's turn, or None if the turn is left to the scheduler."""
         return None
@@ -118,7 +124,7 @@ class LocalWorkers:
         self._storage = storage
         self._client = MemoryClient(storage)
         self._surroundings = surroundings
-        self._crash = crash
+        self._crash = None if crash and crash.sql_commit else crash
         self._meanwhile = meanwhile
         self._zombie = zombie
         self._resume_zombie: Callable[[], None] | None = None
@@ -214,6 +220,14 @@ class LocalWorkers:
         host, deaths = InTest(operator, self._client), list[_Died]()
         if crash is not None and (crash.call or crash.update):
             host.after_call = _countdown(crash, on_crash, deaths)
+
+        def after_sql_commit() -> _Died | None:
+            if not around.dies_after_sql_commit():
+                return None
+            deaths.append(_Died())
+            return deaths[0]
+
+        host.after_sql_commit = after_sql_commit
         connection = Connection(request, operator.policy, storage, operator.policy.timeout, budget, printed)
         try:
             return await connection.execute(host.execute, effect.history)

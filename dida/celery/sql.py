@@ -1,0 +1,113 @@
+"""A Celery task with `@db.transaction`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, get_type_hints
+
+from celery.backends.base import DisabledBackend
+from kombu.serialization import dumps
+from kombu.utils import json
+
+from dida.celery.direct import DIRECT
+from dida.celery.interception import ending_of, method_of
+from dida.celery.outcome import Outcome
+from dida.errors import InvalidValue
+from dida.functions.context import Context
+from dida.functions.decisions import Decision
+from dida.functions.encoding import Codec, codec
+from dida.functions.sql_step import SqlStep, sql_body
+
+MUST_RAISE = "{} has @db.transaction, so it cannot both commit and retry: write raise self.retry(), which rolls back"
+NO_REPLACE = "{} has @db.transaction, so it cannot replace itself: use a chain, or send the next task with delay()"
+
+
+def prepare_task(task: Any) -> None:
+    """Let a task run again after any loss, and refuse the endings that a receipt cannot record."""
+    task.acks_late = task.reject_on_worker_lost = True
+    task.retry = _refusing(task, "retry", MUST_RAISE, _does_not_throw)
+    task.replace = _refusing(task, "replace", NO_REPLACE, lambda *args, **kwargs: True)
+
+
+def _does_not_throw(
+    args: Any = None, kwargs: Any = None, exc: Any = None, throw: bool = True, *_: Any, **__: Any
+) -> bool:
+    return not throw
+
+
+def _refusing(task: Any, name: str, why: str, is_refused: Callable[..., bool]) -> Callable[..., Any]:
+    original = method_of(task, name)
+
+    def method(*args: Any, **kwargs: Any) -> Any:
+        if sql_body.get() is not None and is_refused(*args, **kwargs):
+            raise InvalidValue(why.format(task.name))
+        return original(*args, **kwargs)
+
+    return method
+
+
+class TaskStep(SqlStep):
+    """Its receipt has an `Outcome`, so that it also keeps what the body has changed about the task's successors."""
+
+    can_stop = False
+
+    def __init__(self, mark: object, task: Any, context: Context) -> None:
+        super().__init__(mark, "", codec(Any), lambda: context)
+        self._task = task
+
+    def is_own_call(self) -> bool:
+        ending = ending_of(self._task)
+        return ending is not None and ending.has_entered and ending.outcome is None
+
+    def input(self) -> str:
+        """The message itself will not do, because a redelivery or a retry changes it."""
+        request = self._task.request
+        with suppress(Exception):  # pickled arguments have no stable text
+            return str(json.dumps([request.id, request.args, request.kwargs], sort_keys=True))
+        return str(request.id)
+
+    def copy_argument(self, value: object) -> object:
+        return value if value is self._task else super().copy_argument(value)
+
+    def encode(self, result: object) -> str:
+        task = self._task
+        if not self.is_own_call():  # the body has caught its own Retry
+            raise InvalidValue(MUST_RAISE.format(task.name))
+        if hasattr(result, "model_dump") and (model := self._model_codec()):
+            values = {"model": model.encode(result, "result")}
+        else:
+            values = {"result": task.backend.prepare_value(result)}
+            self._check_deliverable(values["result"])
+        outcome = Outcome("returned", values)
+        outcome.save_request(task.request)
+        return "\n".join(outcome.encode(task))
+
+    def decode(self, text: str) -> Any:
+        outcome = Outcome.decode(self._task, Decision(*text.split("\n", 1)))
+        self._task.request.children.clear()
+        outcome.restore_request(self._task)
+        if "model" in outcome.values and (model := self._model_codec()):
+            return model.decode(outcome.values["model"], "result")
+        return outcome.result
+
+    def _model_codec(self) -> Codec | None:
+        """With `pydantic=True`, Celery dumps the model only after the transaction."""
+        with suppress(Exception):  # an annotation is the application's code
+            return codec(get_type_hints(inspect.unwrap(self._task.run))["return"], is_result=True)
+        return None
+
+    def _check_deliverable(self, result: object) -> None:
+        """Raise now the EncodeError that would otherwise fail the task after its commit."""
+        task, request = self._task, self._task.request
+        if result is None:
+            return
+        if not (request.ignore_result or task.ignore_result or isinstance(task.backend, DisabledBackend)):
+            task.backend.encode({"result": result})
+        if request.get(DIRECT):
+            dumps([result], "json")
+        for successor in [*(request.callbacks or ()), *(request.chain or ())[-1:]]:
+            if not (successor.get("immutable") or successor.get("subtask_type")):
+                serializer = task.app.tasks.get(successor["task"], task).serializer
+                dumps([result], successor.get("options", {}).get("serializer") or serializer)
