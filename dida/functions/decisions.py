@@ -9,14 +9,18 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from dida.blobs.references import MAX_ON_LINE, expanded, size_on_line
 from dida.errors import BadRequest, DidaError, TimedOut, Unavailable
 from dida.functions.context import Context, link_of_context
+from dida.functions.fences import SqlAttempt
 from dida.functions.large import loaded, stored
-from dida.functions.link import Durability
+from dida.functions.link import Durability, StepLink
 from dida.functions.live import RecordOnce
+from dida.functions.state import awaitable, finish
+from dida.functions.transactions import Caller
 from dida.wire.live import BEGUN, DECISION, DELIVERED
 from dida.wire.messages import FIRST
 
@@ -88,11 +92,22 @@ def is_delivered(context: Context) -> bool:
     return _record(context, DELIVERED) is not None
 
 
+def sql_attempt(link: StepLink, call: Caller) -> SqlAttempt:
+    """Return the rules for this attempt at an SQL step."""
+    attempt = link.sql_attempt or SqlAttempt(link, partial(_ask_leader, link, call), lambda: os.urandom(8).hex())
+    link.sql_attempt = attempt
+    return attempt
+
+
 def _record(context: Context, name: str, value: str | None = None) -> str | None:
+    return finish(_ask_leader(link_of_context(context), awaitable(context.storage.call), name, value))
+
+
+async def _ask_leader(link: StepLink, call: Caller, name: str, value: str | None) -> str | None:
     for _ in range(MAX_TRIES):
         with suppress(Unavailable, TimedOut):
-            record: str | None = context.storage.call(RecordOnce(name, value))
+            record: str | None = await call(RecordOnce(name, value))
             return record
-        if context.cancelled:
+        if link.ended:
             break
     raise Unavailable("no scheduler was there to record how the step begins or ends")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import decimal
 from collections.abc import Callable
 from enum import IntEnum
+from typing import Any
 
 from dida.functions.warnings import add_warning, collector
 from dida.wire.results import AttemptId, PutResult
@@ -63,6 +64,8 @@ class StepLink:
         self.warnings: list[str] = []
         self.ended = False
         """True once the attempt has ended, or was asked to."""
+        self.is_interrupted = False
+        """True once the attempt's outcome no longer counts."""
         self.aborted = False
         """True once the worker has stopped waiting for the attempt, and has had the abort hooks called."""
         self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
@@ -77,6 +80,13 @@ class StepLink:
         """How the ledger knows this attempt. It is None unless the step may record a decision."""
         self.result: PutResult | None = None
         """A framework's result, which is stored only if this attempt's success is. It needs an `identity`."""
+        self.sql_attempt: Any = None
+        """What `dida.functions.decisions.sql_attempt` has returned."""
+
+    @property
+    def is_settling(self) -> bool:
+        """True if the ledger has launched the step only to settle it (`dida.ledger.settlement`)."""
+        return self.ending is not None and self.ending[0] in ("cancelled", "failed")
 
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dida.errors import BadRequest, InvalidValue
 from dida.functions.exception_groups import leaves
+from dida.wire.live import UNSETTLED
 from dida.wire.options import MAX_DELAY
 from dida.wire.runs import Continuation
 from dida.wire.settings import Duration, seconds_of
@@ -34,6 +35,14 @@ class Continue(Retry):
         super().__init__(after)
         self.continuation = continuation
         self.why = why
+
+
+class Unsettled(Retry):
+    """A `Retry` of an SQL step that can neither succeed nor fail until its database answers."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(1.0)
+        self.why = f"{UNSETTLED}: {cause}"
 
 
 def requested_wait(problem: BaseException) -> float | None:

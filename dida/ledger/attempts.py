@@ -9,9 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dida.errors import BadRequest, Unavailable
+from dida.ledger import settlement
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
-from dida.wire.live import BEGUN, DECISION, DELIVERED, OTHER_ARGUMENTS, Emit, FromAttempt, Items, Once
+from dida.wire.live import (
+    BEGUN,
+    COMMITTED,
+    DECISION,
+    DELIVERED,
+    IN_DOUBT,
+    OTHER_ARGUMENTS,
+    ROLLED_BACK,
+    Emit,
+    FromAttempt,
+    Items,
+    Once,
+)
 from dida.wire.messages import Epoch
 from dida.wire.results import AttemptId
 
@@ -115,6 +128,8 @@ class Attempts:
         found, records = self._admit(request), self._records.get(run, {})
         if request.name in (DECISION, DELIVERED):
             return (False, None) if found is None else self._decide(found[0], request, has_room)
+        if request.name in (IN_DOUBT, COMMITTED, ROLLED_BACK):
+            return (False, None) if found is None else self._record_doubt(found[0], request)
         if request.name in records:
             record = records[request.name]
             if found is not None and record.arguments and request.arguments not in ("", record.arguments):
@@ -134,6 +149,12 @@ class Attempts:
             limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
             raise Unavailable(f"the results of ctx.once in all runs take {limit}: run fewer such steps at once")
         return True, request.value
+
+    def _record_doubt(self, job: Job, request: Once) -> tuple[bool, str | None]:
+        if request.name == IN_DOUBT and job.cancelling:
+            return False, None
+        self._table.put(job)
+        return True, settlement.record_doubt(job, request.name, request.value or "")
 
     def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
         """A decision is never refused for lack of room. It loses to a cancellation that has interrupted its step."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import chain, islice
 
 from dida.errors import BadRequest
+from dida.ledger import settlement
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Interrupt
 from dida.ledger.epilogues import is_epilogue
@@ -37,7 +38,7 @@ class Cancellation:
                 if not self._is_immune(child):
                     self.cancel(child)
             return job.phase not in ENDED
-        if job.settling == (CANCELLED, ""):  # a second cancellation does not wait for the settlement
+        if settlement.may_be_abandoned(job):
             job.cancelling = True
         (self._flows.force_cancellation if self._is_overdue(job) else self.request)(job)
         return True
@@ -69,7 +70,7 @@ class Cancellation:
             or (job.phase == WAITING and not job.flow)
             or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands))
         ):
-            self._jobs.end(job, CANCELLED)
+            self._jobs.cancel_idle(job)
         elif job.settling and not job.cancelling:
             job.settling = CANCELLED, ""
             self._jobs.table.put(job)

@@ -34,7 +34,6 @@ from dida.ledger.rows import (
     DEFAULT_QUEUE,
     DONE,
     ENDED,
-    FAILED,
     PARKED,
     QUEUED,
     RUNNING,
@@ -234,8 +233,7 @@ class Jobs:
             if command:
                 self.flows.on_timer(self.all[id], time, *command)
             else:
-                self.all[id].phase = QUEUED
-                self.backlogs[self.all[id].queue].offer(self.all[id])
+                self._on_due(self.all[id])
         self.tasks.expire(wall)
         seen, self._labels_seen = self._labels_seen, (self.code, self.environment.catalog.label_changes)
         for backlog in self.backlogs.values():
@@ -254,6 +252,13 @@ class Jobs:
             self._forget(job)
         waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, self._postdated.next_limit - now, *waits])
+
+    def _on_due(self, job: Job) -> None:
+        job.phase = QUEUED
+        if job.settling:  # it starts no new work, so a pause of its queue does not apply
+            self.backlogs[job.queue].returning[job] = None
+        else:
+            self.backlogs[job.queue].offer(job)
 
     def erase(self, job: Job) -> None:
         """Delete an ended run before its time."""
@@ -324,6 +329,7 @@ class Jobs:
         self.waiters.remove(job)
         self.postponed.forget(job)
         self.labels.on_end(job)
+        job.doubt = None
         job.cancelling |= settlement.finish(job)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
@@ -341,20 +347,35 @@ class Jobs:
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
         self._keep_journal(job, epoch, updates)
-        interruption = settlement.interruption_of(job, failure)
-        if interruption and self.attempts.has_decided(job) and not job.settling:
-            settlement.begin(job, interruption)
+        has_decided = self.attempts.has_decided(job)
+        if not settlement.is_needed(job, failure, has_decided):
+            self.end(job, settlement.fail(job, failure, has_decided))
+        elif job.settling:
+            self.postponed.reschedule(job, *settlement.next_try(job, failure.reason))
+        else:
+            settlement.begin(job, failure)
             self.table.put(job)
             self.table.effects.append(Launch(job, job.child))
+
+    def cancel_idle(self, job: Job) -> None:
+        """Cancel a run that has no execution. If its step is in doubt, that is settled first."""
+        if not settlement.is_in_doubt(job):
+            self.end(job, CANCELLED)
             return
-        settlement.finish(job)
-        job.failure = failure
-        self.end(job, CANCELLED if job.cancelling else FAILED)
+        if not job.settling:
+            self.postponed.reschedule(job, 0.0, "was cancelled")
+        settlement.begin(job, job.pending_failure)
+        self.table.put(job)
 
     def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
         """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
         self._keep_journal(job, epoch, updates)
         self.waiters.remove(job)
+        if job.settling and settlement.is_in_doubt(job):
+            seconds, wait.error = settlement.next_try(job, wait.error)
+            wait.until = wait.since + seconds
+            self.postponed.add(job, wait)
+            return
         was_cancelled = settlement.finish(job)
         if self.environment.may_postpone:
             self.postponed.add(job, wait)
@@ -389,6 +410,7 @@ class Jobs:
     def end(self, job: Job, phase: str) -> None:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
         if phase != DONE:
+            self.warn(job, settlement.close(job, self.attempts.has_decided(job)))
             wait, was_interrupted = self.postponed.latest(job), self.tasks.was_interrupted(job)
             epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
             if epilogue is not None:

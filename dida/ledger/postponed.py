@@ -10,6 +10,7 @@ from __future__ import annotations
 from dida.chains.texts import RETRY_REQUESTED
 from dida.ledger.lifecycle import Lifecycle
 from dida.ledger.rows import RUNNING, WAITING, Job, Postponed
+from dida.wire.live import UNSETTLED
 from dida.wire.runs import Continuation
 
 
@@ -19,6 +20,8 @@ class PostponedSteps:
     def __init__(self, jobs: Lifecycle) -> None:
         self._jobs = jobs
         self._rows = jobs.table[Postponed]
+        self.unsettled: dict[Job, str] = {}
+        """The runs whose latest wait was for their database, with its error."""
 
     def latest(self, job: Job) -> Postponed | None:
         """Return the latest wait of a run's current step, even if it is over."""
@@ -33,7 +36,7 @@ class PostponedSteps:
         wait = self.pending(job)
         if wait is None or job.phase != WAITING or job.awaited:
             return False
-        return wait.input is None and not wait.error.startswith(RETRY_REQUESTED)
+        return wait.input is None and not wait.error.startswith((RETRY_REQUESTED, UNSETTLED))
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""
@@ -41,6 +44,17 @@ class PostponedSteps:
         self._jobs.labels.on_end(job)
         self._jobs.enter(job, WAITING)
         self.wait(job)
+
+    def reschedule(self, job: Job, seconds: float, error: str) -> None:
+        """Begin a wait that the step has not asked for, in place of any that it has."""
+        now = self._jobs.environment.wall()
+        row = Postponed(job.id, now + seconds, error, since=now)
+        earlier = self.latest(job)
+        if earlier is not None:
+            self._jobs.timers.discard((earlier.until, job.id))
+            row.input = earlier.input
+            row.runners_lost = earlier.runners_lost
+        self.add(job, row)
 
     def move(self, job: Job, to: Continuation) -> None:
         """Give a running job the queue and the priority that its step has asked for."""
@@ -56,7 +70,11 @@ class PostponedSteps:
     def wait(self, job: Job) -> None:
         """Give up the run's slot, and set the timer of its stored wait."""
         self._jobs.backlogs[job.queue].release(job)
-        self._jobs.timers.add((self._rows[job.id].until, job.id))
+        row = self._rows[job.id]
+        self._jobs.timers.add((row.until, job.id))
+        self.unsettled.pop(job, None)
+        if row.error.startswith(UNSETTLED):
+            self.unsettled[job] = row.error
 
     def forget(self, job: Job) -> None:
         """Note that a run's step has ended, whether or not it was ever postponed."""
@@ -64,3 +82,4 @@ class PostponedSteps:
             row = self._rows[job.id]
             self._jobs.timers.discard((row.until, job.id))
             self._jobs.table.remove(row)
+            self.unsettled.pop(job, None)

@@ -17,11 +17,21 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
     problems += ledger.declarations.problems()
     problems += ledger.outboxes.problems(ledger.environment.now())
+    problems += _unsettled(ledger)
     try:
         ledger.jobs.check_room()
     except Unavailable as refusal:  # a task that sends another one keeps its process until there is room
         problems.append(plain(refusal))
     return problems
+
+
+def _unsettled(ledger: Ledger) -> list[str]:
+    waiting = ledger.jobs.postponed.unsettled
+    if not waiting:
+        return []
+    job, error = next(iter(waiting.items()))
+    others = f" (and {len(waiting) - 1} more)" if len(waiting) > 1 else ""
+    return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
 
 
 def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:

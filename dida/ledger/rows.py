@@ -46,6 +46,17 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     """The number of the attempt that failed; 0 if that is unknown."""
 
 
+class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Says that an attempt at an SQL step may have committed, or still may (`dida.functions.fences`)."""
+
+    token: str
+    """The first such attempt has chosen it."""
+    has_committed: bool = False
+    """True once a later attempt has found the receipt."""
+    tries: int = 0
+    """How many executions have failed to settle the step."""
+
+
 class Job(Row, eq=False):
     """A durable run. Times are seconds since 1970.
 
@@ -131,6 +142,10 @@ class Job(Row, eq=False):
     """The id of its latest epilogue."""
     settling: tuple[str, str] | None = None
     """The interruption that is put off while its step is settled (`dida.ledger.settlement`). It needs format 5."""
+    pending_failure: Failure | None = None
+    """The failure of the execution that this interruption has ended."""
+    doubt: Doubt | None = None
+    """It is set while the current step is in doubt, and needs format 5."""
     id_scheme: int = 0
     """How the ids of its calls are made (`dida.chains.run_ids`). It is chosen on submission, and calls inherit it."""
     build: str | None = None

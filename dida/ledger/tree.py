@@ -81,6 +81,8 @@ def awaited_change(job: Job) -> str:
 def awaited_attempt(jobs: Jobs, job: Job) -> str:
     """Return in words what a postponed step is waiting for, or nothing if the run has no such step."""
     wait = jobs.postponed.pending(job)
+    if wait and job in jobs.postponed.unsettled:
+        return "its database, to learn whether its SQL has committed"
     return f"attempt {job.attempts[0]}, until {calendar.shown(wait.until)}" if wait and job.phase == WAITING else ""
 
 

@@ -268,6 +268,7 @@ class Attempt:
 
     def _end(self, end: m.End) -> None:
         self._link.ended = True
+        self._link.is_interrupted = True
         self._link.aborted = end.aborted
         if self._interruption is None:
             self._interruption = end.why
@@ -294,6 +295,7 @@ class Attempt:
             self._flush()
         # Without reference cycles, the attempt's values are freed at once, and the garbage collector has no work.
         self._link.emit = _refuse_item
+        self._link.sql_attempt = None
         self._link.on_progress = _ignore_progress
         self._storage = self.programs.main_task = None
         return m.Done(self.start.id, outcome, stop, self._link.warnings, self._link.result)

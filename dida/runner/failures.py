@@ -12,7 +12,7 @@ import traceback
 from dida.chains.texts import RETRY_REQUESTED, NotAnOutput, raised
 from dida.chains.worker.effects import StepFailed
 from dida.functions.definition import is_final
-from dida.functions.retry import Continue, requested_wait
+from dida.functions.retry import Continue, Unsettled, requested_wait
 from dida.protocols.shortage import Lacking
 from dida.runner.messages import Failed
 from dida.runner.policy import ExecutionPolicy, Operator
@@ -50,6 +50,8 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
     """Return the failure of an attempt that has ended with an exception."""
     if isinstance(problem, Continue):
         return Failed(problem.why, retry_after=problem.after, continuation=problem.continuation)
+    if isinstance(problem, Unsettled):
+        return Failed(problem.why, retry_after=problem.after)
     wait = requested_wait(problem)
     if wait is not None:
         return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait)

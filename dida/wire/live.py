@@ -23,6 +23,10 @@ BEGUN = "\nbegun"
 """The record which says that a step has begun that must not begin twice. No user can give that name to `once`."""
 DECISION, DELIVERED = "\ndecision", "\ndelivered"
 """The records which say how a step ends, and that this ending has had its effects. They need format 5."""
+IN_DOUBT, COMMITTED, ROLLED_BACK = "\nin doubt", "\ncommitted", "\nrolled back"
+"""What an attempt at an SQL step says about the step's transaction (`dida.functions.fences`). They need format 5."""
+UNSETTLED = "cannot tell yet whether its SQL has committed"
+"""The beginning of the error of a step that waits for its database."""
 MAX_UNSTORED = 4 * 2**20
 """The most bytes that a step or a flow may have emitted and not stored yet. Older items then become a gap."""
 ITEM_BYTES = 32

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from dida.chains.journal import History
 from dida.chains.messages import Execute
+from dida.chains.worker.attempts import SETTLE_SECONDS
 from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import Outcome, StepFailed
 from dida.chains.worker.write_buffer import WriteBuffer
@@ -206,6 +207,8 @@ class Operators:
             raise WrongWorker(f"the label {label}: start a worker with --label {label}")
         if policy.timeout == NO_TIMEOUT and not request.upgraded and buffer is None:
             raise StepFailed(f"has an infinite timeout, which {NEEDS_FORMAT}")
+        if request.call and request.call.ending and policy.timeout < SETTLE_SECONDS:
+            policy = evolve(policy, timeout=SETTLE_SECONDS)  # it may have to wait for the COMMIT that was too slow
         limit = self._limit_for(policy, budget)
         allowance = min(limit, MAX_TIMEOUT)  # each report of the step renews it
         if allowance > max(budget.granted, budget.allowance) and self.announce is not None:

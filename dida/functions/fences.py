@@ -1,0 +1,125 @@
+"""Keeps an SQL step from being reported as failed while its transaction has committed, or still could.
+
+Before an attempt touches the database, it tells the ledger that the step is *in doubt*. The ledger does not let such a
+step fail or be cancelled (`dida.ledger.settlement`). An attempt that finds the step in doubt already first settles its
+predecessors: it either finds their receipt, or stores a *fence* under the receipt's key. A fence holds the rank of the
+attempt that wrote it, and no attempt of a lower rank may commit. An attempt that ends without a commit lifts the doubt.
+
+This module does no I/O. `dida.sql` and the simulator supply the ledger's records and the database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from dida.errors import DidaError, InvalidValue, NonRetryable
+from dida.functions.link import StepLink
+from dida.functions.retry import Unsettled
+from dida.wire.live import COMMITTED, IN_DOUBT, ROLLED_BACK
+from dida.wire.results import AttemptId
+
+NO_RANK = "0/0/0/"
+"""The rank of an attempt that the ledger does not know. Such a step has its receipt, but is never settled."""
+
+Record = Callable[[str, str], Awaitable[str | None]]
+"""Stores a value under a name in the ledger, and returns the first one. Raises DidaError."""
+Fence = Callable[[str], Awaitable[str | None]]
+"""Returns the result in the step's receipt, or else makes sure that there is a fence of at least the given rank."""
+
+
+class Interrupted(NonRetryable):
+    """Ends an attempt that must not commit. Its run reports the interruption itself, and not this error."""
+
+
+def rank_of(attempt: AttemptId) -> str:
+    """Return an attempt's generation, epoch and number, as a fence stores them."""
+    generation = attempt.execution.rpartition("~")[2].partition(".")[0]
+    return f"{generation}/{attempt.epoch.number}/{attempt.number}/{attempt.epoch.by}"
+
+
+def is_below(rank: str, other: str) -> bool:
+    """Return True if the first rank is that of an earlier attempt. The ledger orders attempts in the same way."""
+    return _sort_key(rank) < _sort_key(other)
+
+
+def _sort_key(rank: str) -> tuple[int, int, str, int]:
+    generation, epoch, attempt, by = rank.split("/", 3)
+    return int(generation), int(epoch), by, int(attempt)
+
+
+class SqlAttempt:
+    """One attempt at an SQL step. `new_token` returns a different text at each call."""
+
+    def __init__(self, link: StepLink, record: Record, new_token: Callable[[], str]) -> None:
+        self._rank = NO_RANK if link.identity is None else rank_of(link.identity)
+        self._link = link
+        self._record = record
+        self._new_token = new_token
+        self._doubt: str | None = None
+        """The token under which the ledger has the step in doubt, once the earlier attempts are settled."""
+        self._result: str | None = None
+        self._may_have_committed = False
+
+    async def settle(self, fence: Fence) -> bool:
+        """Return True if an earlier attempt has committed. Otherwise none ever will.
+
+        Raises Interrupted if the step was launched only to learn that none has. Also raises Unsettled and DidaError.
+        """
+        if self._doubt is None and self._rank != NO_RANK:
+            token = self._new_token()
+            first = await self._record(IN_DOUBT, token) or token
+            if first != token:
+                self._result = await self._find_or_fence(fence)
+            self._doubt = first
+            if self._result is not None:
+                await self._record(COMMITTED, first)
+        if self._result is None and self._link.is_settling:
+            await self._lift_doubt()
+            raise Interrupted("the step was interrupted, and its SQL has not committed")
+        return self._result is not None
+
+    async def run(self, transact: Callable[[], Awaitable[str]], fence: Fence) -> str:
+        """Return the step's result. `transact` commits the body with a receipt, or returns the result in one."""
+        await self.settle(fence)
+        try:
+            self._result = await transact()
+        except Exception as problem:
+            if self._result is not None and isinstance(problem, InvalidValue | NonRetryable):
+                raise  # the receipt is that of another operator or input
+            if self._result is None and self._may_have_committed:
+                self._result = await self._find_or_fence(fence)
+            if self._result is None:
+                await self._lift_doubt()
+                raise
+        return self._result
+
+    def check_fence(self, rank: str) -> None:
+        """Raise Unsettled unless this attempt may replace a fence with its receipt.
+
+        Normally nobody hears that, because the attempt is superseded. But a ledger that was restored from a backup may
+        be behind the database. Its step then tries again, with a higher rank each time.
+        """
+        if self._rank != NO_RANK and is_below(self._rank, rank):
+            raise Unsettled("a later attempt has left a fence")
+
+    def before_commit(self) -> None:
+        """Note that COMMIT is about to be sent. Raises Interrupted if the worker has given the attempt up."""
+        if self._link.is_interrupted:
+            raise Interrupted("the step was interrupted, so its SQL is rolled back")
+        self._may_have_committed = True
+
+    async def _find_or_fence(self, fence: Fence) -> str | None:
+        try:
+            return await fence(self._rank)
+        except Exception as problem:
+            first_line = str(problem).strip().partition("\n")[0]
+            raise Unsettled(f"{type(problem).__name__}: {first_line}") from problem
+
+    async def _lift_doubt(self) -> None:
+        token = self._doubt
+        if token is None:
+            return
+        self._doubt = None
+        with suppress(DidaError):  # the step then stays in doubt, and the ledger has it settled
+            await self._record(ROLLED_BACK, token)
