@@ -7,7 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dida.functions import fences
 from dida.ledger import ledger as ledger_module
+from dida.ledger import settlement
 from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.children import Children
@@ -19,7 +21,7 @@ from dida.ledger.leadership import Leadership
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import Backlog
 from dida.ledger.retries import Retries
-from dida.ledger.rows import COMPENSATING, Postponed, Schedule
+from dida.ledger.rows import CANCELLED, COMPENSATING, Postponed, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
 from dida.scheduling.machine import SchedulerMachine
@@ -29,6 +31,8 @@ from tools.transaction_bugs import BANK
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 """Schedulers and workers fail, and the storage hardly ever."""
 LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "0.3"}
+SQL = FAILOVERS | {"durable": "1"}
+"""There is little besides the SQL steps."""
 
 
 def _unchecked(commit: Any, state: Leadership, *rest: Any, **changes: Any) -> Any:
@@ -182,6 +186,11 @@ LEDGER_BUGS = tuple(
         ("the loser of a race is not undone", ((Cancellation, "abandon", lambda *rest: None),), FAILOVERS),
         ("a decided step is not settled", ((Attempts, "has_decided", lambda *rest: False),), FAILOVERS),
         ("decisions are not kept", ((Attempts, "_decide", lambda _, job, it, room: (True, it.value)),), FAILOVERS),
+        ("an SQL step is not settled", ((settlement, "is_in_doubt", lambda job: False),), SQL),
+        ("a waiting SQL step is not settled", ((Jobs, "cancel_idle", lambda it, job: it.end(job, CANCELLED)),), SQL),
+        ("an SQL fence stops nobody", ((fences.SqlAttempt, "check_fence", lambda *rest: None),), SQL),
+        ("a retry cannot pass an SQL fence", ((fences, "is_below", lambda *ranks: True),), SQL),
+        ("a cut SQL commit counts as a rollback", ((fences.SqlAttempt, "before_commit", lambda it: None),), SQL),
         ("a flow ends before its children", around(Compensations, "advance", _children_are_not_awaited), FAILOVERS),
     )
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from dida.chains.messages import Execute
@@ -12,10 +12,11 @@ from dida.simulate.decisions import DecidingClients
 from dida.simulate.flows import FLOWS, SIGNALS
 from dida.simulate.live import LiveClients
 from dida.simulate.node import Node
-from dida.simulate.operators import GATE, INITIAL, PROGRAMS, TILLS, Done
+from dida.simulate.operators import GATE, INITIAL, PROGRAMS, SQL_STEP, TILLS, Done
 from dida.simulate.process import Process
 from dida.simulate.runs import LOSS, SimulatedRuns
 from dida.simulate.scheduler import STORAGE, Scheduler
+from dida.simulate.sql import SqlSteps
 from dida.wire.durable import ChangeSchedule, Retry, Signal
 from dida.wire.flows import Turn
 from dida.wire.messages import Ok, Reply, Request
@@ -36,6 +37,7 @@ class DurableRuns(SimulatedRuns):
         self.audit = Audit(self)
         self._live = LiveClients(self, self._submit, self.audit.has)
         self._deciding = DecidingClients(self, self._submit)
+        self._sql = SqlSteps(self, self._submit, lambda run: self.audit.jobs[run])
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
@@ -51,6 +53,7 @@ class DurableRuns(SimulatedRuns):
         self.cluster.at(self.rng.uniform(1, 4), self._depose)
         self._live.begin()
         self._deciding.begin()
+        self._sql.begin()
         super().begin()
 
     def settle(self) -> None:
@@ -76,7 +79,8 @@ class DurableRuns(SimulatedRuns):
     def judge(self) -> list[str]:
         live = () if self.audit.open else self._live.judge(self.audit.table(), self.audit.jobs)
         endings = () if self.audit.open else self._deciding.judge(self.audit.jobs)
-        return [*self.audit.judge(), *live, *endings, *super().judge()]
+        commits = () if self.audit.open else self._sql.judge(self.audit.jobs)
+        return [*self.audit.judge(), *live, *endings, *commits, *super().judge()]
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -180,6 +184,11 @@ class DurableRuns(SimulatedRuns):
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
 
     # --- workers --------------------------------------------------------------------------------
+
+    def program(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
+        if request.assignment.operator == SQL_STEP:
+            return self._sql.attempt(request).__await__()
+        return super().program(request)
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
         self.audit.atomic.answer(worker, turn, then)

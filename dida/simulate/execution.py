@@ -28,10 +28,9 @@ from dida.simulate.operators import (
     EMIT,
     ERRBACK,
     FLUSH,
-    LIVE,
     ONCE,
-    PROGRAMS,
     RETRIES,
+    SLEEP,
     WAIT,
     Done,
     Raised,
@@ -165,9 +164,7 @@ class Execution:
         self.request, self.history, self.versions = request, history, request.meta.versions
         self.until = max([self.until, *(done.number for done in self.mine if done.verb != "r" and done.value is None)])
         self.mine = []
-        self.generator = (PROGRAMS | ATOMIC | LIVE)[request.assignment.operator](
-            request.meta.run, request.previous_output
-        )
+        self.generator = self.runs.program(request)
         self.channel = Channel(self.runs, self.worker, request)
         self._send(None)
 
@@ -179,6 +176,12 @@ class Execution:
             return
         except Raised as problem:
             self._raised(str(problem))
+            return
+        except StepFailed as problem:
+            self._fail(problem, RETRIES.get(self.request.assignment.operator, 0))
+            return
+        if call[0] == SLEEP:
+            self._later(float(call[1]), partial(self._send, None))
             return
         if call[0] == CHANCE:
             self._send(str(self.runs.rng.randrange(1000)))

@@ -212,6 +212,9 @@ LIVE: dict[str, Program] = {each.__name__: each for each in (speaks, gated, late
 """Only durable runs have these."""
 EMIT, FLUSH, ONCE, WAIT = "emit", "flush", "once", "wait"
 ACT, CALLBACK, ERRBACK = "act", "callback", "errback"
+SLEEP = "sleep"
+SQL_STEP = "credit"
+"""The operator of `dida.simulate.sql`."""
 GATE, OPEN = "gate", 3
 ATOMIC: dict[str, Program] = {"deposit": deposit, "move": move}
 """Only flows call these."""
@@ -221,5 +224,5 @@ PROGRAMS: dict[str, Program] = {
     for each in (stock, branch, two, transfer, own, refused, tail, looks, acts, create, flaky, chance)
 }
 CHANCE = "chance"
-RETRIES = {"flaky": 3, "two": 2, "transfer": 2, "own": 1, "speaks": 3}
+RETRIES = {"flaky": 3, "two": 2, "transfer": 2, "own": 1, "speaks": 3, SQL_STEP: 1}
 INITIAL = {"stock": "3", "x": "5", "y": "5", **{key: f"initial-{key}" for key in "abcd"}}

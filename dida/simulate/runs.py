@@ -13,7 +13,7 @@ The module is long because processes, messages and outcomes act on each other in
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from random import Random
 from typing import Any
@@ -38,7 +38,7 @@ from dida.simulate.bank import Bank
 from dida.simulate.followers import Followers
 from dida.simulate.network import Cluster
 from dida.simulate.node import Node
-from dida.simulate.operators import CHANCE, INITIAL, PROGRAMS, Done
+from dida.simulate.operators import ATOMIC, CHANCE, INITIAL, LIVE, PROGRAMS, Done
 from dida.simulate.plan import NEVER, Plan
 from dida.simulate.process import Later, Process
 from dida.simulate.scheduler import Scheduler
@@ -195,6 +195,10 @@ class SimulatedRuns:
         tables = (scheduler.table for scheduler in self.schedulers.values())
         plain = [run.id for table in tables for run in table.newest_first() if run.phase in ("queued", "running")]
         return plain + ["a client's request"] * self.unanswered
+
+    def program(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
+        """Return the calls of an attempt at a request's step."""
+        return (PROGRAMS | ATOMIC | LIVE)[request.assignment.operator](request.meta.run, request.previous_output)
 
     def thinking_time(self) -> float:
         """Return the seconds that an operator spends before a storage call."""

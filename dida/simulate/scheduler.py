@@ -24,7 +24,7 @@ from dida.scheduling.tasks import Tasks
 from dida.simulate.flows import FLOWS
 from dida.simulate.followers import Followers, Workers
 from dida.simulate.network import Cluster
-from dida.simulate.operators import ATOMIC, LIVE, PROGRAMS, Done
+from dida.simulate.operators import ATOMIC, LIVE, PROGRAMS, SQL_STEP, Done
 from dida.simulate.process import Later, Process
 from dida.versions import Version
 from dida.wire import grammar
@@ -91,7 +91,7 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *LIVE, *FLOWS], flows=FLOWS)
+            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *FLOWS], flows=FLOWS)
             self.table.catalog.threads[id] = THREADS
             self.table.catalog.on_pool(id, PROCESSES, POOLED)
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()

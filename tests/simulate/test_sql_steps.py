@@ -1,0 +1,29 @@
+"""The simulator notices when a rule for settling SQL steps is removed."""
+
+import pytest
+
+from dida.simulate.scenario import plan_of
+from tools.bugs import BUGS
+from tools.ledger_bugs import SQL
+
+
+@pytest.mark.parametrize(
+    ("name", "seed", "complaint"),
+    [
+        ("an SQL step is not settled", 0, "has committed"),
+        ("a waiting SQL step is not settled", 4, "has committed"),
+        ("an SQL fence stops nobody", 0, "has committed"),
+        ("a cut SQL commit counts as a rollback", 4, "has committed"),
+        ("a retry cannot pass an SQL fence", 0, "has not ended"),
+    ],
+)
+def test_the_removal_of_a_rule_is_found(name, seed, complaint):
+    """If the simulation changes, `python -m tools.bugs --like SQL` counts the seeds, which begin at 0."""
+    (bug,) = [bug for bug in BUGS if bug.name == f"ledger: {name}"]
+    with bug.in_force():
+        assert complaint in " ".join(Simulation(seed, plan=plan_of(seed, bug.plan)).run())
+
+
+@pytest.mark.parametrize("seed", [0, 4])
+def test_the_same_seeds_pass_with_all_rules(seed):
+    assert Simulation(seed, plan=plan_of(seed, SQL)).run() == []
