@@ -1,0 +1,82 @@
+"""The statements behind `dida outbox`: the owner row, the backlog and the commands. They raise the ORM's errors."""
+
+from __future__ import annotations
+
+from dida.ledger.identity import foreign_owner, succeeds
+from dida.sql.database import Connection, Database
+from dida.sql.errors import Failure
+from dida.sql.schema import OUTBOX, OWNER_KEY, RECEIPTS
+from dida.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
+
+_UNSENT = f"FROM {OUTBOX} WHERE sent_at IS NULL"
+
+
+def claim(db: Database, system: str) -> str:
+    """Return the outbox's owner. If it has none, `system` becomes the owner, unless that is empty."""
+    owner = db.run(_owner)
+    if owner or not system:
+        return owner
+    try:
+        db.run(lambda connection: connection.insert(RECEIPTS, step_key=OWNER_KEY, result=system))
+    except Exception as error:
+        if db.failure(error) is not Failure.DUPLICATE:
+            raise
+    return db.run(_owner)
+
+
+def _owner(connection: Connection) -> str:
+    rows = connection.rows(f"SELECT result FROM {RECEIPTS} WHERE step_key = :key", key=OWNER_KEY)
+    return (rows[0][0] or "unknown")[:MAX_TEXT] if rows else ""
+
+
+def read_backlog(db: Database, now: float) -> Backlog:
+    """Describe the unsent rows. The owner is left out."""
+    ((unsent, refused, oldest),) = db.rows(f"SELECT COUNT(*), COUNT(NULLIF(error, '')), MIN(created_at) {_UNSENT}")
+    if not unsent:
+        return Backlog()
+    order = "NULLIF(error, '') IS NULL, id" if refused else "sent_at, id"
+    found = db.rows(f"SELECT run_id, created_at, attempts, error {_UNSENT} ORDER BY {order} LIMIT {MAX_ROWS}")
+    rows = tuple(
+        UnsentRow(run, _age(created, now), attempts, (error or "")[:MAX_TEXT])
+        for run, created, attempts, error in found
+    )
+    return Backlog("", unsent, refused, _age(oldest, now), rows)
+
+
+def _age(time: float, now: float) -> float:
+    return round(max(0.0, now - time), 1)
+
+
+def execute(db: Database, system: str, command: Command) -> CommandResult:
+    """Execute a command in one transaction, during which the owner cannot change."""
+
+    def work(connection: Connection) -> CommandResult:
+        connection.execute(f"UPDATE {RECEIPTS} SET result = result WHERE step_key = :key", key=OWNER_KEY)
+        owner = _owner(connection)
+        is_adoption = command.action in ("adopt-send", "adopt-discard")
+        if owner == system:  # A repeated adoption must not discard this system's own rows.
+            return CommandResult(0 if is_adoption else _apply(connection, command))
+        if is_adoption or (command.action == "resend" and succeeds(system, owner)):
+            connection.execute(f"UPDATE {RECEIPTS} SET result = :new WHERE step_key = :key", new=system, key=OWNER_KEY)
+            return CommandResult(_apply(connection, command), adopted=True)
+        if command.runs and not connection.rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs)):
+            return CommandResult()
+        return CommandResult(refusal=foreign_owner(db.name, system, owner)[:MAX_TEXT])
+
+    return db.run(work)
+
+
+def _apply(connection: Connection, command: Command) -> int:
+    """Return the number of rows that the command concerns."""
+    match command.action:
+        case "drop":
+            return connection.execute(f"DELETE {_UNSENT} AND run_id IN :ids", ids=list(command.runs))
+        case "erase":
+            return connection.execute(f"DELETE FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs))
+        case "resend":  # The relay looks for the run of an attempted row in the history, which knows deleted runs.
+            changes = "sent_at = NULL, attempts = 1, error = NULL, retry_at = 0"
+            return connection.execute(f"UPDATE {OUTBOX} SET {changes} WHERE sent_at >= :since", since=command.since)
+        case "adopt-send":
+            return connection.execute(f"UPDATE {OUTBOX} SET retry_at = 0 WHERE sent_at IS NULL")
+        case "adopt-discard":
+            return connection.execute(f"DELETE FROM {OUTBOX}")

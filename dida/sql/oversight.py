@@ -1,0 +1,81 @@
+"""A relay's contact with the leader: it reports on the outbox, executes commands and applies the owner rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import inf
+from secrets import token_hex
+from typing import Any
+
+from msgspec.structs import replace
+
+from dida import decoding
+from dida.protocols.clock import monotonic, time_of_day
+from dida.sql import administration
+from dida.sql.database import Database
+from dida.wire.messages import Request
+from dida.wire.outbox import MAX_TEXT, Backlog, Command, CommandResult, Instructions, ReportOutbox
+
+REPORT_INTERVAL = 1.0
+COUNTING_SHARE = 0.05
+"""The largest part of its time that a relay spends on counting a long backlog."""
+MAX_COUNT_INTERVAL = 20.0
+
+
+class Oversight:
+    """Supervises one relay. `ask` sends a request to the leader, and returns the object of its reply."""
+
+    def __init__(
+        self, db: Database, ask: Callable[[Request], Mapping[str, Any]], clock: Callable[[], float] = monotonic
+    ) -> None:
+        self.system = ""
+        """This system's name, once the leader has given it."""
+        self._db = db
+        self._ask = ask
+        self._clock = clock
+        self._id = token_hex(8)
+        self._next_report = -inf
+        self._next_count = -inf
+        self._backlog = Backlog()
+        self._results: dict[str, CommandResult] = {}
+
+    def check_in(self, problem: str = "") -> bool:
+        """Return True if the relay may send and delete rows. `problem` is the error of its last round.
+
+        Raises DidaError if the leader does not answer, and the ORM's error if the database does not.
+        """
+        if self._clock() >= self._next_report:
+            if self._report(problem):
+                self._report(problem)
+            self._next_report = self._clock() + REPORT_INTERVAL
+        # The owner is read every time, because the database may have been replaced by a copy of another.
+        return bool(self.system) and administration.claim(self._db, self.system) == self.system
+
+    def _report(self, problem: str) -> bool:
+        """Report, and execute the commands in the reply. Return True if the leader should hear more at once."""
+        try:
+            backlog = self._inspect()
+        except Exception as error:  # noqa: BLE001 - the status shows it
+            backlog, problem = None, self._db.explain(error)
+        reply = self._ask(ReportOutbox(self._db.name, self._id, backlog, problem[:MAX_TEXT], self._results))
+        instructions = decoding.convert(reply, Instructions)
+        if instructions.system != self.system:  # The commands come again, once an outbox without an owner is claimed.
+            self.system = instructions.system
+            return True
+        self._results = {id: self._execute(command) for id, command in instructions.commands.items()}
+        return bool(self._results)
+
+    def _inspect(self) -> Backlog:
+        owner = administration.claim(self._db, self.system)
+        began = self._clock()
+        if began >= self._next_count:
+            self._backlog = administration.read_backlog(self._db, time_of_day())
+            self._next_count = began + min(MAX_COUNT_INTERVAL, (self._clock() - began) / COUNTING_SHARE)
+        return replace(self._backlog, owner=owner)
+
+    def _execute(self, command: Command) -> CommandResult:
+        self._next_count = -inf
+        try:
+            return administration.execute(self._db, self.system, command)
+        except Exception as error:  # noqa: BLE001 - the user who gave the command sees it
+            return CommandResult(failure=self._db.explain(error)[:MAX_TEXT])
