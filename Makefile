@@ -26,7 +26,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
-.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity manifests
+.PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -207,6 +207,10 @@ s3: $(READY)
 	@command -v weed > /dev/null || { echo "there is no weed: install SeaweedFS, which conda-forge has" >&2; exit 1; }
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k s3 -m "long or not long" \
 	    tests/blobs/test_objects.py tests/system/test_media_example.py'
+
+# The other targets run the SQL contract only on SQLite and PostgreSQL.
+databases: $(READY)
+	@TESTS_DATABASES=all $(pytest) --fail-on-skip $(or $(TESTS),tests/sql)
 
 makespan: $(READY)
 	@$(BIN)/python -m tools.makespan
