@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.simulate.scenario import plan_of
+from dida.simulate.scenario import Simulation, plan_of
 from tools.bugs import BUGS
 from tools.ledger_bugs import SQL
 
