@@ -68,6 +68,13 @@ class TaskStep(SqlStep):
             return str(json.dumps([request.id, request.args, request.kwargs], sort_keys=True))
         return str(request.id)
 
+    def timeout(self) -> float | None:
+        task = self._task
+        hard, soft = task.request.timelimit or (None, None)
+        conf = task.app.conf
+        limits = hard, task.time_limit, conf.task_time_limit, soft, task.soft_time_limit, conf.task_soft_time_limit
+        return next(filter(None, limits), None)
+
     def copy_argument(self, value: object) -> object:
         return value if value is self._task else super().copy_argument(value)
 

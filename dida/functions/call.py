@@ -10,6 +10,7 @@ from typing import Any
 from dida.blobs.references import MAX_INLINE, SETTING, Packed
 from dida.errors import InvalidValue
 from dida.functions.context import AsyncContext, Context
+from dida.functions.decisions import sql_attempt
 from dida.functions.defaults import KeepDefaults
 from dida.functions.definition import Definition, Stop
 from dida.functions.exception_groups import leaves
@@ -61,7 +62,9 @@ class FunctionCall:
     def _announce_sql_step(self, context: type[Context | AsyncContext], text: str) -> SqlStep | None:
         step = None
         if (mark := self._definition.sql) is not None:
-            step = SqlStep(mark, text, self._signature.result, partial(self._context, context, None))
+            sql_attempt(self._link, self._storage.call if context is AsyncContext else awaitable(self._storage.call))
+            timeout = self._definition.options.get("timeout")
+            step = SqlStep(mark, text, self._signature.result, partial(self._context, context, None), timeout)
         if current_step.get() is not step:  # in a test, an attempt may run inside another one
             current_step.set(step)
             sql_body.set(None)

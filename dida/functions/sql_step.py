@@ -34,11 +34,14 @@ class SqlStep:
     can_stop = True
     """True if `dida.Stop` is a success, and therefore commits."""
 
-    def __init__(self, mark: object, input: str, codec: Codec, new_context: Callable[[], BaseContext]) -> None:
+    def __init__(
+        self, mark: Any, input: str, codec: Codec, new_context: Callable[[], BaseContext], timeout: float | None = None
+    ) -> None:
         self.mark = mark
         self.context = new_context()
         self.has_committed = False
         self._input = input
+        self._timeout = timeout
         self._codec = codec
         self._new_context = new_context
         self._original_outputs: dict[str, str] = {}
@@ -50,6 +53,10 @@ class SqlStep:
     def input(self) -> str:
         """Return a text that identifies the arguments, and is the same in every attempt."""
         return self._input
+
+    def timeout(self) -> float | None:
+        """Return the seconds that the step allows itself, if it says so."""
+        return self._timeout
 
     def copy_argument(self, value: object) -> object:
         """Return an argument for the next run of the body, which must not see what this run does to it."""

@@ -8,13 +8,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, TypeVar, overload
 
 from dida.errors import UserError
 from dida.sql import registry
+from dida.sql.decorator import decorate
 from dida.sql.errors import Failure, classify
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 ISOLATION_LEVELS = ("read committed", "repeatable read", "serializable")
 
@@ -49,6 +52,10 @@ class Connection(ABC):
     def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
         """Run a query, and return its rows."""
 
+    @abstractmethod
+    def after_transaction(self, sql: str) -> None:
+        """Have a statement restore a setting of this connection, once the outermost `begin` has ended either way."""
+
     def insert(self, table: str, /, **values: Any) -> None:
         """Insert one row."""
         placeholders = ", ".join(f":{column}" for column in values)
@@ -77,6 +84,22 @@ class Database(ABC):
     @abstractmethod
     def in_transaction(self) -> bool:
         """True if `begin` would only create a savepoint."""
+
+    @overload
+    def transaction(self, function: F, /, *, isolation: str | None = None) -> F: ...
+    @overload
+    def transaction(self, *, isolation: str | None = None) -> Callable[[F], F]: ...
+    def transaction(self, function: Any = None, /, *, isolation: str | None = None) -> Any:
+        """Make a task or an operator an SQL step: its body may run again, but its SQL commits once.
+
+        Put it below ``@shared_task``, ``@task`` or ``@dida.operator``. A direct call is an ordinary transaction.
+
+        :param isolation: ``"read committed"``, ``"repeatable read"`` or ``"serializable"``.
+        :raises TypeError: for anything but a plain function that suits the database's sessions.
+        """
+        if isolation is not None:
+            isolation_sql(isolation)
+        return partial(decorate, self, isolation) if function is None else decorate(self, isolation, function)
 
     @abstractmethod
     def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:

@@ -68,5 +68,10 @@ def classify(vendor: str, error: BaseException) -> Failure:
     return Failure.OTHER
 
 
+def is_lock_refusal(error: BaseException) -> bool:
+    """Return True for the ORM's error from PostgreSQL's NOWAIT or `lock_timeout`, which an application asks for."""
+    return any(getattr(error.__cause__, name, None) == "55P03" for name in ("sqlstate", "pgcode"))
+
+
 def _by_prefix(kinds: dict[str, Failure], text: str) -> Failure:
     return next((kind for prefix, kind in kinds.items() if text.startswith(prefix)), Failure.OTHER)

@@ -58,7 +58,7 @@ class Django(Database):
     @contextmanager
     def begin(self, isolation: str | None = None) -> Iterator[Connection]:
         is_outermost = not self.in_transaction
-        connection = self.current()
+        connection = _Connection(self._connection)
         try:
             if is_outermost and not self._connection.get_autocommit():
                 raise UserError(
@@ -72,6 +72,8 @@ class Django(Database):
             if self.failure(error) is Failure.DISCONNECTED:
                 self.release()  # Django itself only reconnects between requests
             raise
+        finally:
+            connection.restore()
 
     def current(self, session: Any = None) -> Connection:
         if session is not None:
@@ -121,6 +123,19 @@ class _Connection(Connection):
     def __init__(self, connection: Any) -> None:
         self.vendor = supported_vendor(connection.vendor)
         self._connection = connection
+        self._restoring: tuple[Any, str] | None = None
+
+    def after_transaction(self, sql: str) -> None:
+        self._restoring = self._connection.connection, sql
+
+    def restore(self) -> None:
+        """Run the statement of `after_transaction`, unless Django has reconnected."""
+        if self._restoring is not None and self._restoring[0] is self._connection.connection:
+            try:
+                self.execute(self._restoring[1])
+            except Error:
+                with suppress(Error):  # it is broken already
+                    self._connection.close()
 
     def execute(self, sql: str, /, **parameters: Any) -> int:
         with self._executed(sql, parameters) as cursor:

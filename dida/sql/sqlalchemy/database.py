@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
-from sqlalchemy import CursorResult, Engine, bindparam, event, exc, text
+from sqlalchemy import CursorResult, Engine, Pool, bindparam, event, exc, text
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 _sessions: ContextVar[tuple[Any, ...]] = ContextVar("sessions", default=())
 """The sessions that `begin` has opened in this context."""
+_RESTORE = "dida.restore"
+"""The key in a connection's `info` that has the statement of `after_transaction`."""
 _OPENED_BY = "dida.database"
 """The key in a session's `info` that has its database. It is removed at the end, since a task may outlive that."""
 
@@ -227,6 +229,17 @@ def _refuse_early_commit(session: Session) -> None:
         raise NonRetryable("a @db.transaction function commits when it returns: replace its commit() with flush()")
 
 
+@event.listens_for(Pool, "checkin")
+def _restore_settings(connection: Any, record: Any) -> None:
+    sql = record.info.pop(_RESTORE, None)
+    if sql and connection is not None:
+        try:
+            with closing(connection.cursor()) as cursor:
+                cursor.execute(sql)
+        except Exception as error:  # noqa: BLE001 - each driver has its own exceptions
+            record.invalidate(error)
+
+
 class _Connection(Connection):
     def __init__(self, session: Any) -> None:
         self.vendor = supported_vendor(_bind_of(session).dialect.name)
@@ -238,6 +251,9 @@ class _Connection(Connection):
 
     def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
         return [tuple(row) for row in self._executed(sql, parameters)]
+
+    def after_transaction(self, sql: str) -> None:
+        self._session.connection().info[_RESTORE] = sql
 
     def _executed(self, sql: str, parameters: dict[str, Any]) -> CursorResult[Any]:
         lists = [name for name, value in parameters.items() if isinstance(value, list | tuple)]

@@ -1,0 +1,133 @@
+"""The statements on the receipts table. All of them block.
+
+A row without a `result` is a fence (`dida.functions.fences`). Any other row is a receipt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import ceil
+from typing import TYPE_CHECKING, NamedTuple
+
+from dida.functions.fences import is_below
+from dida.protocols.clock import time_of_day
+from dida.sql.errors import Failure
+from dida.sql.schema import RECEIPTS
+
+if TYPE_CHECKING:
+    from dida.sql.database import Connection, Database
+
+RETENTION_SECONDS = 35 * 24 * 3600
+BATCH_SIZE = 500
+MAX_IDLE_SECONDS = 2_000_000
+"""PostgreSQL stores its timeouts as 32-bit milliseconds."""
+FENCE_SECONDS = 5
+"""How long a fence waits for an open transaction on PostgreSQL, before the run reports that it is waiting."""
+FENCE_TRIES = 10
+
+_INSERT = (
+    f"INSERT INTO {RECEIPTS} (step_key, run_id, digest, result, fence, created_at)"
+    " VALUES (:key, :run, :digest, :result, :fence, :now)"
+)
+_REPLACE_FENCE = (
+    f"UPDATE {RECEIPTS} SET digest = :digest, result = :result, fence = :fence, created_at = :now"
+    " WHERE step_key = :key AND result IS NULL AND fence = :previous"
+)
+_IDLE = "'idle_in_transaction_session_timeout'"
+_LIMIT_IDLE_TIME = f" RETURNING set_config({_IDLE}, COALESCE(NULLIF(current_setting({_IDLE}), '0'), :idle), true)"
+"""It costs no round trip, and lasts only for the transaction, as PgBouncer requires."""
+
+
+class Row(NamedTuple):
+    """A receipt or a fence."""
+
+    digest: str | None = None
+    result: str | None = None
+    fence: str | None = None
+
+
+class Taken(Exception):
+    """Another attempt has written the row first. The transaction must be rolled back."""
+
+
+class Receipt:
+    """The row of one step."""
+
+    def __init__(self, db: Database, key: str, run: str) -> None:
+        self._db = db
+        self._key = key
+        self._run = run
+
+    def claim(self, connection: Connection, row: Row, previous: Row | None, idle_seconds: float | None) -> None:
+        """Insert the row, or replace the `previous` fence with it. Raises Taken.
+
+        Other attempts then wait for this transaction, so the database ends it if it is idle for `idle_seconds`.
+        """
+        sql = _INSERT if previous is None else _REPLACE_FENCE
+        values = {"key": self._key, "run": self._run, "now": time_of_day(), **row._asdict()}
+        if previous is not None:
+            values["previous"] = previous.fence
+        if idle_seconds is not None:
+            seconds = ceil(min(idle_seconds, MAX_IDLE_SECONDS))
+            if connection.vendor == "postgresql":
+                sql += _LIMIT_IDLE_TIME
+                values["idle"] = f"{seconds}s"
+            elif connection.vendor == "mysql":
+                connection.execute(f"SET @dida_wait_timeout = @@wait_timeout, wait_timeout = {seconds}")
+                connection.after_transaction("SET wait_timeout = @dida_wait_timeout")
+        try:
+            written = connection.execute(sql, **values)
+        except Exception as error:
+            if self._db.failure(error) is Failure.DUPLICATE:
+                raise Taken from None
+            raise
+        if written != 1:
+            raise Taken
+
+    def complete(self, connection: Connection, placeholder: str, result: str) -> bool:
+        """Store the result. Return False if the transaction that claimed the row has been rolled back."""
+        sql = f"UPDATE {RECEIPTS} SET result = :result WHERE step_key = :key AND result = :placeholder"
+        return connection.execute(sql, result=result, key=self._key, placeholder=placeholder) == 1
+
+    def read(self) -> Row | None:
+        """Return the committed row, in a transaction of its own."""
+        with self._db.begin() as connection:
+            rows = connection.rows(f"SELECT digest, result, fence FROM {RECEIPTS} WHERE step_key = :key", key=self._key)
+        return Row(*rows[0]) if rows else None
+
+    def fence(self, rank: str) -> str | None:
+        """Return the receipt's result, or else make sure that there is a fence of at least this rank."""
+        is_outermost = not self._db.in_transaction
+        for _ in range(FENCE_TRIES):
+            row = self.read()
+            if row is not None and (row.fence is None or not is_below(row.fence, rank)):
+                return row.result
+            try:
+                with self._db.begin() as connection:
+                    if is_outermost and connection.vendor == "postgresql":
+                        connection.execute(f"SET LOCAL lock_timeout = '{FENCE_SECONDS}s'")
+                    self.claim(connection, Row(fence=rank), row, FENCE_SECONDS if is_outermost else None)
+            except Taken:
+                continue
+            return None
+        raise Taken("other attempts keep changing the step's receipt")
+
+
+def delete_old_receipts(db: Database, kept: Callable[[list[str]], set[str]], now: float) -> Iterator[None]:
+    """Delete expired receipts and fences and yield after each batch. `kept` picks the runs that the ledger still has."""
+    before = now - RETENTION_SECONDS
+    last_time, last_key = 0.0, ""
+    while rows := db.rows(
+        f"SELECT created_at, step_key, run_id FROM {RECEIPTS}"
+        " WHERE created_at < :before AND created_at >= :time AND (created_at > :time OR step_key > :key)"
+        f" ORDER BY created_at, step_key LIMIT {BATCH_SIZE}",
+        before=before,
+        time=last_time,
+        key=last_key,
+    ):
+        known = kept(sorted({run for _, _, run in rows}))
+        if keys := [key for _, key, run in rows if run not in known]:
+            sql = f"DELETE FROM {RECEIPTS} WHERE step_key IN :keys AND created_at < :before"
+            db.execute(sql, keys=keys, before=before)
+        last_time, last_key, _ = rows[-1]
+        yield

@@ -1,0 +1,201 @@
+"""Runs the body of an SQL step until its transaction has committed, or another attempt's receipt is found.
+
+A transaction has two statements besides the body's. The first inserts the receipt, whose unique key makes any other
+attempt wait. The last stores the result in it. This is blocking code, also for an `async def` body.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections import Counter
+from collections.abc import Callable
+from enum import Enum, auto
+from hashlib import sha256
+from random import Random
+from threading import Event
+from typing import TYPE_CHECKING, Any
+
+from dida.errors import NonRetryable
+from dida.functions.context import link_of_context
+from dida.functions.definition import Stop
+from dida.functions.exception_groups import leaves
+from dida.functions.fences import Interrupted, SqlAttempt
+from dida.functions.retry import Unsettled
+from dida.functions.sql_step import SqlStep, after_commit, sql_body
+from dida.functions.warnings import warn
+from dida.sql.errors import Failure, is_lock_refusal
+from dida.sql.receipts import Receipt, Row, Taken
+
+if TYPE_CHECKING:
+    from dida.sql.database import Connection, Database
+
+IDLE_SECONDS = 60.0
+"""How long the transaction of a step without a timeout of its own may be idle."""
+MAX_TRANSACTIONS = 200
+"""The most transactions of one attempt. The last one's error is the attempt's."""
+MAX_DISCONNECTS = 5
+FIRST_PAUSE, MAX_PAUSE = 0.005, 1.0
+
+PENDING = "pending "
+"""The prefix of a receipt's result while its body runs. Nobody else sees it, unless the body commits by itself."""
+ROLLED_BACK = (
+    "the transaction was rolled back before the function returned: let database errors propagate,"
+    " or catch them outside a savepoint"
+)
+COMMITTED_EARLY = (
+    "an earlier attempt committed in the middle of the function, so only part of its SQL may have taken effect:"
+    " check the data, remove the COMMIT or the schema change, and start a new run"
+)
+
+
+class Phase(Enum):
+    """How far a transaction has got."""
+
+    CLAIM = auto()
+    BODY = auto()
+    COMMIT = auto()
+
+
+class StepTransaction:
+    """The transactions of one attempt."""
+
+    def __init__(self, db: Database, isolation: str | None, step: SqlStep, body: Callable[[], Any]) -> None:
+        context = step.context
+        self._receipt = Receipt(db, context.idempotency_key, context.run)
+        self._db = db
+        self._isolation = isolation
+        self._step = step
+        self._body = body
+        self._link = link_of_context(context)
+        self._guard: SqlAttempt = self._link.sql_attempt
+        self._digest = sha256(f"{context.operator}\n{step.input()}".encode(errors="surrogatepass")).hexdigest()
+        self._idle_seconds = step.timeout() or IDLE_SECONDS
+        self._phase = Phase.CLAIM
+        self._disconnects: Counter[Phase] = Counter()
+        self._commit_error: Exception | None = None
+        """An error at COMMIT that is not worth another run of the body. Only the receipt tells if it came too late."""
+        self._own: tuple[str, Any] | None = None
+        """The text and the value of the result of the latest body."""
+
+    def commit(self) -> str:
+        """Return the result as the receipt has it."""
+        row = None
+        for number in range(1, MAX_TRANSACTIONS + 1):
+            self._phase = Phase.CLAIM
+            try:
+                try:
+                    return self._transact(row)
+                except Taken:
+                    row = self._receipt.read()
+            except Exception as error:
+                if not self._should_repeat(error) or number == MAX_TRANSACTIONS:
+                    raise
+                self._pause(number)
+                continue
+            if row is not None and row.result is not None:
+                self._check_receipt(row)
+                return row.result
+            if row is not None and row.fence is not None:
+                self._guard.check_fence(row.fence)
+        raise Unsettled("other attempts keep changing the step's receipt")
+
+    def value_of(self, text: str) -> Any:
+        """Return what the function returned, or raise its `dida.Stop`, given the result of `commit`."""
+        if text.startswith(PENDING):
+            raise NonRetryable(COMMITTED_EARLY)
+        self._step.has_committed = True
+        if self._own is not None and self._own[0] == text:
+            value = self._own[1]
+            if (notify := after_commit.get()) is not None:
+                notify()
+        else:
+            stored = json.loads(text)
+            value = Stop(stored["stop"]) if "stop" in stored else self._step.decode(stored["return"])
+        if isinstance(value, Stop):
+            raise value
+        return value
+
+    def _transact(self, fence: Row | None) -> str:
+        if self._link.is_interrupted:
+            raise Interrupted("the step was interrupted before its next transaction")
+        placeholder = PENDING + os.urandom(8).hex()
+        # The margin lets the step's own timeout come first. A test's transaction may be idle in a debugger.
+        idle_seconds = None if self._db.in_transaction else self._idle_seconds + 1
+        with self._db.begin(self._isolation) as connection:
+            self._receipt.claim(connection, Row(self._digest, placeholder), fence, idle_seconds)
+            if self._commit_error is not None:
+                raise self._commit_error
+            self._phase = Phase.BODY
+            text = self._run_body()
+            self._complete(connection, placeholder, text)
+            self._guard.before_commit()
+            self._phase = Phase.COMMIT
+        return text
+
+    def _run_body(self) -> str:
+        token = sql_body.set(self._db)
+        try:
+            value = self._body()
+            stored = {"return": self._step.encode(value)}
+        except (Stop, ExceptionGroup) as raised:
+            if not (self._step.can_stop and all(isinstance(each, Stop) for each in leaves(raised))):
+                raise
+            value = leaves(raised)[0]
+            stored = {"stop": self._step.checked(value.output)}
+        finally:
+            sql_body.reset(token)
+        text = json.dumps(stored)  # it escapes NUL, and whatever the database's encoding may lack
+        self._own = text, value
+        return text
+
+    def _complete(self, connection: Connection, placeholder: str, text: str) -> None:
+        try:
+            is_intact = self._receipt.complete(connection, placeholder, text)
+        except Exception as error:
+            if self._db.failure(error) is Failure.OTHER:
+                raise RuntimeError(f"{ROLLED_BACK} ({self._db.explain(error)})") from error
+            raise
+        if not is_intact:
+            raise RuntimeError(ROLLED_BACK)
+
+    def _check_receipt(self, row: Row) -> None:
+        if row.digest != self._digest:
+            key = self._step.context.idempotency_key
+            raise NonRetryable(f"the step {key} has already committed with another operator or input: start a new run")
+        if self._commit_error is not None:
+            warn(f"its SQL has committed, although a commit hook or the driver raised {self._commit_error!r}")
+
+    def _should_repeat(self, error: Exception) -> bool:
+        """Return True if the error calls for a new transaction. It may raise a more helpful error instead."""
+        db, phase = self._db, self._phase
+        if error is self._commit_error:
+            return False
+        failure = db.failure(leaves(error)[0])
+        if failure is Failure.MISSING_TABLE and phase is Phase.CLAIM:
+            raise RuntimeError(db.explain(error)) from None
+        if db.in_transaction:  # it is a test's own, which cannot begin again
+            return False
+        if failure is Failure.CONFLICT:
+            return phase is not Phase.BODY or not is_lock_refusal(error)
+        if failure is Failure.DISCONNECTED:
+            self._disconnects[phase] += 1
+            if self._disconnects[phase] < MAX_DISCONNECTS:
+                return True
+            if phase is not Phase.BODY:
+                raise Unsettled(db.explain(error)) from error
+            raise RuntimeError(
+                f"the function lost its connection {MAX_DISCONNECTS} times ({db.explain(error)}): if it pauses for"
+                f" over {self._idle_seconds:g} s between statements, give it a longer timeout or time_limit"
+            ) from error
+        if phase is Phase.COMMIT:
+            self._commit_error = error
+        return phase is Phase.COMMIT
+
+    def _pause(self, number: int) -> None:
+        seconds = Random().uniform(0, min(FIRST_PAUSE * 2**number, MAX_PAUSE))
+        if self._db.is_async:
+            self._db.wait(asyncio.sleep(seconds))
+        else:
+            Event().wait(seconds)
