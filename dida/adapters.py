@@ -6,6 +6,7 @@ them only through `dida.runner.code.integration.Integration`. An adapter is not 
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -38,3 +39,9 @@ ADAPTERS = (
 
 RELAY_MODULE = "dida.sql.relay_process"
 """The main module of the process that relays an application's SQL outboxes."""
+
+
+def declared_databases() -> list[Any]:
+    """Return the `dida.sql` databases of this process. An application that has none does not import that package."""
+    registry = sys.modules.get("dida.sql.registry")
+    return registry.databases() if registry else []

@@ -12,7 +12,7 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
-from dida.adapters import Adapter
+from dida.adapters import Adapter, declared_databases
 from dida.chains.texts import raised
 from dida.errors import UserError
 from dida.functions.definition import Definition, Target, is_pooled, registered
@@ -345,6 +345,7 @@ class AppCode:
             app=True,
             pool=self.pool_defaults,
             queues=self._queues(),
+            has_databases=bool(declared_databases()),
         )
 
     def _queues(self) -> tuple[str, ...]:

@@ -32,8 +32,8 @@ def tables(metadata: MetaData) -> tuple[Table, Table]:
             Column("sent_at", Double),
             Column("error", _LONG_TEXT),
             Column("attempts", Integer, nullable=False),
-            Column("retry_at", Double),
-            Index("dida_outbox_sent", "sent_at", "id"),
+            Column("retry_at", Double, nullable=False, server_default="0"),
+            Index("dida_outbox_sent", "sent_at", "retry_at", "id"),
             Index("dida_outbox_run", "run_id"),
             schema=BLANK_SCHEMA,
             sqlite_autoincrement=True,  # a relay must not mistake a new row for a deleted one

@@ -22,13 +22,13 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 ("sent_at", models.FloatField(null=True)),
                 ("error", LongTextField(null=True)),
                 ("attempts", models.IntegerField()),
-                ("retry_at", models.FloatField(null=True)),
+                ("retry_at", models.FloatField(db_default=0.0)),
             ],
             options={
                 "db_table": "dida_outbox",
                 "default_permissions": (),
                 "indexes": [
-                    models.Index(fields=["sent_at", "id"], name="dida_outbox_sent"),
+                    models.Index(fields=["sent_at", "retry_at", "id"], name="dida_outbox_sent"),
                     models.Index(fields=["run_id"], name="dida_outbox_run"),
                 ],
             },

@@ -1,0 +1,104 @@
+"""The statements with which a relay reads and marks the outbox. None of them gets slower as the table grows.
+
+There is no cursor, which would skip a row that commits late, and no lock is held while the scheduler is asked.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from dida.sql.batches import Outcomes, UnsentRow
+from dida.sql.database import Connection
+from dida.sql.schema import OUTBOX
+
+PAGE_ROWS = 400
+BATCH_BYTES = 700_000
+"""The size of the requests in one batch, which must fit a line. A larger row is a batch of its own."""
+MAX_BACKOFF = 60.0
+"""The longest wait of a refused row, in seconds."""
+MAX_ERROR = 1000
+
+_SAME_ROWS = "id IN :ids AND request_key IN :keys"
+"""An id alone could name a new row, after a deletion in SQLite or a failover of the database."""
+
+
+def due_batches(connection: Connection, now: float) -> list[list[int]]:
+    """Return the ids of the next rows to send, in batches. New rows come first, so refused ones never hold them up."""
+    size = "LENGTH" if connection.vendor == "sqlite" else "OCTET_LENGTH"
+    # MySQL sorts unless the constant column is left out, and PostgreSQL unless it is named.
+    order = "retry_at, id" if connection.vendor == "mysql" else "sent_at, retry_at, id"
+    if connection.vendor == "postgresql":  # its statistics rarely know of a backlog, so it might sort all of it
+        connection.execute("SET LOCAL enable_sort = off")
+    rows = connection.rows(
+        f"SELECT id, {size}(request) FROM {OUTBOX} WHERE sent_at IS NULL AND retry_at <= :now"
+        f" ORDER BY {order} LIMIT {PAGE_ROWS}",
+        now=now,
+    )
+    return list(_split_by_size(rows))
+
+
+def _split_by_size(rows: Sequence[tuple[Any, ...]]) -> Iterator[list[int]]:
+    batch: list[int] = []
+    total = 0
+    for id, size in rows:
+        if batch and total + size > BATCH_BYTES:
+            yield batch
+            batch, total = [], 0
+        batch.append(id)
+        total += size
+    if batch:
+        yield batch
+
+
+def read_unsent(connection: Connection, ids: list[int]) -> list[UnsentRow]:
+    """Return those of the rows that are still unsent. Testing that in SQL could make the planner scan the backlog."""
+    rows = connection.rows(
+        f"SELECT sent_at, id, request_key, request, created_at, attempts FROM {OUTBOX} WHERE id IN :ids", ids=ids
+    )
+    return sorted(UnsentRow(*columns) for sent_at, *columns in rows if sent_at is None)
+
+
+def record(connection: Connection, outcomes: Outcomes, now: float) -> None:
+    """Mark the rows that were sent, postpone the refused ones, and delete those whose runs were erased."""
+    update = f"UPDATE {_by_id(connection)} SET"
+    if outcomes.sent:
+        connection.execute(f"{update} sent_at = :now, error = NULL WHERE {_SAME_ROWS}", now=now, **_same(outcomes.sent))
+    alike = defaultdict(list)
+    for row, error in outcomes.refused:
+        alike[row.attempts, error].append(row)
+    for (attempts, error), rows in alike.items():
+        connection.execute(
+            f"{update} error = :error, attempts = :attempts, retry_at = :retry_at WHERE {_SAME_ROWS}",
+            error=error[:MAX_ERROR].replace("\0", "\\0").encode(errors="backslashreplace").decode(),
+            attempts=attempts + 1,
+            retry_at=now + min(MAX_BACKOFF, 2.0 ** min(attempts, 10)),
+            **_same(rows),
+        )
+    if outcomes.deleted:
+        connection.execute(f"{_delete(connection)} WHERE {_SAME_ROWS}", **_same(outcomes.deleted))
+
+
+def sent_before(connection: Connection, time: float) -> list[int]:
+    """Return the ids of a page of the rows that were sent before that time."""
+    query = f"SELECT id FROM {OUTBOX} WHERE sent_at < :time ORDER BY sent_at LIMIT {PAGE_ROWS}"
+    return [id for (id,) in connection.rows(query, time=time)]
+
+
+def delete_sent(connection: Connection, ids: list[int], time: float) -> None:
+    """Delete rows that `sent_before` has found, unless they have been marked for resending since."""
+    connection.execute(f"{_delete(connection)} WHERE id IN :ids AND sent_at < :time", ids=ids, time=time)
+
+
+def _same(rows: Sequence[UnsentRow]) -> dict[str, Any]:
+    return {"ids": [row.id for row in rows], "keys": [row.key for row in rows]}
+
+
+def _by_id(connection: Connection) -> str:
+    """MySQL would scan a small table, and then wait for every open transaction that has inserted a row."""
+    return f"{OUTBOX} FORCE INDEX (PRIMARY)" if connection.vendor == "mysql" else OUTBOX
+
+
+def _delete(connection: Connection) -> str:
+    return f"DELETE {OUTBOX} FROM {_by_id(connection)}" if connection.vendor == "mysql" else f"DELETE FROM {OUTBOX}"

@@ -1,0 +1,126 @@
+"""Submits rows of the outbox to the scheduler, many to a request, and says what has become of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from attrs import Factory, define
+from msgspec.structs import replace
+
+from dida.client.lowlevel import ask_leader, store_input
+from dida.client.sync import Client
+from dida.errors import BadRequest, DidaError, LineTooLong, plain
+from dida.ledger.retention import KEY_AGE
+from dida.sql.envelope import Envelope
+from dida.wire.durable import NO_QUEUE
+from dida.wire.grammar import structure
+from dida.wire.options import options_of
+from dida.wire.relay import Relayed, RelayRuns, check_relayable
+from dida.wire.runs import Run
+
+RECHECK_AGE = KEY_AGE / 2
+"""The age in seconds from which a row's run is looked up in the history. The margin allows for clock skew."""
+
+
+class UnsentRow(NamedTuple):
+    """What a relay reads of a row."""
+
+    id: int
+    key: str
+    request: str
+    created: float
+    attempts: int
+
+
+@define
+class Outcomes:
+    """The fate of some rows. Those that it does not list stay as they are."""
+
+    sent: list[UnsentRow] = Factory(list)
+    refused: list[tuple[UnsentRow, str]] = Factory(list)
+    deleted: list[UnsentRow] = Factory(list)
+    """The rows whose runs a user has erased."""
+    obstacle: str = ""
+    """Why the system takes no more runs at the moment."""
+
+
+class _Item(NamedTuple):
+    row: UnsentRow
+    key: str
+    run: Run
+    creates_queue: bool
+
+
+class Batch:
+    """One submission, at the time of day `now`. `create_queue` raises DidaError if it fails."""
+
+    def __init__(self, client: Client, create_queue: Callable[[str], None], now: float) -> None:
+        self._client = client
+        self._create_queue = create_queue
+        self._now = now
+        self._outcomes = Outcomes()
+        self._queue_errors: dict[str, str] = {}
+
+    def submit(self, rows: Sequence[UnsentRow]) -> Outcomes:
+        """Send the rows in order. Raises DidaError if the scheduler does not answer, and then they can be resent."""
+        items = []
+        for row in rows:
+            try:
+                items.append(self._prepare(row))
+            except DidaError as problem:
+                self._outcomes.refused.append((row, plain(problem)))
+            except ValueError as problem:
+                self._outcomes.refused.append((row, str(problem)))
+        self._send(items)
+        return self._outcomes
+
+    def _prepare(self, row: UnsentRow) -> _Item:
+        envelope = Envelope.decode(row.request)
+        run = envelope.request_at(self._now)
+        check_relayable(run)
+        run = replace(run, input=store_input(self._client, run.input))
+        return _Item(row, run.id or "", run, envelope.creates_queue)
+
+    def _send(self, items: Sequence[_Item]) -> None:
+        if not items:
+            return
+        recheck = (it.key for it in items if it.row.attempts or self._now - it.row.created > RECHECK_AGE)
+        try:
+            reply = ask_leader(self._client, RelayRuns(tuple(it.run for it in items), tuple(recheck)))
+        except (BadRequest, LineTooLong) as problem:
+            if len(items) == 1:
+                self._outcomes.refused.append((items[0].row, plain(problem)))
+            else:  # one bad row must not hold up the others
+                self._send(items[: len(items) // 2])
+                self._send(items[len(items) // 2 :])
+        else:
+            self._record(items, structure(reply, Relayed))
+
+    def _record(self, items: Sequence[_Item], reply: Relayed) -> None:
+        again = []
+        for item in items:
+            if item.key in reply.postponed:
+                self._outcomes.obstacle = reply.postponed[item.key]
+            elif item.key in reply.deleted:
+                self._outcomes.deleted.append(item.row)
+            elif item.key not in reply.refused:
+                self._outcomes.sent.append(item.row)
+            elif error := self._remedy(item, reply.refused[item.key]):
+                self._outcomes.refused.append((item.row, error))
+            else:
+                again.append(item._replace(creates_queue=False))
+        self._send(again)
+
+    def _remedy(self, item: _Item, error: str) -> str:
+        """Create the queue that a framework's task lacks. Return the error that remains, if any."""
+        queue = options_of(item.run)["queue"]
+        if not item.creates_queue or error != NO_QUEUE.format(queue):
+            return error
+        if queue not in self._queue_errors:
+            self._queue_errors[queue] = ""
+            try:
+                self._create_queue(queue)
+            except DidaError as problem:
+                self._queue_errors[queue] = plain(problem)
+        return self._queue_errors[queue]

@@ -1,0 +1,52 @@
+"""Deletes old rows of the outbox and old receipts, a batch at a time, so that sending goes on in between."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from dida.client.lowlevel import ask_leader
+from dida.client.sync import Client
+from dida.sql import backlog
+from dida.sql.database import Database
+from dida.wire.relay import KeptRuns
+
+SENT_ROW_AGE = 7 * 86_400.0
+"""The seconds for which a sent row is kept."""
+INTERVAL = 600.0
+RETRY_INTERVAL = 10.0
+
+
+class Cleanup:
+    """Makes a pass over both tables every `INTERVAL` seconds."""
+
+    def __init__(self, database: Database, client: Client) -> None:
+        self._database = database
+        self._client = client
+        self._pass: Iterator[object] | None = None
+        self._due = 0.0
+
+    def is_due(self, now: float) -> bool:
+        """Return True if `advance` should be called at that time of day."""
+        return self._pass is not None or not 0 < self._due - now <= INTERVAL
+
+    def advance(self, now: float) -> None:
+        """Delete one batch. Raises DidaError and the ORM's errors, after which the pass starts over a little later."""
+        batches = self._pass or self._batches(now)
+        self._pass = None
+        self._due = now + RETRY_INTERVAL
+        try:
+            next(batches)
+        except StopIteration:
+            self._due = now + INTERVAL
+        else:
+            self._pass = batches
+
+    def _batches(self, now: float) -> Iterator[object]:
+        limit = now - SENT_ROW_AGE
+        while ids := self._database.run(partial(backlog.sent_before, time=limit)):
+            self._database.run(partial(backlog.delete_sent, ids=ids, time=limit))
+            yield None
+
+    def _kept_runs(self, runs: Sequence[str]) -> set[str]:
+        return set(ask_leader(self._client, KeptRuns(tuple(runs)))["runs"])

@@ -1,0 +1,106 @@
+"""The relay of one database: it moves committed rows of the outbox to the scheduler.
+
+A row is marked only after its run is stored. A crash in between sends it again, and its key makes that harmless.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+from dida.client.sync import Client
+from dida.errors import DidaError, Unavailable, plain
+from dida.sql import backlog
+from dida.sql.batches import Batch
+from dida.sql.cleanup import Cleanup
+from dida.sql.database import Database
+from dida.sql.lease import Lease
+
+POLL_INTERVAL = 0.05
+MAX_POLL_INTERVAL = 0.5
+"""The seconds between two polls of a relay that is idle, has failed, or lacks the lease."""
+IDLE_FACTOR = 0.01
+"""The pause as a fraction of the time since the last row, so it begins to grow after five seconds."""
+MAX_ROUND = 1.0
+"""The seconds after which a round begins no further batch."""
+
+
+class Relay:
+    """Works in rounds, which block.
+
+    `check_in` is given the current problem, and returns False if this system must leave the database alone.
+    `create_queue` is as in `Batch`, and `clock` returns the time of day.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        client: Client,
+        check_in: Callable[[str], bool],
+        create_queue: Callable[[str], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._database = database
+        self._client = client
+        self._check_in = check_in
+        self._create_queue = create_queue
+        self._clock = clock
+        self._lease = Lease(database, os.urandom(8).hex())
+        self._cleanup = Cleanup(database, client)
+        self._last_row_at = clock()
+        self._sending_problem = ""
+        self._cleanup_problem = ""
+
+    @property
+    def problem(self) -> str:
+        """Why the last round or the last cleanup has failed. A refused row keeps its own error."""
+        return self._sending_problem or self._cleanup_problem
+
+    def run_round(self) -> float:
+        """Send the next rows, and delete some old ones if that is due. Return the seconds until the next round."""
+        try:
+            may_send = self._check_in(self.problem)
+            pause = self._send() if may_send else MAX_POLL_INTERVAL
+        except Exception as error:  # noqa: BLE001 - an ORM or its driver may raise anything, and the status shows it
+            self._sending_problem = self._explain(error)
+            return MAX_POLL_INTERVAL
+        self._sending_problem = ""
+        if may_send and self._cleanup.is_due(self._clock()):
+            self._clean_up()
+            return min(pause, POLL_INTERVAL)
+        return pause
+
+    def _send(self) -> float:
+        began = self._clock()
+        batches = self._database.run(partial(backlog.due_batches, now=began))
+        if not batches:
+            return min(MAX_POLL_INTERVAL, max(POLL_INTERVAL, IDLE_FACTOR * (began - self._last_row_at)))
+        self._last_row_at = began
+        if not self._lease.acquire(began):
+            return MAX_POLL_INTERVAL
+        for ids in batches:
+            self._send_batch(ids)
+            if self._clock() > began + MAX_ROUND:
+                return 0.0
+        if sum(map(len, batches)) == backlog.PAGE_ROWS:
+            return 0.0
+        return max(0.0, POLL_INTERVAL - abs(self._clock() - began))
+
+    def _send_batch(self, ids: list[int]) -> None:
+        rows = self._database.run(partial(backlog.read_unsent, ids=ids))
+        outcomes = Batch(self._client, self._create_queue, self._clock()).submit(rows)
+        self._database.run(partial(backlog.record, outcomes=outcomes, now=self._clock()))
+        if outcomes.obstacle:
+            raise Unavailable(outcomes.obstacle)
+
+    def _clean_up(self) -> None:
+        try:
+            self._cleanup.advance(self._clock())
+        except Exception as error:  # noqa: BLE001 - as above
+            self._cleanup_problem = f"old rows cannot be deleted: {self._explain(error)}"
+        else:
+            self._cleanup_problem = ""
+
+    def _explain(self, error: Exception) -> str:
+        return plain(error) if isinstance(error, DidaError) else self._database.explain(error)

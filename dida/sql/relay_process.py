@@ -1,0 +1,125 @@
+"""The child process of a worker that imports the application, and runs a relay for each of its databases.
+
+Each relay has a thread, so that one database cannot delay another. The main thread sends heartbeats, from which the
+worker learns of a relay that hangs (`dida.worker.hosts.relay`). The process may be killed at any moment.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import select
+import sys
+from functools import cache, partial
+from pathlib import Path
+from threading import Event, Thread
+from typing import NoReturn
+
+from dida.client.conversation import Conversation
+from dida.client.lowlevel import ask_leader
+from dida.client.shared import Destination, create_queue, shared_client
+from dida.client.sync import Client
+from dida.errors import Unavailable
+from dida.protocols.clock import monotonic, sleep, time_of_day
+from dida.runner import messages as m
+from dida.runner.code.source import CodeSource
+from dida.runner.pipes import Pipes
+from dida.runner.process.launch import exit_now, ignore_requests_to_stop, load_code, prepare_process, print_in_order
+from dida.security.client import TLS, Access
+from dida.sql import registry
+from dida.sql.database import Database
+from dida.sql.oversight import Oversight
+from dida.sql.relay import Relay
+from dida.wire.deployments import Manifest
+from dida.wire.messages import Status
+from dida.wire.relay import RELAY_FORMAT
+
+TIMEOUT = 10.0
+"""The seconds for one request to the scheduler, with its retries."""
+BEAT_INTERVAL = 1.0
+
+
+def _worker_access(worker: str) -> Access:
+    """Return the worker's own identity. A token in the application's environment may have other permissions."""
+    where = os.environ.get(TLS)
+    if not where:
+        return Access()
+    folder = Path(where) if os.path.isdir(where) else Path(where).parent
+    certificate = folder / f"{worker}.pem"
+    if not certificate.exists():  # only the application's env-file has set the variable
+        return Access()
+    access = Access.given(certificate)
+    access.token = None
+    return access
+
+
+def _create_queue(source: CodeSource, queue: str) -> None:
+    """Create a queue with the permissions that the application's tasks have, since a node may not."""
+    _, address = source.worker
+    destination = Destination((address,), TIMEOUT, "", "", "the worker's --url", source.directory)
+    with shared_client(destination, monotonic() + TIMEOUT, f"create the queue {queue}") as client:
+        create_queue(client, queue)
+
+
+def _check_release(client: Client) -> None:
+    """Raise Unavailable if the scheduler does not know the relay's verbs."""
+    if ask_leader(client, Status()).get("format", 0) < RELAY_FORMAT:
+        raise Unavailable("the scheduler is too old for an outbox, so the rows wait: upgrade it")
+
+
+def _relay_forever(database: Database, source: CodeSource, access: Access, progress: Event) -> NoReturn:
+    _, address = source.worker  # not DIDA_URL, which the application may point at another system
+    client = Client(Conversation([address], os.urandom(8).hex(), monotonic, TIMEOUT), access)
+    oversight = Oversight(database, partial(ask_leader, client))
+    check_release = cache(partial(_check_release, client))
+
+    def check_in(problem: str) -> bool:
+        check_release()
+        return oversight.check_in(problem)
+
+    relay = Relay(database, client, check_in, partial(_create_queue, source), time_of_day)
+    logged = ""
+    while True:
+        pause = relay.run_round()
+        progress.set()
+        if relay.problem != logged:
+            logged = relay.problem
+            sys.stderr.write(f"the outbox relay of {database.name}: {logged or 'it works again'}\n")
+        sleep(pause)
+
+
+def _send_heartbeats(pipes: Pipes, relays: dict[Thread, Event]) -> None:
+    """Return when the worker has closed its pipe, or a thread has died."""
+    while all(thread.is_alive() for thread in relays):
+        readable, _, _ = select.select([pipes.reading], [], [], BEAT_INTERVAL)
+        if readable and pipes.read() is None:
+            return
+        all_progressed = all(progress.is_set() for progress in relays.values())
+        if all_progressed:
+            for progress in relays.values():
+                progress.clear()
+        pipes.send(m.Beat(0, stuck=not all_progressed))
+
+
+def main() -> NoReturn:
+    """Load the application without its framework's worker signals, and relay until the worker closes its pipe."""
+    os.setsid()
+    ignore_requests_to_stop()
+    print_in_order()
+    pipes = Pipes()
+    launch = pipes.read_launch()
+    pipes.keep_from_children(m.CRASH_DUMP)
+    prepare_process(launch)
+    worker, _ = launch.source.worker
+    access = _worker_access(worker)
+    load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    gc.freeze()
+    pipes.send(m.Loaded(0, Manifest()))
+    relays = {}
+    for database in registry.databases():
+        progress = Event()
+        thread = Thread(target=_relay_forever, args=(database, launch.source, access, progress), daemon=True)
+        thread.start()
+        relays[thread] = progress
+    _send_heartbeats(pipes, relays)
+    exit_now()

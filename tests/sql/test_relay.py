@@ -1,0 +1,179 @@
+"""The relay's rules, on every ORM and database. The scheduler is a stand-in that records its batches."""
+
+import os
+from functools import partial
+
+import pytest
+import sqlalchemy
+
+from dida.chains.run_ids import outbox_run_id
+from dida.errors import Forbidden, LineTooLong, Unavailable
+from dida.sql import backlog, batches, cleanup
+from dida.sql.envelope import Envelope
+from dida.sql.relay import Relay
+from dida.wire import grammar
+from dida.wire.durable import NO_QUEUE
+from dida.wire.relay import KeptRuns
+from dida.wire.runs import OUTBOX_KEY, Run
+
+NOW = 1_800_000_000.0
+DAY = 86_400
+
+
+def row_of(input, operator="echo", queue="", creates_queue=False, **columns):
+    key = OUTBOX_KEY + os.urandom(8).hex()
+    envelope = Envelope(Run(input, (operator,), id=key, durable=True, queue=queue), creates_queue=creates_queue)
+    identity = {"request_key": key, "run_id": outbox_run_id(key), "operator": operator}
+    return {**identity, "request": envelope.encode(), "created_at": NOW, "attempts": 0, **columns}
+
+
+def insert(db, *rows):
+    db.run(lambda connection: [connection.insert("dida_outbox", **row) for row in rows])
+    return [row["run_id"] for row in rows]
+
+
+def unsent(db):
+    return db.rows("SELECT attempts, error FROM dida_outbox WHERE sent_at IS NULL ORDER BY id")
+
+
+class Scheduler:
+    """`verdicts` has a member of the reply, or an exception, for the runs with some inputs."""
+
+    def __init__(self, db):
+        self.now = NOW
+        self.batches = []
+        self.rechecked = []
+        self.verdicts = {}
+        self.queues = {""}
+        self.is_owner = True
+        self.new_relay = partial(Relay, db, None, lambda problem: self.is_owner, self.create_queue, lambda: self.now)
+        self.relay = self.new_relay()
+
+    def round_after(self, seconds=0):
+        self.now += seconds
+        self.batches = []
+        self.pause = self.relay.run_round()
+        return self.batches
+
+    def create_queue(self, name):
+        if name == "secret":
+            raise Forbidden("ask an admin")
+        self.queues.add(name)
+
+    def ask(self, client, request):
+        if isinstance(request, KeptRuns):
+            return {"runs": [run for run in request.runs if run == "kept"]}
+        assert len(grammar.encode(request)) < grammar.MAX_LINE
+        self.batches.append([run.input[:10] for run in request.runs])
+        self.rechecked += [run.input for run in request.runs if run.id in request.recheck]
+        reply = {"refused": {}, "postponed": {}, "deleted": {}}
+        for run in request.runs:
+            verdict = self.verdicts.get(run.input)
+            if isinstance(verdict, Exception):
+                raise verdict
+            if verdict:
+                reply[verdict][run.id] = "not now"
+            elif run.queue not in self.queues:
+                reply["refused"][run.id] = NO_QUEUE.format(run.queue)
+        return {**reply, "deleted": list(reply["deleted"])}
+
+
+@pytest.fixture
+def scheduler(db, monkeypatch):
+    scheduler = Scheduler(db)
+    monkeypatch.setattr(batches, "ask_leader", scheduler.ask)
+    monkeypatch.setattr(cleanup, "ask_leader", scheduler.ask)
+    monkeypatch.setattr(batches, "store_input", lambda client, input: input)
+    monkeypatch.setattr(backlog, "PAGE_ROWS", 3)
+    return scheduler
+
+
+def test_rows_go_in_order_in_batches_of_bounded_number_and_size(db, scheduler):
+    insert(db, *map(row_of, ["a", "b", "c", "d" * 600_000, "e" * 600_000]))
+    assert (scheduler.round_after(), scheduler.pause) == ([["a", "b", "c"]], 0)
+    assert scheduler.round_after() == [["d" * 10], ["e" * 10]]
+    assert (scheduler.round_after(1), scheduler.pause) == ([], 0.05)
+    assert (scheduler.round_after(100), scheduler.pause) == ([], 0.5)
+
+
+@pytest.mark.parametrize("orm", ["sqlalchemy"])
+def test_a_late_commit_is_neither_awaited_nor_skipped(site, db, scheduler):
+    row = row_of("late", id=1)
+    statement = sqlalchemy.table("dida_outbox", *map(sqlalchemy.column, row)).insert().values(row)
+    with site.engine.begin() as slow:
+        if site.backend != "sqlite":  # it has one writer at a time
+            slow.execute(statement)
+        insert(db, row_of("a", id=2), row_of("b", id=3), row_of("c", id=4))
+        assert scheduler.round_after() == [["a", "b", "c"]]
+        assert not scheduler.relay.problem
+        if site.backend == "sqlite":
+            slow.execute(statement)
+    assert scheduler.round_after() == [["late"]]
+
+
+def test_refused_rows_keep_their_error_back_off_and_let_others_pass(db, scheduler):
+    scheduler.verdicts = dict.fromkeys("xyz", "refused")
+    insert(db, *map(row_of, "xyza"))
+    scheduler.round_after()
+    assert unsent(db) == [(1, "not now")] * 3 + [(0, None)]
+    assert scheduler.round_after(1) == [["x", "y", "a"]]
+    scheduler.verdicts = {}
+    assert scheduler.round_after(1) == [["z"]]
+    assert scheduler.round_after(1) == [["x", "y"]]
+    assert db.rows("SELECT id FROM dida_outbox WHERE sent_at IS NULL OR error IS NOT NULL") == []
+
+
+def test_a_row_that_spoils_its_batch_is_refused_alone(db, scheduler):
+    scheduler.verdicts = {"long": LineTooLong("send less")}
+    insert(db, row_of("", request="{"), row_of("long"), row_of("fine"))
+    scheduler.round_after()
+    (_, damaged), (_, too_long) = unsent(db)
+    assert "request is invalid" in damaged
+    assert "send less" in too_long
+
+
+def test_an_outage_is_reported_and_counts_against_no_row(db, scheduler):
+    insert(db, row_of("a"))
+    for verdict in (Unavailable("not now"), "postponed"):
+        scheduler.verdicts = {"a": verdict}
+        scheduler.round_after()
+        assert (unsent(db), scheduler.relay.problem) == ([(0, None)], "not now")
+    scheduler.verdicts = {}
+    scheduler.round_after()
+    assert (unsent(db), scheduler.relay.problem) == ([], "")
+
+
+def test_only_a_frameworks_task_creates_its_queue(db, scheduler):
+    insert(db, *(row_of(name, queue=name, creates_queue=name != "typo") for name in ("mail", "typo", "secret")))
+    scheduler.round_after()
+    assert unsent(db) == [(1, NO_QUEUE.format("typo")), (1, "forbidden: ask an admin")]
+
+
+def test_old_and_resent_rows_are_looked_up_in_the_history(db, scheduler):
+    scheduler.verdicts = {"resent": "deleted"}
+    runs = insert(db, row_of("new"), row_of("old", created_at=NOW - DAY), row_of("resent", attempts=1))
+    scheduler.round_after()
+    assert scheduler.rechecked == ["old", "resent"]
+    assert db.rows("SELECT run_id FROM dida_outbox ORDER BY id") == [(runs[0],), (runs[1],)]
+
+
+def test_another_relay_takes_over_when_the_lease_expires(db, scheduler):
+    insert(db, row_of("a"))
+    scheduler.new_relay().run_round()
+    insert(db, row_of("b"))
+    assert scheduler.round_after(2) == []
+    assert scheduler.round_after(2) == [["b"]]
+
+
+def test_only_the_owner_cleans_up_and_only_what_was_sent_a_week_ago(db, scheduler):
+    scheduler.verdicts = {"unsent": "refused"}
+    kept = insert(db, row_of("unsent", created_at=NOW - 99 * DAY), row_of("", sent_at=NOW - 6 * DAY))
+    insert(db, *(row_of("", sent_at=NOW - 8 * DAY) for _ in range(4)))
+    scheduler.is_owner = False
+    assert scheduler.round_after() == []
+    assert db.rows("SELECT COUNT(*) FROM dida_outbox") == [(6,)]
+    scheduler.is_owner = True
+    for _ in range(5):
+        scheduler.round_after()
+    assert [run for (run,) in db.rows("SELECT run_id FROM dida_outbox ORDER BY id")] == kept
+    assert not scheduler.relay.problem

@@ -1,0 +1,85 @@
+"""The relay in a real worker, with a real scheduler."""
+
+import os
+import signal
+
+import pytest
+
+from dida.client.lowlevel import ask_leader
+from dida.protocols.clock import time_of_day
+from dida.wire.relay import KeptRuns
+from tests.sql.test_relay import insert, row_of, unsent
+from tests.support.apps import System, is_alive, write
+from tools.harness.nodes import until
+
+pytestmark = [pytest.mark.system, pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])]
+
+TASKS = """
+import dida
+
+@dida.operator
+def echo(text: str) -> str:
+    return text
+"""
+CONFIG = '[app]\nmodules = ["tasks"]\n'
+
+
+def relays(worker):
+    return worker.status().get("relays", [])
+
+
+def relayed(db, client):
+    (run,) = insert(db, row_of("hello", created_at=time_of_day()))
+    until("it has run", lambda: run in [each["run"] for each in client.runs(state="done")["runs"]])
+    return run
+
+
+def test_a_row_starts_one_run_although_its_relay_dies_and_sends_it_again(site, db, tmp_path):
+    with System(write(tmp_path, {"tasks.py": site.source + TASKS, "dida.toml": CONFIG + "fork = true"})) as system:
+        worker = system.worker()
+        with system.connect() as client:
+            insert(db, row_of("x", "unknown"))
+            run = relayed(db, client)
+            assert "no-such-operator" in until("the other is refused", lambda: unsent(db)[0][1])
+            os.kill(*relays(worker), signal.SIGKILL)
+            db.execute("UPDATE dida_outbox SET sent_at = NULL")
+            db.execute("UPDATE dida_receipts SET expires_at = 0")
+            until("it is sent again", lambda: len(unsent(db)) == 1)
+            assert [each["run"] for each in client.runs()["runs"]] == [run]
+            assert ask_leader(client, KeptRuns((run, "gone")))["runs"] == [run]
+
+
+@pytest.mark.long
+def test_the_relay_follows_reloads_and_is_replaced_when_it_freezes(site, db, tmp_path):
+    with System(write(tmp_path, {"tasks.py": TASKS, "dida.toml": CONFIG})) as system:
+        worker = system.worker()
+        with system.connect() as client:
+            assert client.run("x", ["echo"]).result().output == "x"
+            assert relays(worker) == []
+            write(tmp_path, {"tasks.py": site.source + TASKS})
+            relayed(db, client)
+            (frozen,) = relays(worker)
+            os.kill(frozen, signal.SIGSTOP)
+            until("it is killed", lambda: not is_alive(frozen))
+            relayed(db, client)
+            (outdated,) = relays(worker)
+            write(tmp_path, {"tasks.py": site.source + TASKS + "# edited"})
+            until("it is replaced", lambda: not is_alive(outdated))
+            relayed(db, client)
+
+
+@pytest.mark.long
+def test_a_worker_that_joins_later_relays_for_the_deployment(site, db, tmp_path):
+    project = write(tmp_path / "project", {"tasks.py": site.source + TASKS, "dida.toml": CONFIG})
+    with System(tmp_path) as system:
+        first = system.worker()
+        deployed = system.cli("deploy", folder=project)
+        assert deployed.returncode == 0, deployed.stderr
+        (orphan,) = until("it relays", lambda: relays(first))
+        first.kill()
+        until("the relay has ended with its worker", lambda: not is_alive(orphan))
+        second = system.worker()
+        with system.connect() as client:
+            relayed(db, client)
+        system.cli("deploy", "--clear", folder=project)
+        until("nothing is left to relay for", lambda: not relays(second))
