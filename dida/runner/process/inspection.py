@@ -34,6 +34,8 @@ from dida.runner.programs import watch_programs
 from dida.wire.app import APP
 from dida.wire.deployments import Manifest, bounded_warnings
 
+SQL_CHECKS_MODULE = "dida.sql.checks"
+"""It belongs to a higher layer, so it is imported by name."""
 MAX_DETAILS = 4 * 2**20
 """The most bytes of signatures and schemas in a manifest, which the ledger keeps for each version."""
 
@@ -191,6 +193,15 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     return msgspec.structs.replace(manifest, operators=operators, details=details, warnings=tuple(warnings))
 
 
+def _check_databases(found: Manifest) -> Manifest:
+    """Add the warnings about the application's SQL databases. Raises _Refused."""
+    try:
+        warnings = import_module(SQL_CHECKS_MODULE).check_databases(has_app=found.app)
+    except UserError as problem:
+        raise _Refused(str(problem)) from None
+    return msgspec.structs.replace(found, warnings=(*found.warnings, *warnings))
+
+
 def _bounded(found: Manifest, directory: str, for_check: bool) -> Manifest:
     warnings, details = (
         list(dict.fromkeys(text.replace(directory + os.sep, "") for text in found.warnings)),
@@ -271,6 +282,8 @@ def main() -> None:
                     found = _inspect_app(code, question.check)
                 else:
                     found = _inspect(code, question.engines, question.check, question.source.labels)
+            if question.check and not question.check.only_import:
+                found = _check_databases(found)
             found = _bounded(found, code.path, question.check is not None)
         except (_Refused, LoadingError) as problem:
             found = str(problem)

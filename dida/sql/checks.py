@@ -1,0 +1,50 @@
+"""What `dida check` asks the application's databases."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future, wait
+from threading import Thread
+
+from dida.errors import UserError
+from dida.sql import registry
+from dida.sql.database import Database
+from dida.sql.errors import Failure
+from dida.sql.schema import OUTBOX, RECEIPTS
+
+TIMEOUT = 5.0
+"""Seconds for all the databases to answer."""
+
+
+def check_databases(has_app: bool = True, timeout: float = TIMEOUT) -> list[str]:
+    """Raise UserError if a database lacks the tables, and return a warning for each one that could not be asked."""
+    answers: dict[Database, Future[None]] = {database: Future() for database in registry.databases()}
+    for database, answer in answers.items():
+        Thread(target=_read_tables, args=(database, answer), daemon=True).start()
+    wait(answers.values(), timeout)
+    warnings = []
+    for database, answer in answers.items():
+        if not has_app:
+            warnings.append(
+                f"database {database.name}: workers neither relay its outbox nor delete old receipts for an operators"
+                " folder: list your code under [app] modules"
+            )
+        unchecked = f"database {database.name}: could not look for DIDA's tables"
+        if not answer.done():
+            warnings.append(f"{unchecked}: there was no answer in {timeout:g} s")
+        elif error := answer.exception():
+            if isinstance(error, UserError) or database.failure(error) is Failure.MISSING_TABLE:
+                raise UserError(f"database {database.name}: {database.explain(error)}")
+            warnings.append(f"{unchecked}: {database.explain(error)}")
+    return warnings
+
+
+def _read_tables(database: Database, answer: Future[None]) -> None:
+    try:
+        try:
+            database.rows(f"SELECT 1 FROM {OUTBOX}, {RECEIPTS} WHERE 1 = 0")
+        finally:
+            database.release()
+    except Exception as error:  # noqa: BLE001 - the waiting thread reports it
+        answer.set_exception(error)
+    else:
+        answer.set_result(None)
