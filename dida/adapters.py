@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 
@@ -21,6 +22,8 @@ class Adapter(NamedTuple):
     """The attributes by which the framework's tasks are recognized."""
     variable: str = ""
     """An environment variable that gets the setting's value before any of the application's code runs."""
+    has_commit_hooks: bool = False
+    """True if the framework itself can postpone a task until Django commits."""
 
     def is_task(self, value: object) -> bool:
         """Return True if the value is one of the framework's tasks."""
@@ -31,9 +34,16 @@ class Adapter(NamedTuple):
         return import_module(f"{self.package}.project").Project
 
 
+def install_outbox_hooks() -> None:
+    """Let the installed frameworks send through the outbox what they would otherwise send from a commit hook."""
+    for adapter in ADAPTERS:
+        if adapter.has_commit_hooks and find_spec(adapter.setting):
+            import_module(f"{adapter.package}.outbox").install()
+
+
 ADAPTERS = (
     Adapter("django", "dida.django", ("aenqueue", "name"), variable="DJANGO_SETTINGS_MODULE"),
-    Adapter("celery", "dida.celery", ("apply_async", "request_stack")),
+    Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True),
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
 

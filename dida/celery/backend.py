@@ -16,6 +16,8 @@ from kombu.exceptions import OperationalError
 
 from dida.celery.chords import MAX_GROUP_KEY, Chord
 from dida.celery.client import SCHEME, broker_of, destination_of
+from dida.celery.deferred_chords import defer_opening, defer_size
+from dida.celery.outbox import outbox_of
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 from dida.protocols.clock import monotonic
 from dida.wire.results import MAX_KEYS, Finality
@@ -150,10 +152,19 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
         group_id, members = header_result_args
-        Chord(self, group_id).open(members)
+        chord = Chord(self, group_id)
+        shape = chord.shape_of(members)
+        if outbox_of(self.app) is not None:
+            defer_opening(group_id, shape, body)
+        else:
+            chord.open()
+            chord.set_shape(shape)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        Chord(self, group_id).set_size(chord_size)
+        if outbox_of(self.app) is not None:
+            defer_size(group_id, chord_size)
+        else:
+            Chord(self, group_id).set_size(chord_size)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         Chord(self, group_id).expect(result.id)

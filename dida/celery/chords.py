@@ -48,18 +48,35 @@ class Chord:
         self._group: str = backend.get_key_for_chord(id)
         self._ttl = getattr(backend, "chord_expires", backend.expires)
 
-    def open(self, members: Any) -> None:
-        """Prepare for the header's tasks. Their results are nested if the header has groups."""
-        self._store.put(self._group, None)  # a frozen chord may be sent again
+    def shape_of(self, members: Any) -> Any:
+        """Return how the header's results are nested, or None if it has no groups."""
         if type(members) in (list, tuple) and any(isinstance(each, GroupResult) for each in members):
-            self._put("shape", self._backend.encode(self._backend.app.GroupResult(self._id, members).as_tuple()), 0)
+            return self._backend.app.GroupResult(self._id, members).as_tuple()
+        return None
 
-    def set_size(self, size: int) -> None:
-        """Celery calls this before it sends the last task."""
+    def open(self) -> None:
+        """Prepare for the header's tasks."""
+        self._store.put(self._group, None)  # a frozen chord may be sent again
+
+    def open_once(self, token: str) -> None:
+        """Do the same, unless another task has done it with this token."""
+        key = f"chord-opened-{token}"
+        if self._store.get(key) is None:
+            self.open()
+            self._store.put(key, "", self._ttl, finality="interim")
+
+    def set_shape(self, shape: Any) -> None:
+        """Store what `shape_of` has returned."""
+        if shape is not None:
+            self._put("shape", self._backend.encode(shape), 0)
+
+    def set_size(self, size: int, key: str = "") -> None:
+        """Call this before the last task can end. `key` is the body's idempotency key, by default a new one."""
         try:
-            self._put(SIZE, uuid4().hex, COMPLETE - size, finality="sealed")
+            self._put(SIZE, key or uuid4().hex, COMPLETE - size, finality="sealed")
         except GroupsFull:
-            self._abandon()
+            if not key:  # a worker, which has got the key from the sender, tries again
+                self._abandon()
             raise
 
     def expect(self, task: str) -> None:

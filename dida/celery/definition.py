@@ -12,6 +12,7 @@ from typing import Any, cast
 from kombu.utils import json
 
 from dida.blobs.references import Reference, expanded
+from dida.celery.deferred_chords import apply_setups
 from dida.celery.delivery import Delivery
 from dida.celery.direct import message_for
 from dida.celery.epilogue import record_ending
@@ -48,7 +49,9 @@ def epilogue_for(app: Any) -> Definition:
 
     def epilogue(ctx: Context, message: str) -> None:
         """Tell Celery that one of its tasks was cancelled or lost."""
-        record_ending(app, TaskMessage.decode(message), ctx)
+        decoded = TaskMessage.decode(message)
+        apply_setups(app, decoded)
+        record_ending(app, decoded, ctx)
 
     definition = vars(epilogue)["__dida__"] = Definition(epilogue, {"retries": 100, "timeout": 600})
     definition.name = EPILOGUE
@@ -132,6 +135,7 @@ class _TaskSignature:
         is_output = context.position and context.attempt == 1
         if text.startswith(PREFIX) and not (form or is_output):
             message = TaskMessage.decode(text)
+            apply_setups(self._task.app, message)
         else:
             arguments = Arguments(*json.loads(text)) if form == FORM else self._parameters.read(text, form)
             message = message_for(self._task, arguments, str(context.uuid()))

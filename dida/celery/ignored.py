@@ -31,7 +31,7 @@ SUPPORTED = (
     "worker_redirect_stdouts",
 )
 """Every other `broker_*` and `worker_*` setting is reported if it is changed, including those of future releases."""
-_TRANSPORT_OPTIONS = ("timeout", "tls", "token")
+_TRANSPORT_OPTIONS = ("timeout", "tls", "token", "outbox")
 _KOMBU_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout")
 """The transport options that kombu itself applies when it connects."""
 _NO_EVENTS = "no events are sent, so Flower sees nothing; use DIDA's dashboard"

@@ -15,6 +15,7 @@ from kombu.utils.imports import symbol_by_name
 from dida.celery.checks import warnings_for
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
+from dida.celery.outbox import configured_outbox
 from dida.celery.settings import is_built_in, pool_defaults, queue_names
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
@@ -69,6 +70,7 @@ class Project(Integration):
         self.app.set_default()
         self.app.loader.init_worker()
         self.app.finalize()
+        configured_outbox(self.app.conf.broker_transport_options)  # registers it for the relay
         return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
 
     def with_tasks(self, found: list[object]) -> list[object]:

@@ -20,13 +20,16 @@ from dida import __version__
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
+from dida.celery.deferred_chords import attach_setups
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
+from dida.celery.outbox import Beat, current_outbox
 from dida.celery.sending import current_series, holds_back
 from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
 from dida.functions.definition import on_direct_call
 from dida.functions.warnings import collector
+from dida.sql.sender import envelope_for
 from dida.wire.runs import TASK_ID, CallInfo
 
 PIDBOX = ".pidbox"
@@ -49,7 +52,7 @@ class Channel(virtual.Channel):
         return destination
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
-        """Return once the task's run is stored."""
+        """Return once the task's run is stored, or its row is in the outbox."""
         headers, properties = message["headers"], message["properties"]
         if "task" not in headers or "id" not in headers:
             self._publish_other(message, exchange)
@@ -60,11 +63,21 @@ class Channel(virtual.Channel):
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         task = TaskMessage(headers, properties, message["body"], message["content-type"], message["content-encoding"])
         is_held = holds_back.get()
+        is_retry = is_held is not None and headers.get("retries")
+        outbox = None if is_retry else current_outbox(self.connection.client.transport_options)
+        if outbox is not None:
+            attach_setups(task)
         for queue in self._queues(exchange, routing_key):
             if is_held is not None and is_held(task, queue):
                 self._ensure_queue(queue)
-            else:
+                continue
+            _offer_to_test(task)
+            if outbox is None:
                 self._submit(task, queue)
+            else:
+                outbox.send(
+                    envelope_for(task.encode(), operator_name(task.name), _members(task, queue), creates_queue=True)
+                )
 
     def _publish_other(self, message: dict[str, Any], exchange: str) -> None:
         if exchange.endswith(PIDBOX):
@@ -146,25 +159,33 @@ class Channel(virtual.Channel):
         input = task.encode()
         series = current_series()
         with connected(self.destination, f"send {task.name}") as client:
-            if client is test_client():
-                from dida.celery.definition import offer_to_test  # other senders do not need the runner
-
-                offer_to_test(client, _applications(), task.name)
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
-            request = replace(
-                run_request(client, input, operator_name(task.name), series.next_key() if series else None),
-                durable=True,
-                queue=queue,
-                priority=task.priority,
-                delay=task.delay(),
-                tags={TASK_ID: task.id[:MAX_TAG]},
-                call=CallInfo(summary=task.summary, awaits_operator=True, epilogue=EPILOGUE),
-            )
+            request = run_request(client, input, operator_name(task.name), series.next_key() if series else None)
             with suppress(IdInUse):  # the earlier message had another sender in its headers
-                submit(client, request)
+                submit(client, replace(request, **_members(task, queue)))
         if series:
             series.sent += 1
+
+
+def _members(task: TaskMessage, queue: str) -> dict[str, Any]:
+    """Return what a task adds to the request for its run."""
+    return {
+        "durable": True,
+        "queue": queue,
+        "priority": task.priority,
+        "delay": task.delay(),
+        "tags": {TASK_ID: task.id[:MAX_TAG]},
+        "call": CallInfo(summary=task.summary, awaits_operator=True, epilogue=EPILOGUE),
+    }
+
+
+def _offer_to_test(task: TaskMessage) -> None:
+    client = test_client()
+    if client is not None:
+        from dida.celery.definition import offer_to_test  # other senders do not need the runner
+
+        offer_to_test(client, _applications(), task.name)
 
 
 class Transport(virtual.Transport):
@@ -172,7 +193,6 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     can_parse_url = True
-    is_in_beat = False
     driver_type = driver_name = "dida"
     implements = virtual.Transport.implements.extend(exchange_type=frozenset(["direct", "topic", "fanout"]))
 
@@ -185,8 +205,13 @@ class Transport(virtual.Transport):
         """Those to a command that are not delivered yet, each with its queue."""
 
     def establish_connection(self) -> Any:
-        """Raise OperationalError unless the system answers, since health checks rely on that."""
-        if not self.is_in_beat and collector.get(None) is None and on_direct_call.get() is None:
+        """Raise OperationalError unless the system answers, since health checks rely on that.
+
+        A sender with an outbox does not need the system. `celery beat` outlives a task that it cannot send, but not a
+        connection that it cannot establish.
+        """
+        may_be_down = Beat.is_running or self.client.transport_options.get("outbox")
+        if not may_be_down and collector.get(None) is None and on_direct_call.get() is None:
             with connected(self.destination, "connect") as client:
                 client.workers()
         return super().establish_connection()
@@ -221,10 +246,4 @@ def _refuse_worker(sender: Any, **details: Any) -> None:
         raise SystemExit("DIDA's own workers run this application's tasks: use dida up in place of celery worker")
 
 
-def _note_beat(**details: Any) -> None:
-    """`celery beat` outlives a task that it cannot send, but not a connection that it cannot establish."""
-    Transport.is_in_beat = True
-
-
 signals.worker_init.connect(_refuse_worker)
-signals.beat_init.connect(_note_beat)

@@ -37,10 +37,16 @@ P = ParamSpec("P")
 def with_options(talk: Conversation, options: Mapping[str, Any]) -> Conversation:
     """Return the same conversation with more run options."""
     other = copy(talk)
-    other.options = {**talk.options, **to_members(options, RunOptions)}
-    if talk.options.get("tags") and options.get("tags") is not None:
-        other.options |= to_members({"tags": talk.options["tags"] | other.options["tags"]}, RunOptions)
+    other.options = merged_options(talk.options, options)
     return other
+
+
+def merged_options(members: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request's members with more run options. Tags add up, and other options replace earlier values."""
+    merged = {**members, **to_members(options, RunOptions)}
+    if members.get("tags") and options.get("tags") is not None:
+        merged |= to_members({"tags": members["tags"] | merged["tags"]}, RunOptions)
+    return merged
 
 
 def submit(

@@ -91,6 +91,7 @@ from dida.wire.runs import (
     ListWorkers,
     Result,
     Run,
+    is_outbox_run,
 )
 from dida.wire.settings import build
 from dida.wire.texts import plain
@@ -109,6 +110,9 @@ AGAIN = 0.2
 """The least time that a scheduler gets to accept a run, in seconds."""
 BACKOFF = (0.05, 0.1, 0.2, 0.4, 0.8)
 """Pauses between retries, in seconds; the last one repeats."""
+RELAY_TIMEOUT = 120.0
+"""The seconds for which a wait without a timeout expects an outbox row's run, which may have been rolled back."""
+UNSENT = "its transaction has not committed, or its outbox row has not been sent: see dida outbox"
 FOREVER = 1e9
 LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
@@ -588,6 +592,7 @@ class Conversation:
         ends = self._now() + (FOREVER if timeout is None else timeout)
         pauses = self._backoff(ends)
         dropped, tries = False, 0
+        relayed_by = None if timeout is None else ends
         patience = self._now() + self.deadline if timeout == 0 else ends
         while run.outcome is None:
             left = max(0.0, ends - self._now())
@@ -603,6 +608,10 @@ class Conversation:
                         raise DidaError(errors.NO_SUCH_RUN, run.id, text) from None
                     again = yield from self.start(replace(run.request, retry=True, wait=0.0, mark=True))
                     run.id, dropped = again.id, again.repeated
+                elif isinstance(problem, errors.NoSuchRun) and len(problem.words) == 1 and is_outbox_run(run.id):
+                    if relayed_by is None:
+                        relayed_by = self._now() + RELAY_TIMEOUT
+                    yield from self._await_relay(run.id, relayed_by, timeout)
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
                 elif not self.options.get("wait_parked", True) and (why := (yield from self._parked(problem.object))):
@@ -622,6 +631,16 @@ class Conversation:
                     if "state" not in problem.object:
                         yield next(pauses)
         return run.outcome
+
+    def _await_relay(self, run: str, ends: float, timeout: float | None) -> Call[None]:
+        """Pause before asking again for an outbox row's run that the scheduler does not know. Raises at `ends`."""
+        left = ends - self._now()
+        if left > 0:
+            yield Pause(min(left, AGAIN))
+        elif timeout:
+            raise errors.TimedOut(f"run {run} has not begun after {timeout:g} s: {UNSENT}", object={"unsent": True})
+        else:
+            raise errors.NoSuchRun(run, f"it is no longer kept, {UNSENT}")
 
     def _parked(self, status: Mapping[str, Any]) -> Call[str]:
         """Return why a flow, or one of its children, needs a retry; empty if none does."""
@@ -652,6 +671,8 @@ class Conversation:
         try:
             return (yield from self.shown((yield from self.ended(Started(run), wait)), fetch))
         except DidaError as problem:
+            if "unsent" in problem.object:
+                raise errors.NoSuchRun(run, UNSENT) from None
             if problem.code != errors.TIMED_OUT and "archived" not in problem.object:
                 raise
             members = {name: value for name, value in problem.object.items() if name != "after"}

@@ -21,20 +21,23 @@ from dida.django import api, transactions
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.client import Options, connected, read_options
 from dida.django.registry import find_task, operator_name
-from dida.django.results import result_of
-from dida.django.submission import Submission
+from dida.django.results import new_result, result_of
+from dida.django.submission import OutboxSubmission, Submission
 from dida.errors import BadRequest, InvalidValue, NoSuchRun, Unavailable, UserError, shown
 from dida.functions.definition import on_direct_call
+from dida.functions.sql_step import sql_body
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
+from dida.sql.django.outbox import database_named, is_in_transaction, unsent_request
 from dida.wire.durable import ChangeQueue
+from dida.wire.runs import is_outbox_run
 from dida.wire.settings import build
 
 MAX_ID = 200
 
 
 class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
-    """Runs Django's tasks on DIDA. Its `OPTIONS` are `enqueue_on_commit`, `url`, `timeout`, `tls` and `token`.
+    """Runs Django's tasks on DIDA. Its `OPTIONS` are those of `dida.django.client.Options`.
 
     `enqueue` and `get_result` raise a `dida.DidaError` if the system refuses, or does not answer within the timeout.
     """
@@ -66,6 +69,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         _refuse_in_flow(task)
         if test_client() is not None and _in_async_step():
             raise RuntimeError(f"enqueue blocks the event loop of this async step: write await {task.name}.aenqueue()")
+        if self._uses_outbox():
+            return self._enqueue_in_outbox(task, args, kwargs)
         began = monotonic()
         submission = self._prepare(task, args, kwargs, began)
         enqueue_on_commit = self._options().enqueue_on_commit
@@ -78,6 +83,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     async def aenqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """Like `enqueue`. It waits in another thread than the one that Django keeps for synchronous code."""
         _refuse_in_flow(task)
+        if self._uses_outbox():  # that thread has the transaction, and an insert does not hold it for long
+            return await sync_to_async(self._enqueue_in_outbox)(task, args, kwargs)
         began = monotonic()
         submission = await _in_thread(self._prepare)(task, args, kwargs, began)
         if not (self._options().enqueue_on_commit and await sync_to_async(self._defer)(submission)):
@@ -87,10 +94,15 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
     def get_result(self, result_id: str) -> Any:
         """Return the current result of a task's run, whoever started it. Raises TaskResultDoesNotExist."""
-        return transactions.uncommitted_result(result_id) or self._get_result(self._library, result_id, monotonic())
+        unsent = transactions.uncommitted_result(result_id) or self._result_in_outbox(result_id)
+        return unsent or self._get_result(self._library, result_id, monotonic())
 
     async def aget_result(self, result_id: str) -> Any:
         """Like `get_result`."""
+        if is_outbox_run(str(result_id)):
+            unsent = await sync_to_async(self._result_in_outbox)(result_id)
+            if unsent is not None:
+                return unsent
         try:
             return await _in_thread(self._get_result)(self._library, result_id, monotonic())
         except self._library.TaskResultDoesNotExist:
@@ -102,7 +114,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     def check(self, **kwargs: Any) -> Iterator[Any]:
         """Yield what is wrong with the settings. It does not need a running system."""
         try:
-            self._options()
+            self.configured_outbox()
         except ImproperlyConfigured as problem:
             yield checks.Error(str(problem), id="dida.E001")
         for name in sorted(self.queues, key=str):
@@ -110,6 +122,45 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
                 build(ChangeQueue, action="set", name=name)
             except BadRequest as problem:
                 yield checks.Error(f"TASKS[{self.alias!r}] QUEUES: {problem.words[0]}", id="dida.E002")
+
+    def configured_outbox(self) -> Any:
+        """Return the database that the option `outbox` names, or None. Raises ImproperlyConfigured."""
+        alias = self._options().outbox
+        try:
+            return database_named(alias) if alias else None
+        except UserError as problem:
+            raise ImproperlyConfigured(f"TASKS[{self.alias!r}] OPTIONS: {problem}") from None
+
+    def _uses_outbox(self) -> bool:
+        return sql_body.get() is not None or bool(self._options().outbox)
+
+    def _enqueue_in_outbox(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
+        """`enqueue_on_commit` only matters if another database than the outbox's has the transaction."""
+        self.validate_task(task)
+        outbox = sql_body.get() or self.configured_outbox()
+        submission = OutboxSubmission(task, args, kwargs, self.alias, outbox)
+
+        def send() -> None:
+            submission.send()
+            api.library_of(task).signals.task_enqueued.send(type(self), task_result=submission.result)
+
+        if sql_body.get() is None and not is_in_transaction(outbox):
+            enqueue_on_commit = self._options().enqueue_on_commit
+            if enqueue_on_commit is None:
+                transactions.warn_if_in_transaction(task)
+            if enqueue_on_commit and transactions.defer_until_commit(submission.result, send):
+                return submission.result
+        send()
+        return submission.result
+
+    def _result_in_outbox(self, id: str) -> Any | None:
+        """Return the result of a task whose row is not sent yet. Look here first, since rows only move to DIDA."""
+        request = unsent_request(id, self.configured_outbox()) if is_outbox_run(str(id)) else None
+        call = enqueued_call(request.input) if request else None
+        if request is None or call is None:
+            return None
+        task = find_task(request.operator[0], call.django_task)
+        return None if task is None else new_result(task, replace(call, backend=self.alias), id, [])
 
     def _options(self) -> Options:
         try:

@@ -29,6 +29,8 @@ class Options(msgspec.Struct, frozen=True):
     token: str = ""
     enqueue_on_commit: bool | None = None
     """None, the default, is like False, but warns about tasks that are enqueued in a transaction."""
+    outbox: str = ""
+    """The alias of the database through whose outbox tasks are sent."""
 
 
 def read_options(given: Mapping[str, Any]) -> Options:

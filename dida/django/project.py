@@ -16,6 +16,7 @@ from django.apps import apps
 from django.conf import settings
 from django.core.cache import close_caches
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 from dida.django import caches, databases
 from dida.django.installed import task_modules
@@ -68,6 +69,7 @@ class Project(Integration):
                 raise
             # logging.config names only the handler, not the file or the module that it lacks
             raise ImproperlyConfigured(f"LOGGING: {problem}: {type(cause).__name__}: {cause}") from problem
+        _register_outboxes()
         return task_modules()
 
     def warnings(self) -> list[str]:
@@ -133,6 +135,17 @@ class Project(Integration):
         else:
             own = _FOR_THREADS
         return Hooks((*map(Middleware, own), *middleware), on_abort, around_abort=_like_a_step)
+
+
+def _register_outboxes() -> None:
+    """Tell the relay about the databases that the backends in `TASKS` name."""
+    for alias, given in getattr(settings, "TASKS", {}).items():
+        if any(str(option).lower() == "outbox" for option in given.get("OPTIONS") or ()):
+            from dida.django.backend import Backend  # a project without tasks may lack the Tasks API
+
+            kind = import_string(given["BACKEND"])
+            if issubclass(kind, Backend):
+                kind(alias, given).configured_outbox()
 
 
 @contextmanager

@@ -20,8 +20,42 @@ from dida.django.client import Options, connected
 from dida.django.registry import operator_name
 from dida.django.results import new_result
 from dida.errors import NoSuchOperator
+from dida.sql.sender import envelope_for
 
 _numbers = count(1)
+
+
+def _call_of(task: Any, args: Any, kwargs: Any, backend: str) -> TaskCall:
+    normalize = api.library_of(task).normalize_json
+    return TaskCall(
+        normalize(list(args)),
+        normalize(kwargs),
+        django_task=task.module_path,
+        backend=backend,
+        queue_name=task.queue_name,
+        priority=int(task.priority),
+        run_after=task.run_after,
+        enqueued_at=timezone.now(),
+    )
+
+
+def _run_options(call: TaskCall) -> dict[str, Any]:
+    delay = max(0.0, call.run_after.timestamp() - timezone.now().timestamp()) if call.run_after else 0.0
+    return {"durable": True, "queue": call.queue_name, "priority": call.priority, "delay": delay}
+
+
+class OutboxSubmission:
+    """A call that goes through a database's outbox. Creating it validates the arguments."""
+
+    def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, outbox: Any) -> None:
+        call = _call_of(task, args, kwargs, backend)
+        self._outbox = outbox
+        self._envelope = envelope_for(call.encode(), operator_name(task), _run_options(call), creates_queue=True)
+        self.result = new_result(task, call, self._envelope.run_id, [])
+
+    def send(self) -> None:
+        """Insert the row in the current transaction. Raises the database's errors."""
+        self._outbox.send(self._envelope)
 
 
 class Submission:
@@ -31,21 +65,11 @@ class Submission:
     """
 
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, options: Options, began: float) -> None:
-        normalize = api.library_of(task).normalize_json
         self._task = task
         self._options = options
         self._operator = operator_name(task)
         self._action = f"enqueue {task.module_path}"
-        self._call = TaskCall(
-            normalize(list(args)),
-            normalize(kwargs),
-            django_task=task.module_path,
-            backend=backend,
-            queue_name=task.queue_name,
-            priority=int(task.priority),
-            run_after=task.run_after,
-            enqueued_at=timezone.now(),
-        )
+        self._call = _call_of(task, args, kwargs, backend)
         self._input = self._call.encode()
         if size_on_line(self._input) > MAX_ON_LINE:
             with connected(options, began + options.timeout, self._action) as client:
@@ -59,9 +83,7 @@ class Submission:
             self._start(client)
 
     def _start(self, client: Client) -> None:
-        call = self._call
-        delay = max(0.0, call.run_after.timestamp() - timezone.now().timestamp()) if call.run_after else 0.0
-        queued = client.options(durable=True, queue=call.queue_name, priority=call.priority, delay=delay)
+        queued = client.options(**_run_options(self._call))
         request = replace(run_request(queued, self._input, self._operator), id=self._request_id)
         try:
             submit(client, request)

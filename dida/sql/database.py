@@ -6,15 +6,18 @@ The rules are blocking code. `Database.call_async` runs such code for a coroutin
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, Unpack, overload
 
 from dida.errors import UserError
 from dida.sql import registry
 from dida.sql.decorator import decorate
+from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure, classify
+from dida.sql.sender import Sender
+from dida.wire.options import SingleRunOptions
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -101,6 +104,22 @@ class Database(ABC):
             isolation_sql(isolation)
         return partial(decorate, self, isolation) if function is None else decorate(self, isolation, function)
 
+    def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
+        """Have a run start when the current transaction commits, and return its id. Await it if `db` is async."""
+        return self.options().submit(fn, *args, **kwargs)
+
+    def using(self, session: Any) -> Sender:
+        """Return a sender whose `submit` joins the transaction of a SQLAlchemy session."""
+        return self.options().using(session)
+
+    def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
+        """Return a sender whose runs have a client's options, except for `key`, `unique` and `debounce`."""
+        return Sender(self.send, None, {}).options(**options)
+
+    @abstractmethod
+    def send(self, envelope: Envelope, session: Any = None) -> str:
+        """Insert an outbox row in the transaction that `current` finds, and return its run's id. It works anywhere."""
+
     @abstractmethod
     def begin(self, isolation: str | None = None) -> AbstractContextManager[Connection]:
         """Open a transaction that the application's code shares. It commits unless the block raises.
@@ -149,6 +168,15 @@ class Database(ABC):
         cause = self._driver_error(error) or error
         first_line = str(cause).strip().partition("\n")[0]
         return f"{type(cause).__name__}: {first_line}"
+
+    @contextmanager
+    def _naming_missing_tables(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if self.failure(error) is Failure.MISSING_TABLE:
+                raise UserError(self.explain(error)) from None
+            raise
 
     @abstractmethod
     def release(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Sequence
 from datetime import timedelta
@@ -29,6 +30,7 @@ from dida.testing.app import app_for
 from dida.testing.chains import Operator
 from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.memory import ADDRESS, MemoryStorage
+from dida.testing.outbox import LocalOutbox, has_databases
 from dida.wire import grammar
 from dida.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.wire.history import DeleteRuns
@@ -68,6 +70,7 @@ class LocalClient(Client):
     def advance(self, seconds: float | timedelta) -> None:
         """Let virtual time pass, so that timers fire and schedules run."""
         with self.system.lock:
+            self.system.outbox.relay()
             self.system.durable.advance(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
 
     def close(self) -> None:
@@ -85,6 +88,10 @@ class _Conversation(Conversation):
     def __init__(self, system: LocalSystem) -> None:
         super().__init__([str(ADDRESS.address)], "test", lambda: system.storage.node.now)
         self._system = system
+
+    def new_id(self) -> str:
+        """Ids repeat from test to test, unless a database may still have the receipts of an earlier one."""
+        return (os.urandom(8).hex() if has_databases() else "") + super().new_id()
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
         self._system.catalog.add(operators)
@@ -113,10 +120,13 @@ class LocalSystem(Driver):
         self.catalog = LocalCatalog(folder)
         self.durable = LocalScheduler(self.catalog, self.storage)
         self.lock = RLock()
+        self.outbox = LocalOutbox(self.lock)
+        self.durable.on_idle = self.outbox.relay
 
     def wait(self, run: str) -> None:
         """Skip time until a run has ended, or time cannot end it."""
         with self.lock:
+            self.outbox.relay(is_waiting=True)
             self.durable.wait(run)
 
     async def pause(self, seconds: float) -> None:
@@ -124,6 +134,7 @@ class LocalSystem(Driver):
             self.storage.node.tick(seconds)
 
     async def ask(self, step: Ask) -> Reply:
+        self.outbox.relay(is_waiting=isinstance(step.request, GetResults) and bool(step.request.wait))
         try:
             with self.lock:
                 reply = self._answer(step.request)

@@ -141,6 +141,8 @@ class LocalScheduler:
         self.sql_commits = 0
         self.dies_after: Callable[[int], bool] = lambda sql_commit: False
         """Whether the worker dies after the SQL commit of that number."""
+        self.on_idle: Callable[[], None] = lambda: None
+        """It is called when nothing more can be done without time passing."""
         self.records: dict[str, str] = {}
         self.storage_state: dict[str, bool] = {}
         """What the storage says of itself with each commit."""
@@ -249,6 +251,7 @@ class LocalScheduler:
             elif self._after_turns:
                 self._tasks.resume(self._after_turns.pop())
             else:
+                self.on_idle()
                 return
 
     def _perform(self, effect: effects.Effect) -> None:

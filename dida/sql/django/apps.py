@@ -2,6 +2,8 @@
 
 from django.apps import AppConfig
 
+from dida.adapters import install_outbox_hooks
+
 
 class SqlConfig(AppConfig):  # type: ignore[misc]
     """Gives the app a label of its own, which would otherwise be `django`."""
@@ -9,3 +11,7 @@ class SqlConfig(AppConfig):  # type: ignore[misc]
     name = "dida.sql.django"
     label = "dida_sql"
     verbose_name = "DIDA"
+
+    def ready(self) -> None:
+        """Prepare the adapters now, since a framework may only import its adapter after the first commit."""
+        install_outbox_hooks()

@@ -15,6 +15,8 @@ from dida.errors import UserError
 from dida.sql import registry
 from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
 from dida.sql.django.apps import SqlConfig
+from dida.sql.django.sending import insert, outside_event_loop
+from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure
 
 T = TypeVar("T")
@@ -79,6 +81,11 @@ class Django(Database):
         if session is not None:
             raise TypeError("Django has no sessions: call db.submit inside transaction.atomic()")
         return _Connection(self._connection)
+
+    def send(self, envelope: Envelope, session: Any = None) -> str:
+        with self._naming_missing_tables():
+            outside_event_loop(lambda: insert(self, envelope, session))
+        return envelope.run_id
 
     def run(self, work: Callable[[Connection], T]) -> T:
         with self.begin() as connection:

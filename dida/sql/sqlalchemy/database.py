@@ -22,8 +22,10 @@ from dida.client.forks import PerProcess
 from dida.errors import NonRetryable, UserError
 from dida.sql import registry
 from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
+from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure
 from dida.sql.sqlalchemy.pools import Pools
+from dida.sql.sqlalchemy.sending import insert
 
 T = TypeVar("T")
 
@@ -153,13 +155,20 @@ class SQLAlchemy(Database):
                 scope.clear()
 
     def current(self, session: Any = None) -> Connection:
+        return _Connection(self._callers_session(session))
+
+    def send(self, envelope: Envelope, session: Any = None) -> str:
+        with self._naming_missing_tables():
+            return insert(self._callers_session(session), envelope)
+
+    def _callers_session(self, session: Any) -> Session:
         if session is None:
             session = self.session
         elif hasattr(session, "session_factory"):  # a scoped session
             session = session()
         if not isinstance(_blocking(session), Session):
             raise TypeError(f"db.using takes a Session or an AsyncSession, not {type(session).__name__}")
-        return _Connection(session)
+        return _blocking(session)
 
     def run(self, work: Callable[[Connection], T]) -> T:
         def transact() -> T:

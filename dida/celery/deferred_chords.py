@@ -1,0 +1,63 @@
+"""Sets up the chords that are sent through an outbox, whose sender must not contact the result backend.
+
+The setup travels in the messages of the chord's header instead, and a worker stores it before the message's task can
+report to the chord. The rows may therefore be relayed in any order, and more than once.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+from uuid import uuid4
+from weakref import ref
+
+from dida.celery.chords import Chord
+from dida.celery.message import TaskMessage
+
+PROPERTY = "dida_chords"
+
+
+class _Setup(NamedTuple):
+    members: dict[str, Any]
+    body: ref[Any] | None = None
+    """With the chord's body, all messages carry the setup until the header is sent or the body is gone."""
+
+
+_pending: ContextVar[tuple[_Setup, ...]] = ContextVar("chord_setups", default=())
+
+
+def defer_opening(chord: str, shape: Any, body: Any) -> None:
+    """Have the following messages open a chord. `shape` is that of `Chord.shape_of`."""
+    _add(_Setup({"chord": chord, "opening": uuid4().hex}, ref(body)))
+    if shape is not None:
+        _add(_Setup({"chord": chord, "shape": shape}))
+
+
+def defer_size(chord: str, size: int) -> None:
+    """Have the next message, which is the header's last, set the size of a chord."""
+    _pending.set(tuple(_Setup(each.members) if each.members["chord"] == chord else each for each in _pending.get()))
+    _add(_Setup({"chord": chord, "size": size, "key": uuid4().hex}))
+
+
+def _add(setup: _Setup) -> None:
+    _pending.set((*_pending.get(), setup))
+
+
+def attach_setups(message: TaskMessage) -> None:
+    """Add the pending setups to a message that is about to be sent."""
+    setups = [each for each in _pending.get() if each.body is None or each.body() is not None]
+    _pending.set(tuple(each for each in setups if each.body is not None))
+    if setups:
+        message.properties[PROPERTY] = [each.members for each in setups]
+
+
+def apply_setups(app: Any, message: TaskMessage) -> None:
+    """Store the setups that a message carries. It is safe to repeat. Raises kombu's OperationalError."""
+    for setup in message.properties.pop(PROPERTY, ()):
+        chord = Chord(app.backend, setup["chord"])
+        if "opening" in setup:
+            chord.open_once(setup["opening"])
+        elif "shape" in setup:
+            chord.set_shape(setup["shape"])
+        else:
+            chord.set_size(setup["size"], setup["key"])

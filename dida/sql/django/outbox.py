@@ -1,0 +1,42 @@
+"""What the adapters need for their option `outbox`, which names one of Django's databases."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from django.db import connections
+
+from dida.errors import UserError
+from dida.sql import registry
+from dida.sql.django.database import Django
+from dida.sql.django.sending import outside_event_loop
+from dida.sql.envelope import Envelope
+from dida.wire.runs import Run
+
+
+def database_named(alias: object) -> Django:
+    """Return the database, and register it for the relays. Raises UserError."""
+    if not isinstance(alias, str) or alias not in connections.settings:
+        raise UserError(
+            f"outbox must be an alias in DATABASES, not {alias!r}: use {' or '.join(map(repr, connections))}"
+        )
+    return Django(alias)
+
+
+def is_in_transaction(db: Django) -> bool:
+    """Return True inside `atomic`, or if autocommit was turned off by hand."""
+    connection = connections[db.alias]
+    return bool(connection.in_atomic_block or (connection.connection and not connection.autocommit))
+
+
+def unsent_request(run: str, configured: Django | None) -> Run | None:
+    """Return the request of a run whose row is unsent. Without a configured outbox, an SQL step has inserted it."""
+    declared = [each for each in registry.databases() if isinstance(each, Django)]
+    for db in [configured] if configured else declared:
+        for (text,) in outside_event_loop(partial(_unsent_rows, db, run)):
+            return Envelope.decode(text).request
+    return None
+
+
+def _unsent_rows(db: Django, run: str) -> list[tuple[str, ...]]:
+    return db.current().rows("SELECT request FROM dida_outbox WHERE run_id = :run AND sent_at IS NULL", run=run)

@@ -1,0 +1,68 @@
+"""Inserts outbox rows on Django's connections."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+from asgiref.sync import AsyncToSync
+from django.db import connections, transaction
+
+from dida.client.shared import test_client
+from dida.sql.database import Database
+from dida.sql.envelope import Envelope
+from dida.sql.schema import OUTBOX
+from dida.sql.sender import hand_to_test, row_for
+
+T = TypeVar("T")
+
+
+def insert(db: Database, envelope: Envelope, session: Any) -> None:
+    """Insert a row in the current transaction. Outside a transaction, it commits at once."""
+    statements = db.current(session)
+    with transaction.mark_for_rollback_on_error(db.name):  # as for a model's save()
+        statements.insert(OUTBOX, **row_for(envelope))
+    if test_client() is not None:
+        _relay_in_test(db, envelope)
+
+
+def outside_event_loop(work: Callable[[], T]) -> T:
+    """Call a function that queries. Async views call `delay()` too, but Django refuses queries on their thread."""
+    if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+        return work()
+    context = copy_context()
+    waiting_thread = getattr(AsyncToSync.executors, "current", None)  # it has the transaction, if there is one
+    if waiting_thread is not None:
+        try:
+            future = waiting_thread.submit(context.run, work)
+        except RuntimeError:
+            pass  # this asyncio task has outlived its async_to_sync
+        else:
+            result: T = future.result()
+            return result
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            return thread.submit(context.run, work).result()
+        finally:
+            thread.submit(connections.close_all)
+
+
+def _relay_in_test(db: Database, envelope: Envelope) -> None:
+    """The transaction that wraps a `TestCase` never commits, so it does not count."""
+    connection = connections[db.name]
+
+    def exists() -> bool | None:
+        own = connections[db.name]
+        if own.needs_rollback or (own is not connection and connection.in_atomic_block):
+            return None
+        return bool(db.current().rows("SELECT 1 FROM dida_outbox WHERE run_id = :run", run=envelope.run_id))
+
+    relay = hand_to_test(envelope, lambda: outside_event_loop(exists))
+    if not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
+        connection.on_commit(relay)
+    elif connection.in_atomic_block or connection.autocommit:
+        relay()

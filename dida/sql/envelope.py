@@ -1,0 +1,45 @@
+"""The encoding of a request in a row of the outbox. Rows outlive releases, so new members need defaults."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+from msgspec.structs import replace
+
+from dida import decoding
+from dida.chains.run_ids import outbox_run_id
+from dida.errors import InvalidValue
+from dida.wire.options import MAX_DELAY
+from dida.wire.runs import Run
+
+
+class Envelope(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A durable run's request, with its key as `id` and with its whole input, however large."""
+
+    request: Run
+    start_at: float = 0.0
+    """The earliest start in seconds since 1970, or 0 if the run is not delayed."""
+    creates_queue: bool = False
+    """True if a missing queue is created, as the tasks of Celery and Django expect."""
+
+    @property
+    def run_id(self) -> str:
+        """The id that the run has, however often the row is sent."""
+        return outbox_run_id(self.request.id or "")
+
+    def encode(self) -> str:
+        """Return the text for the row. It is ASCII, so the database's character set does not matter."""
+        return json.dumps(msgspec.to_builtins(self), separators=(",", ":"))
+
+    @classmethod
+    def decode(cls, text: str) -> Envelope:
+        """Reverse `encode`. Raises InvalidValue."""
+        try:
+            return decoding.convert(json.loads(text), cls)
+        except (ValueError, RecursionError, msgspec.ValidationError) as problem:
+            raise InvalidValue(f"the row's request is invalid: {problem}") from None
+
+    def request_at(self, now: float) -> Run:
+        """Return the request with the delay that is left at that time of day."""
+        return replace(self.request, delay=min(max(0.0, self.start_at - now), MAX_DELAY))

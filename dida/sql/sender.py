@@ -1,0 +1,125 @@
+"""The caller's side of the outbox, which turns a call into a row without contacting DIDA."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, Unpack
+
+from msgspec.structs import replace
+
+from dida.blobs.references import MAX_VALUE, expanded
+from dida.client.calls import merged_options
+from dida.client.lowlevel import ask_leader, offer_operators, store_input
+from dida.client.shared import submit, test_client
+from dida.client.sync import Client
+from dida.errors import BadRequest, InvalidValue, UserError, shown
+from dida.functions.definition import call_info, encode_call, name_of, on_direct_call
+from dida.protocols.clock import time_of_day
+from dida.protocols.tracing import current_traceparent
+from dida.records import is_operator_name
+from dida.sql.envelope import Envelope
+from dida.wire.grammar import SURROGATES
+from dida.wire.options import SingleRunOptions
+from dida.wire.runs import OUTBOX_KEY, Run
+from dida.wire.settings import build
+
+_MERGING_OPTIONS = ("key", "unique", "debounce", "max_wait")
+"""With these, a request may be answered by another run, whose id is not known at the insert."""
+
+
+class Sender:
+    """Submits runs through a database's outbox. `db.using` and `db.options` return one."""
+
+    def __init__(self, send: Callable[[Envelope, Any], Any], session: Any, members: Mapping[str, Any]) -> None:
+        self._send = send
+        self._session = session
+        self._members = members
+
+    def using(self, session: Any) -> Sender:
+        """Return a sender that joins the transaction of a SQLAlchemy session."""
+        return Sender(self._send, session, self._members)
+
+    def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
+        """Return a sender whose runs have these options, as for a client. Raises BadRequest."""
+        given: dict[str, Any] = dict(options)
+        for name in _MERGING_OPTIONS:
+            if given.pop(name, None) is not None:
+                raise BadRequest(
+                    f"the outbox does not support {name}, because each row starts a run of its own:"
+                    " use a unique constraint in your transaction"
+                )
+        if given.pop("durable", True) is False:
+            raise BadRequest("a run from the outbox is always durable: remove durable=False")
+        if "wait_parked" in given:
+            raise BadRequest("the outbox does not wait for runs: give wait_parked to the client that does")
+        return Sender(self._send, self._session, merged_options(self._members, given))
+
+    def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
+        """Insert the row for a run of a function or of the operator of that name, and return the run's id.
+
+        Await it if the session is an `AsyncSession`. Raises `InvalidValue` for arguments that do not fit.
+        """
+        if isinstance(fn, list | tuple):
+            raise UserError("submit takes one operator: use a flow to run several")
+        name = name_of(fn)
+        if on_direct_call.get() is not None:
+            raise UserError(f"a flow would submit {name} again at every replay: write await flow.call(...)")
+        input, _ = encode_call(fn, args, kwargs)
+        envelope = envelope_for(input.text, name, {**self._members, "call": call_info([fn], input.form)})
+        client = test_client()
+        if client is not None:
+            offer_operators(client, [fn])
+        return self._send(envelope, self._session)
+
+
+def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
+    """Return a request with a new key and these further members. It refuses what no scheduler would ever accept."""
+    if not is_operator_name(operator):
+        raise BadRequest(f"{shown(operator)} is not the name of an operator")
+    whole = str.__str__(expanded(input))
+    try:
+        size = len(whole.encode())
+    except UnicodeEncodeError:
+        raise BadRequest(SURROGATES) from None
+    if size > MAX_VALUE:
+        raise InvalidValue(f"the input has {size:,} bytes, more than {MAX_VALUE >> 20} MiB: pass a dida.Blob")
+    key = OUTBOX_KEY + os.urandom(16).hex()
+    request = build(Run, input=whole, operator=(operator,), id=key, traceparent=current_traceparent(), **members)
+    start_at = time_of_day() + members["delay"] if members.get("delay") else 0.0
+    return Envelope(replace(request, durable=True, delay=0.0), start_at, creates_queue)
+
+
+def row_for(envelope: Envelope) -> dict[str, Any]:
+    """Return the columns of a new row. Under `dida_client` it is marked as sent, so that no real system takes it."""
+    now = time_of_day()
+    return {
+        "request_key": envelope.request.id,
+        "run_id": envelope.run_id,
+        "operator": envelope.request.operator[0],
+        "request": envelope.encode(),
+        "created_at": now,
+        "start_at": envelope.start_at or None,
+        "sent_at": None if test_client() is None else now,
+        "attempts": 0,
+    }
+
+
+def hand_to_test(envelope: Envelope, exists: Callable[[], bool | None]) -> Callable[[], object]:
+    """Give a new row to `dida_client`, and return the function to call after its commit.
+
+    `exists` is that of `dida.testing.outbox.LocalOutbox.add`.
+    """
+    client: Any = test_client()
+    request = envelope.request_at(time_of_day())
+    client.system.outbox.add(exists, lambda: _start(client, request, envelope.creates_queue))
+    relay: Callable[[], object] = client.system.outbox.relay
+    return relay
+
+
+def _start(client: Client, request: Run, creates_queue: bool) -> None:
+    request = replace(request, input=store_input(client, request.input))
+    if creates_queue:
+        submit(client, request)
+    else:
+        ask_leader(client, request)

@@ -1,0 +1,55 @@
+"""The relay of a test's system. It only takes the outbox rows that the test itself has inserted."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from dida.functions.sql_step import sql_body
+from dida.functions.warnings import collector
+
+
+def has_databases() -> bool:
+    """Return True if the application uses `dida.sql`, which belongs to a higher layer."""
+    registry = sys.modules.get("dida.sql.registry")
+    return registry is not None and bool(registry.databases())
+
+
+class LocalOutbox:
+    """The rows that have not been relayed yet, in the order of their inserts. `lock` is that of the system."""
+
+    def __init__(self, lock: AbstractContextManager[object]) -> None:
+        self._lock = lock
+        self._rows: deque[tuple[Callable[[], bool | None], Callable[[], object]]] = deque()
+        self._is_relaying = False
+
+    def add(self, exists: Callable[[], bool | None], start: Callable[[], object]) -> None:
+        """Add a row. `exists` returns False after a rollback, and None while the calling thread cannot tell."""
+        self._rows.append((exists, start))
+
+    def relay(self, is_waiting: bool = False) -> None:
+        """Start the runs of the rows that exist. A step's rows stay until it ends, unless it waits for a result."""
+        is_in_step = collector.get(None) is not None
+        if not self._rows or sql_body.get() is not None or (is_in_step and not is_waiting):
+            return
+        with self._lock:
+            if is_waiting or not self._is_relaying:
+                self._drain()
+
+    def _drain(self) -> None:
+        was_relaying = self._is_relaying
+        self._is_relaying = True
+        undecided = []
+        try:
+            while self._rows:
+                exists, start = self._rows.popleft()
+                found = exists()
+                if found:
+                    start()
+                elif found is None:
+                    undecided.append((exists, start))
+        finally:
+            self._rows.extendleft(reversed(undecided))
+            self._is_relaying = was_relaying
