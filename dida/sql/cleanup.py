@@ -9,6 +9,7 @@ from dida.client.lowlevel import ask_leader
 from dida.client.sync import Client
 from dida.sql import backlog
 from dida.sql.database import Database
+from dida.sql.receipts import delete_old_receipts
 from dida.wire.relay import KeptRuns
 
 SENT_ROW_AGE = 7 * 86_400.0
@@ -47,6 +48,7 @@ class Cleanup:
         while ids := self._database.run(partial(backlog.sent_before, time=limit)):
             self._database.run(partial(backlog.delete_sent, ids=ids, time=limit))
             yield None
+        yield from delete_old_receipts(self._database, self._kept_runs, now)
 
     def _kept_runs(self, runs: Sequence[str]) -> set[str]:
         return set(ask_leader(self._client, KeptRuns(tuple(runs)))["runs"])
