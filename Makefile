@@ -136,6 +136,9 @@ flows: $(READY) ## run 500 checkouts while nodes are killed, and 1,000 parent fl
 tasks: $(READY) ## run 10,000 of Celery's tasks twice, while pool processes, workers and leaders are killed
 	@$(BIN)/pytest -s tests/system/test_celery_crashes.py tests/system/test_celery_endings.py
 
+sql: $(READY) ## make 5,000 transfers on PostgreSQL while it, web processes and nodes are killed, and commits are cut
+	@$(BIN)/pytest -s --fail-on-skip -m "not smoke" tests/system/test_sql_bank.py
+
 mixed: $(READY) ## mix chains, transactions, queues and flows with TLS and a kill every 30 s (10 minutes)
 	@TESTS_TLS=1 $(BIN)/python -u -m tools.mixed
 
