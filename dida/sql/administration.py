@@ -34,7 +34,7 @@ def read_backlog(db: Database, now: float) -> Backlog:
     ((unsent, refused, oldest),) = db.rows(f"SELECT COUNT(*), COUNT(NULLIF(error, '')), MIN(created_at) {_UNSENT}")
     if not unsent:
         return Backlog()
-    order = "NULLIF(error, '') IS NULL, id" if refused else "sent_at, id"
+    order = "NULLIF(error, '') IS NULL, id" if refused else "sent_at, retry_at, id"
     found = db.rows(f"SELECT run_id, created_at, attempts, error {_UNSENT} ORDER BY {order} LIMIT {MAX_ROWS}")
     rows = tuple(
         UnsentRow(run, _age(created, now), attempts, (error or "")[:MAX_TEXT])
