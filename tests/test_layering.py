@@ -42,6 +42,7 @@ TIME_OF_DAY = {
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.celery.message",  # a task's eta is a time of day
+    "dida.sql.sender",  # an outbox row has an absolute start time
     "dida.sql.receipts",  # a receipt expires after 35 days
     "dida.worker.server.step_events",
     "dida.worker.server.step_log",

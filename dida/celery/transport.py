@@ -200,6 +200,7 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         found = [destination_of(url, client.transport_options, "broker_url") for url in client.alt or [client.hostname]]
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
+        self._has_outbox = bool((client.transport_options or {}).get("outbox"))
         self.known_queues: set[str] = set()
         self.replies: list[tuple[str, dict[str, Any]]] = []
         """Those to a command that are not delivered yet, each with its queue."""
@@ -210,7 +211,7 @@ class Transport(virtual.Transport):
         A sender with an outbox does not need the system. `celery beat` outlives a task that it cannot send, but not a
         connection that it cannot establish.
         """
-        may_be_down = Beat.is_running or self.client.transport_options.get("outbox")
+        may_be_down = Beat.is_running or self._has_outbox
         if not may_be_down and collector.get(None) is None and on_direct_call.get() is None:
             with connected(self.destination, "connect") as client:
                 client.workers()
