@@ -120,8 +120,8 @@ class Django(Database):
         models = apps.get_app_config(SqlConfig.label).get_models()
         if not all(router.allow_migrate_model(self.alias, model) for model in models):
             return (
-                f"let DATABASE_ROUTERS migrate the app {SqlConfig.label} there, {command} --fake {SqlConfig.label} zero,"
-                " and migrate again"
+                f"let DATABASE_ROUTERS migrate the app {SqlConfig.label} there,"
+                f" {command} --fake {SqlConfig.label} zero, and migrate again"
             )
         return command
 
