@@ -25,7 +25,7 @@ MAX_ERROR = 500
 async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver: Archiver | None) -> Ok:
     """Reply once every run is stored or refused. Raises NotLeading, after which the batch can be repeated."""
     reply = Relayed()
-    archived: dict[str, str] = {}
+    archived: dict[str, int] = {}
     if request.recheck and archiver is not None:
         try:
             archived = await _archived_endings(archiver, request.recheck)
@@ -47,7 +47,7 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
     return Ok((), unstructure(reply))
 
 
-async def _archived_endings(archiver: Archiver, keys: Sequence[str]) -> dict[str, str]:
+async def _archived_endings(archiver: Archiver, keys: Sequence[str]) -> dict[str, int]:
     """Return how the runs with these keys have ended, as far as they are archived. Raises Unavailable."""
     await archiver.flush()
     if archiver.problem or archiver.is_copying:

@@ -15,7 +15,7 @@ TIMEOUT = 5.0
 """Seconds for all the databases to answer."""
 
 
-def check_databases(has_app: bool = True, timeout: float = TIMEOUT) -> list[str]:
+def check_databases(timeout: float = TIMEOUT) -> list[str]:
     """Raise UserError if a database lacks the tables, and return a warning for each one that could not be asked."""
     answers: dict[Database, Future[None]] = {database: Future() for database in registry.databases()}
     for database, answer in answers.items():
@@ -23,11 +23,6 @@ def check_databases(has_app: bool = True, timeout: float = TIMEOUT) -> list[str]
     wait(answers.values(), timeout)
     warnings = []
     for database, answer in answers.items():
-        if not has_app:
-            warnings.append(
-                f"database {database.name}: workers neither relay its outbox nor delete old receipts for an operators"
-                " folder: list your code under [app] modules"
-            )
         unchecked = f"database {database.name}: could not look for DIDA's tables"
         if not answer.done():
             warnings.append(f"{unchecked}: there was no answer in {timeout:g} s")

@@ -22,6 +22,7 @@ from dida.client.sync import Client
 from dida.errors import Unavailable
 from dida.protocols.clock import monotonic, sleep, time_of_day
 from dida.runner import messages as m
+from dida.runner.code.loading import LoadingError, OperatorFolder
 from dida.runner.code.source import CodeSource
 from dida.runner.pipes import Pipes
 from dida.runner.process.launch import exit_now, ignore_requests_to_stop, load_code, prepare_process, print_in_order
@@ -101,6 +102,17 @@ def _send_heartbeats(pipes: Pipes, relays: dict[Thread, Event]) -> None:
         pipes.send(m.Beat(0, stuck=not all_progressed))
 
 
+def _import_folder(folder: OperatorFolder) -> str:
+    """Import a folder's operators. Return an error only if it may be the reason why no database was declared."""
+    error = ""
+    for name in folder.operators():
+        try:
+            folder.find(name, rescan=False)
+        except LoadingError as problem:
+            error = error or str(problem)
+    return "" if registry.databases() else error
+
+
 def main() -> NoReturn:
     """Load the application without its framework's worker signals, and relay until the worker closes its pipe."""
     os.setsid()
@@ -112,7 +124,10 @@ def main() -> NoReturn:
     prepare_process(launch)
     worker, _ = launch.source.worker
     access = _worker_access(worker)
-    load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
+    if isinstance(code, OperatorFolder) and (why := _import_folder(code)):
+        pipes.send(m.Refused(0, why))
+        exit_now()
     gc.freeze()
     pipes.send(m.Loaded(0, Manifest()))
     relays = {}

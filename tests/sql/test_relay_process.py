@@ -83,3 +83,11 @@ def test_a_worker_that_joins_later_relays_for_the_deployment(site, db, tmp_path)
             relayed(db, client)
         system.cli("deploy", "--clear", folder=project)
         until("nothing is left to relay for", lambda: not relays(second))
+
+
+@pytest.mark.long
+def test_an_operators_folder_has_a_relay_too(site, db, tmp_path):
+    with System(write(tmp_path, {"operators/tasks.py": "import dida.sql\n" + site.source + TASKS})) as system:
+        system.worker("--operators", "operators")
+        with system.connect() as client:
+            relayed(db, client)

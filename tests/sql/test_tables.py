@@ -69,12 +69,6 @@ def test_the_advice_for_a_router_that_skips_the_app_works(new_database, monkeypa
         assert check_databases(timeout=60) == []
 
 
-@pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
-def test_a_database_in_an_operators_folder_gets_a_warning(db):
-    (warning,) = check_databases(has_app=False, timeout=60)
-    assert warning.endswith("list your code under [app] modules")
-
-
 def test_an_unreachable_database_is_only_a_warning():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         Site("sqlalchemy", "postgresql", f"postgresql+psycopg://me:secret@127.0.0.1:{silent.getsockname()[1]}/shop")

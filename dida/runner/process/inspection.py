@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from dida import decoding
+from dida.adapters import declared_databases
 from dida.chains.worker.effects import StepFailed
 from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
@@ -152,6 +153,7 @@ def _inspect(
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},
         hints=folder.hints(),
+        has_databases=bool(declared_databases()),
         details=details,
         warnings=tuple(warnings),
     )
@@ -196,7 +198,7 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
 def _check_databases(found: Manifest) -> Manifest:
     """Add the warnings about the application's SQL databases. Raises _Refused."""
     try:
-        warnings = import_module(SQL_CHECKS_MODULE).check_databases(has_app=found.app)
+        warnings = import_module(SQL_CHECKS_MODULE).check_databases()
     except UserError as problem:
         raise _Refused(str(problem)) from None
     return msgspec.structs.replace(found, warnings=(*found.warnings, *warnings))

@@ -6,8 +6,6 @@ nor its connections.
 
 from __future__ import annotations
 
-from typing import Any
-
 from dida.adapters import RELAY_MODULE
 from dida.runner import messages as m
 from dida.runner.code.source import CodeSource
@@ -26,11 +24,8 @@ class RelayProcess(RunnerProcess):
     """A worker's side of the process."""
 
     module = RELAY_MODULE
-
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self.good_beats = 0
-        self.stuck_beats = 0
+    good_beats = 0
+    stuck_beats = 0
 
     def on_message(self, message: m.ToWorker) -> None:
         if isinstance(message, m.Beat):

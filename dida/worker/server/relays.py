@@ -5,11 +5,14 @@ An earlier version's relay goes on until the next has been imported. Without a d
 
 from __future__ import annotations
 
+import re
+
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from dida.runner.code.source import CodeSource
+from dida.runner.code.loading import OperatorFolder
+from dida.runner.code.source import CodeSource, search_path
 from dida.runner.failures import CodeLacking
 from dida.wire.runs import ListOperators
 from dida.worker.hosts.group import TICK, RunnerSettings
@@ -17,17 +20,22 @@ from dida.worker.hosts.relay import RelayHost
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.own_app import OwnApp
 
+USES_SQL = re.compile(rb"^[^#\n]*(\bdida\.sql\b|\bfrom dida import .*\bsql\b)", re.MULTILINE)
+"""An operators folder is imported on demand, so only its text can show that it has a database."""
+
 _log = Logger()
 
 
 class Relays:
-    """The relay processes of one worker. `directory` is where the application's `env-file` is."""
+    """The relay processes of one worker."""
 
-    def __init__(self, settings: RunnerSettings, bundles: Bundles, app: OwnApp | None, directory: str) -> None:
+    def __init__(self, settings: RunnerSettings, bundles: Bundles, app: OwnApp | None, folder: OperatorFolder) -> None:
         self._settings = settings
         self._bundles = bundles
         self._app = app
-        self._directory = directory
+        self._folder = folder
+        self._folder_stamps: dict[str, object] = {}
+        self._folder_source: CodeSource | None = None
         self._current: RelayHost | None = None
         self._old: list[RelayHost] = []
         self._deployment = ""
@@ -58,7 +66,7 @@ class Relays:
         if request.since:  # a standby does not know
             self._deployment = request.code
         if not self._deployment:
-            self._follow_own_app()
+            self._follow_own_code()
         elif request.since:
             self._follow_deployment(request.has_databases)
 
@@ -70,11 +78,22 @@ class Relays:
         if self._ticks.running:
             self._ticks.stop()
 
-    def _follow_own_app(self) -> None:
+    def _follow_own_code(self) -> None:
         if self._app is None:
-            self._switch_to(None)
+            self._switch_to(self._source_of_folder())
         elif (manifest := self._app.runners.manifest) is not None:
             self._switch_to(self._app.runners.source if manifest.has_databases else None)
+
+    def _source_of_folder(self) -> CodeSource | None:
+        """Return the worker's operators folder if it uses `dida.sql`. Each edit results in a new object."""
+        texts = [file.text for file in self._folder.files.values()]
+        stamps: dict[str, object] = {text.path: text.stamp for text in texts}
+        if stamps != self._folder_stamps:
+            self._folder_stamps = stamps
+            source = CodeSource(self._folder.path, search_path=search_path(None), worker=self._bundles._worker)
+            uses_sql = any(b"sql" in text.content and USES_SQL.search(text.content) for text in texts)
+            self._folder_source = source if uses_sql else None
+        return self._folder_source
 
     def _follow_deployment(self, has_databases: bool) -> None:
         imported = self._bundles.current_manifest(None)  # a scheduler of 0.4.0 has stored the manifest without the flag
@@ -106,7 +125,7 @@ class Relays:
             return
         if previous is not None:
             self._old.append(previous)
-        self._current = RelayHost(self._settings, source, self._directory) if source else None
+        self._current = RelayHost(self._settings, source, self._bundles.project) if source else None
         if not self._ticks.running:
             self._ticks.start(TICK)
 

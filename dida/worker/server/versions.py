@@ -36,7 +36,7 @@ class Versions:
     def __init__(self, reactor: Any, operators: Operators, bundles: Bundles, app: OwnApp | None) -> None:
         self.bundles = bundles
         self.app = app
-        self.relays = Relays(operators.runner_settings, bundles, app, bundles.project)
+        self.relays = Relays(operators.runner_settings, bundles, app, operators.folder)
         self.concurrency = 0
         """The number of pool processes that the current code wants on a machine, or 0."""
         self._reactor = reactor
