@@ -77,7 +77,7 @@ class OutboxControl:
         if not isinstance(request, ChangeOutbox):
             return Ok((), outboxes.listing(self._now()) if outboxes else {"system": "", "outboxes": []})
         if outboxes is None or not outboxes.names:
-            raise BadRequest(NO_OUTBOX)
+            raise Unavailable(NO_OUTBOX)  # The client retries, since the first relay may still be starting.
         command = Command(request.action, (request.run,) if request.run else (), request.since or 0.0)
         results = await self._everywhere(command, request.deadline)
         if request.run and not any(result.rows for result in results.values()):
