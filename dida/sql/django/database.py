@@ -107,11 +107,10 @@ class Django(Database):
                     connection.close()
 
     def _driver_error(self, error: BaseException) -> BaseException | None:
-        if not isinstance(error, Error):
-            return None
-        if isinstance(error, transaction.TransactionManagementError):  # its cause is an error that was caught
-            return error
-        return error.__cause__ or error
+        # The cause of a TransactionManagementError is an earlier error, which the application has caught.
+        cause = None if isinstance(error, transaction.TransactionManagementError) else error.__cause__
+        original = cause or error
+        return original if isinstance(error, Error) else None
 
     def _migration_advice(self) -> str:
         command = "run manage.py migrate" + ("" if self.alias == "default" else f" --database {self.alias}")
