@@ -45,8 +45,11 @@ from dida.chains.worker.effects import StepFailed
 from dida.errors import SUPERSEDED, DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
+from dida.functions.fences import Interrupted
 from dida.functions.large import stored
 from dida.functions.retry import Continue
+from dida.functions.sql_step import current_step
+from dida.functions.state import finish
 from dida.protocols.clock import monotonic
 from dida.wire.runs import Continuation
 
@@ -110,6 +113,9 @@ class Delivery:
 
     def _begin(self, request: Any) -> Outcome | None:
         """Return None if the body may run now, and otherwise the outcome that takes its place."""
+        if self._has_committed():
+            decisions.begin(self._context, self._hard_limit(request), is_repeatable=True)
+            return None
         kind, description = link_of_context(self._context).ending or ("", "")
         if kind == "timeout":
             return Outcome("timeout")
@@ -124,6 +130,17 @@ class Delivery:
         if not decisions.begin(self._context, self._hard_limit(request), is_repeatable=bool(self._task.acks_late)):
             return _loss(BEGUN_BEFORE)
         return None
+
+    def _has_committed(self) -> bool:
+        """Return True if an earlier attempt has committed the task's SQL, which outranks a timeout, loss or expiry."""
+        sql = link_of_context(self._context).sql_attempt
+        if sql is None:
+            return False
+        step: Any = current_step.get()
+        try:
+            return bool(finish(sql.settle(partial(step.mark.fence, self._context))))
+        except Interrupted:
+            self._give_way()
 
     def _hard_limit(self, request: Any) -> float | None:
         """Before Celery 5.7, only the pool knows the limits in the settings."""
@@ -281,6 +298,8 @@ class Delivery:
 
     def _give_way(self) -> NoReturn:
         """End an attempt that has lost. If this failure counts after all, the ledger sees to the task's ending."""
+        if self._ending.unsettled is not None:
+            raise self._ending.unsettled
         failed = StepFailed(f"could not end its task: {self._ending.refusal or 'the attempt is superseded'}")
         failed.final = True
         raise failed

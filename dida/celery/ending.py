@@ -31,6 +31,7 @@ from dida.celery.time_limits import TimeLimits
 from dida.errors import DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
+from dida.functions.retry import Unsettled
 from dida.wire.results import MAX_WITH_OUTCOME, PutResult
 from dida.wire.runs import SENT_BY
 
@@ -48,6 +49,8 @@ class Ending:
         """True if an earlier attempt has decided the outcome."""
         self.refusal = ""
         """Why this attempt may not end the task. It is empty unless the attempt has lost."""
+        self.unsettled: Unsettled | None = None
+        """It is set if the task's SQL may have committed, so that the next attempt must decide the outcome."""
         self.has_entered = False
         """True once the tracer has called the body. Later calls are the task's own."""
         self._message = message
@@ -102,6 +105,7 @@ class Ending:
             result = self._repeat() if self.is_inherited else body(*args, **kwargs)
         except Exception as problem:
             self._is_in_body = False
+            self._leave_open_if_in_doubt(problem)
             is_ignored = isinstance(problem, Ignore)
             self._decide_or_ignore(Outcome("ignored") if is_ignored else Outcome.of_exception(self.task, problem))
             raise
@@ -111,6 +115,13 @@ class Ending:
             self._decide_or_ignore(Outcome("returned", {"result": self.task.backend.prepare_value(result)}))
             self._series = self._callbacks.enter_context(sent_once(self._key("callbacks")))
         return result
+
+    def _leave_open_if_in_doubt(self, problem: Exception) -> None:
+        """Keep Celery from reporting a failure, such as a soft time limit, that may have come after the commit."""
+        sql = self._link.sql_attempt
+        if self.outcome is None and (isinstance(problem, Unsettled) or (sql is not None and sql.may_have_committed)):
+            self.unsettled = problem if isinstance(problem, Unsettled) else Unsettled(repr(problem))
+            self.refusal = self.unsettled.why
 
     def _decide_or_ignore(self, outcome: Outcome) -> None:
         self._limits.stop_soft_limit()

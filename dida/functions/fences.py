@@ -59,7 +59,8 @@ class SqlAttempt:
         self._doubt: str | None = None
         """The token under which the ledger has the step in doubt, once the earlier attempts are settled."""
         self._result: str | None = None
-        self._may_have_committed = False
+        self.may_have_committed = False
+        """True once this attempt has sent a COMMIT, unless that is known to have failed."""
 
     async def settle(self, fence: Fence) -> bool:
         """Return True if an earlier attempt has committed. Otherwise none ever will.
@@ -87,7 +88,7 @@ class SqlAttempt:
         except Exception as problem:
             if self._result is not None and isinstance(problem, InvalidValue | NonRetryable):
                 raise  # the receipt is that of another operator or input
-            if self._result is None and self._may_have_committed:
+            if self._result is None and self.may_have_committed:
                 self._result = await self._find_or_fence(fence)
             if self._result is None:
                 await self._lift_doubt()
@@ -107,7 +108,7 @@ class SqlAttempt:
         """Note that COMMIT is about to be sent. Raises Interrupted if the worker has given the attempt up."""
         if self._link.is_interrupted:
             raise Interrupted("the step was interrupted, so its SQL is rolled back")
-        self._may_have_committed = True
+        self.may_have_committed = True
 
     async def _find_or_fence(self, fence: Fence) -> str | None:
         try:
@@ -117,6 +118,7 @@ class SqlAttempt:
             raise Unsettled(f"{type(problem).__name__}: {first_line}") from problem
 
     async def _lift_doubt(self) -> None:
+        self.may_have_committed = False
         token = self._doubt
         if token is None:
             return

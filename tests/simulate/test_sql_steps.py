@@ -6,14 +6,16 @@ from dida.simulate.scenario import Simulation, plan_of
 from tools.bugs import BUGS
 from tools.ledger_bugs import SQL
 
+LONG = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("name", "seed", "complaint"),
     [
         ("an SQL step is not settled", 0, "has committed"),
-        ("a waiting SQL step is not settled", 4, "has committed"),
+        pytest.param("a waiting SQL step is not settled", 4, "has committed", marks=LONG),
         ("an SQL fence stops nobody", 0, "has committed"),
-        ("a cut SQL commit counts as a rollback", 4, "has committed"),
+        pytest.param("a cut SQL commit counts as a rollback", 4, "has committed", marks=LONG),
         ("a retry cannot pass an SQL fence", 0, "has not ended"),
     ],
 )
@@ -24,6 +26,7 @@ def test_the_removal_of_a_rule_is_found(name, seed, complaint):
         assert complaint in " ".join(Simulation(seed, plan=plan_of(seed, bug.plan)).run())
 
 
+@LONG
 @pytest.mark.parametrize("seed", [0, 4])
 def test_the_same_seeds_pass_with_all_rules(seed):
     assert Simulation(seed, plan=plan_of(seed, SQL)).run() == []
