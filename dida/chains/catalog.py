@@ -38,6 +38,7 @@ class _List:
     unable: Mapping[str, str]
     """Operators that the worker can't execute, with the reasons."""
     flows: frozenset[str]
+    sql_steps: frozenset[str]
 
 
 class Catalog:
@@ -49,6 +50,8 @@ class Catalog:
         """The classes that are in all lists. Most are, and every run asks."""
         self._flows: frozenset[str] = frozenset()
         """The flows that are in any list."""
+        self._durable: frozenset[str] = frozenset()
+        """Those flows, and the SQL steps."""
         self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
@@ -139,6 +142,7 @@ class Catalog:
         others: Iterable[str] = (),
         unable: Mapping[str, str] = MappingProxyType({}),
         flows: Iterable[str] = (),
+        sql_steps: Iterable[str] = (),
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
         execute, with the reasons."""
@@ -147,7 +151,8 @@ class Catalog:
             self.on_unknown(worker)
         else:
             self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
-            if (listed := _List(frozenset(operators), classes, unable, frozenset(flows))) != self._lists.get(worker):
+            listed = _List(frozenset(operators), classes, unable, frozenset(flows), frozenset(sql_steps))
+            if listed != self._lists.get(worker):
                 self._lists[worker] = listed
                 self._summarize()
 
@@ -264,6 +269,7 @@ class Catalog:
         lists = self._lists.values()
         self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
         self._flows = frozenset().union(*(known.flows for known in lists))
+        self._durable = self._flows.union(*(known.sql_steps for known in lists))
         self._operators = frozenset().union(*(known.operators for known in lists))
         self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
 
@@ -286,11 +292,12 @@ class Catalog:
             return name in found.flows if found and name in found.operators else None
         return name in self._flows if name in self._operators else None
 
-    def has_flow(self, names: Collection[str], code: str) -> bool:
-        """Return True if one of the operators is a flow."""
+    def needs_ledger(self, names: Collection[str], code: str) -> bool:
+        """Return True if one of the operators is a flow or an SQL step, so that their run must be durable."""
         if code:
-            return any(self.is_flow(name, code) for name in names)
-        return not self._flows.isdisjoint(names)
+            found = self.bundles[code].manifest if code in self.bundles else None
+            return found is not None and any(name in found.flows or name in found.sql_steps for name in names)
+        return not self._durable.isdisjoint(names)
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""

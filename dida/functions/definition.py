@@ -205,6 +205,11 @@ Target = Definition | type[Any]
 """What an operator's name stands for: a decorated function, or an operator class."""
 
 
+def is_sql_step(target: Target | None) -> bool:
+    """Return True for an operator with `@db.transaction`."""
+    return isinstance(target, Definition) and target.sql is not None
+
+
 def is_pooled(target: Target | None) -> bool:
     """Return True for an operator with `isolation="pool"`."""
     isolation = target.options.get("isolation") if isinstance(target, Definition) else getattr(target, "isolation", "")

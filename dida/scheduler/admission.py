@@ -137,7 +137,7 @@ class Admission:
 
     def _needed_now(self, request: Run) -> Sequence[str]:
         """Return the operators that some worker must have. A durable run can wait for a label."""
-        if not (request.durable or self._runs.catalog.has_flow(request.operator, self._runs.catalog.current)):
+        if not (request.durable or self._runs.catalog.needs_ledger(request.operator, self._runs.catalog.current)):
             return request.operator
         return [name for name in request.operator if not self._catalog.label_of(name)]
 

@@ -238,7 +238,7 @@ class Deploying:
             field: {name: value for each in manifests for name, value in getattr(each, field).items()}
             for field in ("operators", "engines", "labels", "details")
         }
-        for field in ("flows", "pooled"):
+        for field in ("flows", "pooled", "sql_steps"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
         merged["has_databases"] = any(each.has_databases for each in manifests)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)

@@ -393,6 +393,7 @@ class Workers:
                         for name, text in each.items()
                     },
                     found.get("flows", ()),
+                    found.get("sql_steps", ()),
                 )
                 self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))

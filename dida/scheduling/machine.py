@@ -88,8 +88,8 @@ class SchedulerMachine:
         if (known := self.known(request)) is not None:
             return Ok((known,), {"repeated": True} if request.mark else {})
         jobs = self.term.ledger.jobs if self.term else None
-        flow = self.runs.catalog.has_flow(request.operator, jobs.code if jobs else "")
-        if request.durable or flow or (jobs and request.id in jobs.retention.runs):
+        needs_ledger = self.runs.catalog.needs_ledger(request.operator, jobs.code if jobs else "")
+        if request.durable or needs_ledger or (jobs and request.id in jobs.retention.runs):
             self.election.ledger()
             return self.requests.submit(request)
         self.election.check_code()

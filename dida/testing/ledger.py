@@ -25,7 +25,7 @@ from dida.flows.definition import FlowDefinition
 from dida.flows.large import fetch, save
 from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
-from dida.functions.definition import Target, file_of, name_of
+from dida.functions.definition import Target, file_of, is_sql_step, name_of
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import ENDED, PARKED, Schedule
@@ -96,8 +96,14 @@ class LocalCatalog(Catalog):
         except DidaError:
             return False  # running it says what is wrong
 
-    def has_flow(self, names: Collection[str], code: str) -> bool:
-        return any(map(self.is_flow, names))
+    def needs_ledger(self, names: Collection[str], code: str) -> bool:
+        return any(self.is_flow(name) or self._is_sql_step(name) for name in names)
+
+    def _is_sql_step(self, name: str) -> bool:
+        try:
+            return is_sql_step(self.target(name))
+        except DidaError:
+            return False
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         return list(workers)

@@ -65,6 +65,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
     """The queues that the settings of its frameworks name."""
+    sql_steps: tuple[str, ...] = ()
+    """The operators with `@db.transaction`."""
     has_databases: bool = False
     """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
 

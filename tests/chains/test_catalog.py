@@ -112,9 +112,9 @@ def test_answers_follow_the_lists():
     lists.on_list("w1", ["A", "checkout"], flows=["checkout"])
     assert lists.all_found(["A"], WORKERS)
     assert not lists.all_found(["A"], {"w2": WORKERS["w2"]})
-    assert lists.has_flow(["checkout"], "")
+    assert lists.needs_ledger(["checkout"], "")
     lists.on_unknown("w1")
-    assert not lists.has_flow(["checkout"], "")
+    assert not lists.needs_ledger(["checkout"], "")
 
 
 def test_a_hint_names_the_users_tasks_before_those_of_celery():

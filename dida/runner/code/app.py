@@ -15,7 +15,7 @@ from typing import Any
 from dida.adapters import Adapter, declared_databases
 from dida.chains.texts import raised
 from dida.errors import UserError
-from dida.functions.definition import Definition, Target, is_pooled, registered
+from dida.functions.definition import Definition, Target, is_pooled, is_sql_step, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
 from dida.runner.code.integration import Integration
@@ -339,6 +339,7 @@ class AppCode:
             operators=files,
             flows=flows,
             pooled=pooled,
+            sql_steps=tuple(name for name in self.files if is_sql_step(self._targets[name])),
             engines=engines,
             labels=labels,
             hints=self.hints,

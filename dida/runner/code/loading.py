@@ -26,7 +26,7 @@ from attrs import define, field
 
 from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
-from dida.functions.definition import Definition, Target, definition_in, is_pooled
+from dida.functions.definition import Definition, Target, definition_in, is_pooled, is_sql_step
 from dida.functions.middleware import MARKS
 from dida.records import is_class_name
 from dida.runner.code import packages
@@ -279,6 +279,10 @@ class OperatorFolder:
             for name, file in operators.items()
             if self._files[file].classes[name].pooled or (name in self._found and is_pooled(self._found[name][0]))
         )
+
+    def sql_steps(self, operators: Mapping[str, str]) -> tuple[str, ...]:
+        """Return those of the operators that had `@db.transaction` at their last import."""
+        return tuple(name for name in operators if name in self._found and is_sql_step(self._found[name][0]))
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""

@@ -341,6 +341,7 @@ def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
     return replace(
         inspected,
         operators=inspected.operators | {name: running.operators[name] for name in sorted(late)},
+        sql_steps=(*inspected.sql_steps, *(name for name in running.sql_steps if name in late)),
         pooled=(*inspected.pooled, *(name for name in running.pooled if name in late)),
         labels=running.labels | inspected.labels,
         details=inspected.details | {name: each for name, each in running.details.items() if name in late},

@@ -35,6 +35,7 @@ class OperatorNames:
     """The label of each operator that needs one, whether or not this worker has it."""
     pooled: Sequence[str] = ()
     """The operators with `isolation="pool"`."""
+    sql_steps: Sequence[str] = ()
 
 
 def names_in_folder(
@@ -55,6 +56,7 @@ def names_in_folder(
         details,
         folder.flows(able),
         labels=needed,
+        sql_steps=folder.sql_steps(able),
         pooled=folder.pooled(able),
     )
 
@@ -71,6 +73,7 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
         {},
         [it for it in found.flows if it in able],
         labels=found.labels,
+        sql_steps=found.sql_steps,
         pooled=found.pooled,
     )
 

@@ -361,6 +361,7 @@ class WorkerNode(NodeCommands):
             "on": names.labels,
             "labels": self.operators.labels,
             "build": self.build,
+            "sql_steps": names.sql_steps,
             "pooled": names.pooled,
             "processes": request.semantics and self.operators.processes.size,
             "pool_group": request.semantics and self._pool_group,

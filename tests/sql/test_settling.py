@@ -1,0 +1,193 @@
+"""An SQL step fails or is cancelled only if its SQL has not committed, and no longer can."""
+
+from contextvars import Context
+from functools import partial, wraps
+
+import pytest
+from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
+
+import dida
+from dida.functions.fences import SqlAttempt, is_below
+from dida.ledger import settlement
+from dida.ledger.problems import problems_of
+from dida.sql.receipts import Receipt
+from dida.sql.step import StepTransaction
+from dida.testing import local_client
+from dida.testing.worker import _Died
+
+once = pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
+either_way = pytest.mark.parametrize("commits", [True, False])
+
+
+class Bank:
+    """A system whose step `credit` meets a fault just before or after its commit."""
+
+    def __init__(self, client, db, patches):
+        self.d = client
+        self.db = db
+        self.bodies = 0
+        self.is_down = False
+        self.heard = []
+        self._patches = patches
+        self._before(Receipt, "read", self._check_up)
+
+    def _before(self, owner, name, action):
+        original = getattr(owner, name)
+        self._patches.setattr(owner, name, lambda *args: (action(), original(*args))[1])
+
+    def _check_up(self):
+        if self.is_down:
+            raise ConnectionError("the database is down")
+
+    def fault(self, commits, *actions):
+        left = list(actions)
+
+        def act():
+            while left:
+                left.pop(0)()
+
+        self._before(*((StepTransaction, "value_of") if commits else (SqlAttempt, "before_commit")), act)
+
+    def function(self):
+        def credit(cents: int) -> int:
+            self.bodies += 1
+            self.db.current().insert("accounts", id=self.bodies, cents=cents)
+            return cents
+
+        @wraps(credit)
+        async def awaited(cents):
+            return await self.db.call_async(partial(credit, cents))
+
+        return self.db.transaction(awaited if self.db.is_async else credit)
+
+    def submit(self):
+        run = self.d.options(durable=True).submit(dida.operator(self.function()), 5)
+        self.d.advance(3)
+        return run
+
+    @property
+    def job(self):
+        return next(job for job in self.d.system.durable.ledger.jobs.all.values() if job.operator == "credit")
+
+    @property
+    def state(self):
+        return self.job.phase, len(self.db.rows("SELECT id FROM accounts"))
+
+    @property
+    def problems(self):
+        return " ".join(problems_of(self.d.system.durable.ledger, ()))
+
+    def cancel(self):
+        Context().run(self.d.find(self.job.id).cancel)
+
+    def go_down(self):
+        self.is_down = True
+
+
+def raising(error):
+    def action():
+        raise error
+
+    return action
+
+
+die = raising(_Died)
+
+
+@pytest.fixture
+def bank(db, monkeypatch):
+    with local_client() as client:
+        yield Bank(client, db, monkeypatch)
+
+
+@pytest.fixture
+def send(bank):
+    """Sends `credit` as a Celery task with a callback and an errback."""
+    with Celery("bank", broker="dida://", backend="dida://", set_as_current=False, fixups=[]) as app:
+        app.conf.broker_transport = "dida.celery:Transport"
+        task = partial(app.task, shared=False, lazy=False)
+
+        @task(name="hear")
+        def hear(*words):
+            bank.heard.append(words[-1])
+
+        credit = task(bank.function(), name="credit")
+        yield partial(credit.apply_async, (5,), link=hear.si("callback"), link_error=hear.si("errback"))
+
+
+def test_ranks_are_ordered_by_generation_epoch_and_attempt():
+    ranks = ["0/0/2/", "0/0/10/", "0/1/3/a", "0/1/1/b", "0/10/1/a", "2/0/1/", "10/0/1/"]
+    assert [sum(is_below(other, rank) for other in ranks) for rank in ranks] == list(range(len(ranks)))
+
+
+@either_way
+def test_a_cancellation_waits_for_the_database_and_a_retry_passes_the_fence(bank, commits):
+    bank.fault(commits, bank.go_down, die)
+    run = bank.submit()
+    bank.cancel()
+    bank.cancel()
+    bank.d.system.durable.crash()
+    bank.d.advance(3)
+    assert bank.state == ("waiting", commits)
+    assert "is waiting for its database" in bank.problems
+    bank.is_down = False
+    bank.d.advance(6)
+    assert (bank.state, bank.bodies, bank.problems) == (("done" if commits else "cancelled", commits), 1, "")
+    if not commits:
+        run.retry()
+    assert (run.result().output, bank.state) == ("5", ("done", 1))
+
+
+@once
+def test_a_run_whose_database_is_gone_can_be_cancelled_in_the_end(bank, monkeypatch):
+    monkeypatch.setattr(settlement, "MIN_TRIES", 3)
+    bank.fault(True, bank.go_down, die)
+    run = bank.submit()
+    bank.cancel()
+    bank.d.advance(20)
+    assert bank.job.phase == "waiting"
+    bank.cancel()
+    assert bank.job.phase == "cancelled"
+    assert "may have committed" in bank.job.warnings[0]
+    bank.is_down = False
+    run.retry()
+    assert (run.result().output, bank.bodies) == ("5", 1)
+
+
+@once
+@either_way
+def test_an_error_counts_only_before_the_commit(bank, commits):
+    bank.fault(commits, raising(ValueError("no")))
+    bank.submit()
+    assert (bank.state, bank.bodies) == (("done" if commits else "failed", commits), 1)
+
+
+@once
+@either_way
+def test_a_cancelled_celery_task_ends_as_its_transaction_did(bank, send, commits):
+    bank.fault(commits, bank.go_down, die)
+    result = send()
+    bank.cancel()
+    bank.d.advance(3)
+    assert (result.ready(), bank.heard) == (False, [])
+    bank.is_down = False
+    bank.d.advance(6)
+    assert (result.state, bank.heard) == (("SUCCESS", ["callback"]) if commits else ("REVOKED", ["errback"]))
+    assert bank.state == ("done" if commits else "cancelled", commits)
+
+
+@once
+@either_way
+def test_a_soft_time_limit_counts_only_before_the_commit(bank, send, commits):
+    bank.fault(commits, raising(SoftTimeLimitExceeded))
+    result = send()
+    bank.d.advance(3)
+    assert (result.state, bank.heard) == (("SUCCESS", ["callback"]) if commits else ("FAILURE", ["errback"]))
+    assert (bank.state, bank.job.warnings) == (("done" if commits else "failed", commits), ())
+
+
+@once
+def test_a_run_with_an_sql_step_is_durable(bank):
+    assert bank.d.submit(dida.operator(bank.function()), 5).result().output == "5"
+    assert bank.state == ("done", 1)
