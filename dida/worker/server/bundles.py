@@ -99,7 +99,7 @@ class Bundles:
         project: str,
     ) -> None:
         self.project = project
-        self._worker = worker
+        self.worker = worker
         self._reactor = reactor
         self._pool = pool
         self._settings = settings
@@ -170,7 +170,7 @@ class Bundles:
                     _written, code, await self._fetch(code, url, ends), self._own_folder, self._install_timeout
                 )
                 source, version.environment = await self._in_thread(write, DOWNLOAD_TIMEOUT)
-                source = replace(source, worker=self._worker, labels=self._settings.labels)
+                source = replace(source, worker=self.worker, labels=self._settings.labels)
                 version.runners, version.admitted = runners_for(self._settings, source, self.project), True
                 self.tidy()
             return version.runners

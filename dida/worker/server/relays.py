@@ -90,7 +90,7 @@ class Relays:
         stamps: dict[str, object] = {text.path: text.stamp for text in texts}
         if stamps != self._folder_stamps:
             self._folder_stamps = stamps
-            source = CodeSource(self._folder.path, search_path=search_path(None), worker=self._bundles._worker)
+            source = CodeSource(self._folder.path, search_path=search_path(None), worker=self._bundles.worker)
             uses_sql = any(b"sql" in text.content and USES_SQL.search(text.content) for text in texts)
             self._folder_source = source if uses_sql else None
         return self._folder_source
