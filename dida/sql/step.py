@@ -15,7 +15,7 @@ from enum import Enum, auto
 from hashlib import sha256
 from random import Random
 from threading import Event
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from dida.errors import NonRetryable
 from dida.functions.context import link_of_context
@@ -142,7 +142,7 @@ class StepTransaction:
         except (Stop, ExceptionGroup) as raised:
             if not (self._step.can_stop and all(isinstance(each, Stop) for each in leaves(raised))):
                 raise
-            value = leaves(raised)[0]
+            value = cast(Stop, leaves(raised)[0])
             stored = {"stop": self._step.checked(value.output)}
         finally:
             sql_body.reset(token)
