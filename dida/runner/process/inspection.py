@@ -149,6 +149,7 @@ def _inspect(
         operators=operators,
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
         flows=tuple(folder.flows(operators)),
+        sql_steps=folder.sql_steps(operators),
         pooled=folder.pooled(operators),
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},
