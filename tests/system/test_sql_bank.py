@@ -7,6 +7,7 @@ killed while a proxy withholds the reply to one of their commits, and the other 
 import shutil
 import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import ExitStack
 
@@ -21,6 +22,8 @@ pytestmark = pytest.mark.system
 ACCOUNTS = 50
 CLOSED_ACCOUNT = 0
 CUT_SHARE = 0.02
+OUTAGE_SECONDS = 1
+"""PostgreSQL stays down for longer than one attempt keeps reconnecting."""
 WEB = ("web1", "web2")
 WORKERS = ("w1", "w2")
 VICTIMS = ["web1", "w1", "leader", "web2", "w2", "postgres"]
@@ -112,6 +115,7 @@ class Bank:
         self.allow(quota)
         if victim == "postgres":
             self.postgres.kill()
+            time.sleep(OUTAGE_SECONDS)
             self.postgres.start()
             self.connection = self.connect()
         else:
