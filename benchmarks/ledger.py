@@ -46,14 +46,15 @@ def _drain(system: Chains, to: int = 0) -> None:
 
     def drained() -> bool:
         time.sleep(0.02)
-        return _depth(system) <= to
+        return queue_depth(system) <= to
 
     until("the queue is drained", drained, 300)
     if failed := object_of(ask(system.port, "status"))["failed"]:
         raise LoadFailed(f"{failed} runs have failed")
 
 
-def _depth(system: Chains) -> int:
+def queue_depth(system: Chains) -> int:
+    """Return the number of queued and running runs."""
     (queue,) = object_of(ask(system.port, "queues"))["queues"]
     return int(queue["queued"] + queue["running"])
 
@@ -137,7 +138,7 @@ def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
     _drain(system, depth - count)
     ask(system.port, "queue pause default")
     until("no job is running", lambda: not object_of(ask(system.port, "queues"))["queues"][0]["running"])
-    finished = depth - _depth(system)
+    finished = depth - queue_depth(system)
     _submit(system, JOB, finished)
     return 1000 * (cpu_of(system) - before) / finished
 

@@ -30,6 +30,7 @@ from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident,
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.runners import pool, runners
 from benchmarks.secured import tls
+from benchmarks.sql import sql
 from benchmarks.steps import steps
 from benchmarks.transactions import transactions
 from tools.harness.netcat import Netcat
@@ -363,6 +364,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "pool": pool,
     "celery": celery,
     "cost": cost,
+    "sql": sql,
     "live": live,
     "history": history,
     "backup": backup,
