@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.postgres import Postgres
 from tools.harness.commit_cutter import CommitCutter
+from tools.harness.netcat import object_of
 from tools.harness.nodes import ROOT, environment, until
 from tools.harness.systems import DurableSystem
 
@@ -129,6 +130,11 @@ class Bank:
             return False
         return not self.system.nodes[leader].status()["going_on"] and self.count("dida_outbox") == rows
 
+    def unexpected_failures(self):
+        """Return the runs that have failed for another reason than a closed account."""
+        reply = self.system.nodes[self.system.leader()].ask('runs {"state": "failed"}')
+        return [run for run in object_of(reply)["runs"] if "is closed" not in str(run)]
+
     def audit(self):
         """Return the entries that are missing, those that are repeated, and those without a committed request."""
         expected = Counter()
@@ -160,6 +166,7 @@ def test_each_committed_request_takes_effect_once(tmp_path, transfers, victims, 
         bank = Bank(stack, tmp_path, protected=True, storage=storage)
         bank.run(transfers, victims)
         assert bank.audit() == ([], [], [])
+        assert bank.unexpected_failures() == []
         booked = "SELECT coalesce(sum(cents), 0) FROM bank_entry WHERE account = bank_account.id"
         assert bank.count(f"bank_account WHERE balance <> ({booked})") == 0
 
