@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from benchmarks.ledger import at_least, at_most, in_turns_row, job_rate, queue_d
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import Chains, cpu_seconds, resident
 from benchmarks.report import Beside, Figure, Row
+from dida.adapters import RELAY_MODULE
 from tools.harness.databases import PostgreSQL
 from tools.harness.nodes import environment, until
 from tools.harness.systems import DurableSystem
@@ -56,6 +58,12 @@ class Site:
             raise LoadFailed(done.stderr.strip().rpartition("\n")[2])
         return json.loads(done.stdout)
 
+    def relay_pid(self) -> int | None:
+        """Return the id of the worker's relay process, if it has started."""
+        worker = self.system.nodes["w1"].pid
+        children = Path(f"/proc/{worker}/task/{worker}/children").read_text().split()
+        return next((int(pid) for pid in children if RELAY_MODULE in Path(f"/proc/{pid}/cmdline").read_text()), None)
+
     def pause(self) -> None:
         """Pause the default queue, so that runs are only stored."""
         reply = self.system.nodes["sc1"].ask("queue pause default")
@@ -85,27 +93,31 @@ def _site() -> Iterator[Site]:
 
 
 def _relay_backlog(count: int) -> tuple[Figure, Figure]:
-    """Return the CPU that the worker and PostgreSQL spend on a row, and the peak memory of the worker and runners."""
+    """Return the CPU that the relay and PostgreSQL spend on a row, and the relay's peak memory."""
 
     def cpu() -> float:
-        return cpu_seconds(worker.pid) + cpu_seconds(postmaster)
+        return cpu_seconds(relay) + cpu_seconds(postmaster)
 
     def is_relayed() -> bool:
-        memory.append(sum(map(resident, pids)))
+        memory.append(resident(relay))
         return queue_depth(site.chains) >= count
 
-    with _site() as site:
+    def is_filled() -> bool:
+        return filling.done() or bool(gate.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
+
+    with _site() as site, ThreadPoolExecutor(1) as pool:
         site.pause()
-        worker = site.system.nodes["w1"]
+        relay = until("the relay has started", site.relay_pid)
         postmaster = int((site.postgres.folder / "data/postmaster.pid").read_text().split()[0])
-        pids = [worker.pid, *(runner["pid"] for runner in worker.status()["runners"])]
         memory: list[int] = []
-        site.call("fill", count)
-        cpu_before, sent_before = cpu(), queue_depth(site.chains)
-        if sent_before == count:
-            raise LoadFailed(f"{count} rows are too few to measure: raise --backlog")
+        with site.postgres.connect() as gate:
+            gate.execute("SELECT pg_advisory_lock(1)")
+            filling = pool.submit(site.call, "fill_behind_lock", count, 1)
+            until("the rows are ready to commit", is_filled, TIMEOUT_SECONDS)
+            before = cpu()
+        filling.result()
         until("the backlog is relayed", is_relayed, TIMEOUT_SECONDS)
-        return Figure(1e6 * (cpu() - cpu_before) / (count - sent_before), "µs"), Figure(max(memory) / 2**20, "MiB")
+        return Figure(1e6 * (cpu() - before) / count, "µs"), Figure(max(memory) / 2**20, "MiB")
 
 
 def sql(bench: Bench) -> Iterator[Row]:

@@ -72,6 +72,14 @@ def fill(count):
         db.submit(empty, number)
 
 
+@transaction.atomic
+def fill_behind_lock(count, lock):
+    """Put rows into the outbox, and commit them once that advisory lock is free."""
+    fill(count)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(%s)", [lock])
+
+
 def wait_until_sent():
     """Return once the outbox has no unsent row."""
     deadline = time.monotonic() + TIMEOUT
