@@ -364,6 +364,7 @@ class Jobs:
             return
         if not job.settling:
             self.postponed.reschedule(job, 0.0, "was cancelled")
+        job.cancelling = True
         settlement.begin(job, job.pending_failure)
         self.table.put(job)
 

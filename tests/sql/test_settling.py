@@ -191,3 +191,16 @@ def test_a_soft_time_limit_counts_only_before_the_commit(bank, send, commits):
 def test_a_run_with_an_sql_step_is_durable(bank):
     assert bank.d.submit(dida.operator(bank.function()), 5).result().output == "5"
     assert bank.state == ("done", 1)
+
+
+@once
+def test_a_cancellation_is_not_lost_while_a_failure_waits_for_the_database(bank):
+    bank.fault(True, bank.go_down, raising(ValueError("no")))
+    credit = dida.operator(bank.function())
+    bank.d.run("5", [credit, credit])
+    bank.d.advance(3)
+    assert bank.state == ("waiting", 1)
+    bank.cancel()
+    bank.is_down = False
+    bank.d.advance(6)
+    assert bank.state == ("cancelled", 1)
