@@ -39,8 +39,11 @@ _durable_options = attrgetter(*(option.member for option in sent(RunOptions).val
 MAX_SUMMARY = 200
 SENT_BY = "sent-by/"
 """An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
-OUTBOX_KEY = "dida-outbox/"
-"""The prefix of an outbox row's idempotency key. The id of its run follows from the key alone."""
+OUTBOX_KEY = "dida-outbox-5c1e9a7f/"
+"""The prefix of an outbox row's idempotency key. The id of its run follows from the key alone.
+
+The arbitrary digits keep it apart from the keys that applications already use.
+"""
 OUTBOX_SUFFIX = "sql"
 """The end of that id. No other kind of id has the same length."""
 TASK_ID = "task_id"

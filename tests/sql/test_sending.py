@@ -8,7 +8,7 @@ import dida
 from dida.client.conversation import Conversation
 from dida.client.lowlevel import ask_leader
 from dida.client.sync import Client
-from dida.errors import BadRequest, InvalidValue, NoSuchRun, TimedOut, UserError
+from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun, TimedOut, UserError
 from dida.protocols.clock import time_of_day
 from dida.sql.envelope import Envelope
 from dida.sql.sender import envelope_for
@@ -136,3 +136,11 @@ def test_a_client_waits_for_an_unsent_row_but_not_for_ever(dida_client, monkeypa
         run.value()
     monkeypatch.setattr(system, "pause", relay)
     assert run.value() == 3
+
+
+def test_a_key_from_the_applications_own_outbox_is_an_ordinary_key():
+    with local_client() as client:
+        keyed = client.options(durable=True, key="dida-outbox/" + "0" * 32)
+        assert keyed.submit(length, "a").id == keyed.submit(length, "a").id
+        with pytest.raises(IdInUse):
+            keyed.submit(length, "b")
