@@ -46,5 +46,4 @@ class Receipt(models.Model):  # type: ignore[misc]
         default_permissions = ()
         indexes = [
             models.Index(fields=["created_at"], name="dida_receipts_created"),
-            models.Index(fields=["run_id"], name="dida_receipts_run"),
         ]

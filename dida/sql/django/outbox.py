@@ -11,6 +11,7 @@ from dida.sql import registry
 from dida.sql.django.database import Django
 from dida.sql.django.sending import outside_event_loop
 from dida.sql.envelope import Envelope
+from dida.sql.schema import OUTBOX
 from dida.wire.runs import Run
 
 
@@ -39,4 +40,4 @@ def unsent_request(run: str, configured: Django | None) -> Run | None:
 
 
 def _unsent_rows(db: Django, run: str) -> list[tuple[str, ...]]:
-    return db.current().rows("SELECT request FROM dida_outbox WHERE run_id = :run AND sent_at IS NULL", run=run)
+    return db.current().rows(f"SELECT request FROM {OUTBOX} WHERE run_id = :run AND sent_at IS NULL", run=run)

@@ -59,7 +59,7 @@ def _relay_in_test(db: Database, envelope: Envelope) -> None:
         own = connections[db.name]
         if own.needs_rollback or (own is not connection and connection.in_atomic_block):
             return None
-        return bool(db.current().rows("SELECT 1 FROM dida_outbox WHERE run_id = :run", run=envelope.run_id))
+        return bool(db.current().rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id = :run", run=envelope.run_id))
 
     relay = hand_to_test(envelope, lambda: outside_event_loop(exists))
     if not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):

@@ -50,7 +50,6 @@ def tables(metadata: MetaData) -> tuple[Table, Table]:
             Column("created_at", Double),
             Column("expires_at", Double),
             Index("dida_receipts_created", "created_at"),
-            Index("dida_receipts_run", "run_id"),
             schema=BLANK_SCHEMA,
         )
     return metadata.tables[OUTBOX], metadata.tables[RECEIPTS]

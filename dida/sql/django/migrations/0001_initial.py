@@ -49,7 +49,6 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 "default_permissions": (),
                 "indexes": [
                     models.Index(fields=["created_at"], name="dida_receipts_created"),
-                    models.Index(fields=["run_id"], name="dida_receipts_run"),
                 ],
             },
         ),
