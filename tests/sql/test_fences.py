@@ -1,0 +1,88 @@
+"""The rules that keep an overtaken or interrupted attempt from committing."""
+
+import pytest
+
+import dida
+from dida.functions.context import link_of_context
+from dida.functions.fences import Interrupted, SqlAttempt
+from dida.functions.link import StepLink
+from dida.functions.state import finish
+from dida.ledger.rows import Doubt, Job
+from dida.ledger.settlement import record_doubt
+from dida.sql.receipts import Receipt, Row, Taken
+from dida.testing import local_client, run_chain
+from dida.wire.live import ROLLED_BACK
+
+LOW, HIGH = "0/0/1/", "99/0/1/"
+once = pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
+blocking_orms = pytest.mark.parametrize("orm", ["django", "sqlalchemy"])
+
+
+@pytest.fixture
+def receipt(db, monkeypatch):
+    """The row that all steps of the test use."""
+    monkeypatch.setattr("dida.functions.context.BaseContext.idempotency_key", "step")
+    return Receipt(db, "step", "run")
+
+
+def pay() -> None: ...
+
+
+@once
+def test_an_attempt_does_not_pass_a_higher_fence(db, receipt):
+    receipt.fence(HIGH)
+    with local_client() as client:
+        run = client.submit(dida.operator(db.transaction(pay)))
+        client.advance(2)
+        assert run.status()["phase"] == "waiting"
+    assert receipt.read() == Row(fence=HIGH)
+
+
+@blocking_orms
+def test_a_fence_only_rises(receipt):
+    for rank in (LOW, HIGH, LOW):
+        assert receipt.fence(rank) is None
+    assert receipt.read() == Row(fence=HIGH)
+
+
+@blocking_orms
+def test_a_fence_that_has_changed_since_it_was_read_is_not_replaced(db, receipt):
+    receipt.fence(HIGH)
+    with pytest.raises(Taken), db.begin() as connection:
+        receipt.claim(connection, Row("digest", "result"), Row(fence=LOW), None)
+
+
+@once
+def test_the_receipt_of_another_operator_is_refused(db, receipt):
+    run_chain(dida.operator(db.transaction(pay)))
+    with pytest.raises(dida.NonRetryable, match="another operator or input"):
+        run_chain(dida.operator(db.transaction(pay), name="refund"))
+
+
+@once
+def test_an_attempt_that_is_interrupted_in_its_body_rolls_back(db, receipt):
+    def overrun(ctx) -> None:
+        link_of_context(ctx).is_interrupted = True
+
+    with pytest.raises(Interrupted):
+        run_chain(dida.operator(db.transaction(overrun)))
+    assert receipt.read() is None
+
+
+def test_an_error_after_commit_was_sent_gives_way_to_the_receipt():
+    attempt = SqlAttempt(StepLink(), record=None, new_token=str)
+
+    async def transact():
+        attempt.before_commit()
+        raise ConnectionError
+
+    async def fence(rank):
+        return "stored"
+
+    assert finish(attempt.run(transact, fence)) == "stored"
+
+
+def test_a_late_report_of_a_rollback_does_not_lift_a_newer_doubt():
+    job = Job("run", "", ("pay",), doubt=Doubt("new"))
+    record_doubt(job, ROLLED_BACK, "old")
+    assert job.doubt == Doubt("new")
