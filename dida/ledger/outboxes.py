@@ -41,16 +41,18 @@ class Outboxes:
         """The names of the databases."""
         return sorted(self._heard)
 
-    def on_report(self, report: ReportOutbox, now: float) -> None:
-        """Take note of a report. Raises BadRequest if there are too many outboxes."""
-        name, system = report.database, identity.name_of(self._table)
+    def on_report(self, report: ReportOutbox, now: float) -> str:
+        """Take note of a report, and return its outbox's name. Raises BadRequest if there are too many outboxes."""
+        system = identity.name_of(self._table)
         for row in list(self._table[KnownOutbox].values()):
             if row.system != system:  # The databases of a recovered or copied system may have other names.
                 self._forget(row.id)
+        name = self._name_for(report)
         if name not in self._heard and len(self._heard) >= MAX_OUTBOXES:
             raise BadRequest(f"a system can have at most {MAX_OUTBOXES} outboxes: use fewer databases")
-        if system and name not in self._table[KnownOutbox]:
-            self._table.put(KnownOutbox(name, system))
+        known = self._table[KnownOutbox].get(name)
+        if system and (known is None or report.token not in ("", known.token)):
+            self._table.put(KnownOutbox(name, system, report.token, report.location))
         self._heard[name] = now
         others = [
             (relay, (time, other))
@@ -58,6 +60,17 @@ class Outboxes:
             if relay != report.relay and now - time < REPORT_LIFETIME
         ]
         self._reports[name] = dict(others[1 - MAX_REPORTS :]) | {report.relay: (now, report)}
+        return name
+
+    def _name_for(self, report: ReportOutbox) -> str:
+        """Number the databases that share a name. A moved one keeps its token, and a recreated one its location."""
+        known = self._table[KnownOutbox]
+        names = [report.database, *(f"{report.database}-{number + 2}" for number in range(MAX_OUTBOXES))]
+        rows = [known[name] for name in names if name in known]
+        same = [row for row in rows if report.token and row.token == report.token]
+        same += [row for row in rows if row.location == report.location]
+        same += [row for row in rows if row.id == report.database and not (row.token and report.token)]
+        return same[0].id if same else next(name for name in names if name not in known)
 
     def tick(self, now: float, has_workers: bool) -> None:
         """Forget the outboxes that the application no longer has."""

@@ -453,6 +453,9 @@ class KnownOutbox(Row, eq=False):
 
     system: str
     """The name that this system had then."""
+    token: str = ""
+    location: str = ""
+    """These two tell databases of one name apart. See `ReportOutbox`."""
 
 
 TAGS: dict[type[Row], str] = {

@@ -94,7 +94,7 @@ class OutboxControl:
         ledger = self._election.ledger()
         if ledger.environment.supports(5) or identity.name_of(ledger.table):
             identity.establish(ledger.table, self._machine.context.me.id, self._home or "", self._new_name())
-        ledger.outboxes.on_report(report, self._now())
+        name = ledger.outboxes.on_report(report, self._now())
         system = identity.name_of(ledger.table)
         if self._committed != (ledger.term, system):  # A failover must not lose a name that an owner row has.
             await self._driver.run(self._machine.requests.committed(report, Ok()))
@@ -104,7 +104,7 @@ class OutboxControl:
         commands = {}
         if system and report.backlog is not None:
             for id, pending in self._pending.items():
-                if pending.database == report.database and pending.relay in ("", report.relay):
+                if pending.database == name and pending.relay in ("", report.relay):
                     pending.relay = report.relay
                     commands[id] = pending.command
         return Ok((), to_builtins(Instructions(system, commands)))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+from secrets import token_hex
+
 from dida.ledger.identity import foreign_owner, succeeds
 from dida.sql.database import Connection, Database
 from dida.sql.errors import Failure
-from dida.sql.schema import OUTBOX, OWNER_KEY, RECEIPTS
+from dida.sql.schema import IDENTITY_KEY, OUTBOX, OWNER_KEY, RECEIPTS
 from dida.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
 
 _UNSENT = f"FROM {OUTBOX} WHERE sent_at IS NULL"
@@ -13,19 +16,29 @@ _UNSENT = f"FROM {OUTBOX} WHERE sent_at IS NULL"
 
 def claim(db: Database, system: str) -> str:
     """Return the outbox's owner. If it has none, `system` becomes the owner, unless that is empty."""
-    owner = db.run(_owner)
-    if owner or not system:
-        return owner
+    return _first_value(db, OWNER_KEY, system)
+
+
+def token_of(db: Database) -> str:
+    """Return the random text that identifies a database. The first call stores it."""
+    return _first_value(db, IDENTITY_KEY, token_hex(8))
+
+
+def _first_value(db: Database, key: str, value: str) -> str:
+    read = partial(_value, key=key)
+    found = db.run(read)
+    if found or not value:
+        return found
     try:
-        db.run(lambda connection: connection.insert(RECEIPTS, step_key=OWNER_KEY, result=system))
+        db.run(lambda connection: connection.insert(RECEIPTS, step_key=key, result=value))
     except Exception as error:
         if db.failure(error) is not Failure.DUPLICATE:
             raise
-    return db.run(_owner)
+    return db.run(read)
 
 
-def _owner(connection: Connection) -> str:
-    rows = connection.rows(f"SELECT result FROM {RECEIPTS} WHERE step_key = :key", key=OWNER_KEY)
+def _value(connection: Connection, key: str) -> str:
+    rows = connection.rows(f"SELECT result FROM {RECEIPTS} WHERE step_key = :key", key=key)
     return (rows[0][0] or "unknown")[:MAX_TEXT] if rows else ""
 
 
@@ -52,7 +65,7 @@ def execute(db: Database, system: str, command: Command) -> CommandResult:
 
     def work(connection: Connection) -> CommandResult:
         connection.execute(f"UPDATE {RECEIPTS} SET result = result WHERE step_key = :key", key=OWNER_KEY)
-        owner = _owner(connection)
+        owner = _value(connection, OWNER_KEY)
         is_adoption = command.action in ("adopt-send", "adopt-discard")
         if owner == system:  # A repeated adoption must not discard this system's own rows.
             return CommandResult(0 if is_adoption else _apply(connection, command))

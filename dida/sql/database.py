@@ -80,6 +80,11 @@ class Database(ABC):
 
     @property
     @abstractmethod
+    def location(self) -> tuple[object, ...]:
+        """The host, port, database and user in the application's settings."""
+
+    @property
+    @abstractmethod
     def vendor(self) -> str:
         """`postgresql`, `mysql` (also for MariaDB) or `sqlite`."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from hashlib import sha256
 from math import inf
 from secrets import token_hex
 from typing import Any
@@ -34,6 +35,7 @@ class Oversight:
         self._ask = ask
         self._clock = clock
         self._id = token_hex(8)
+        self._token = self._location = ""
         self._next_report = -inf
         self._next_count = -inf
         self._backlog = Backlog()
@@ -57,7 +59,10 @@ class Oversight:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it
             backlog, problem = None, self._db.explain(error)
-        reply = self._ask(ReportOutbox(self._db.name, self._id, backlog, problem[:MAX_TEXT], self._results))
+        report = ReportOutbox(
+            self._db.name, self._id, backlog, problem[:MAX_TEXT], self._results, self._token, self._location
+        )
+        reply = self._ask(report)
         instructions = decoding.convert(reply, Instructions)
         if instructions.system != self.system:  # The commands come again, once an outbox without an owner is claimed.
             self.system = instructions.system
@@ -66,6 +71,8 @@ class Oversight:
         return bool(self._results)
 
     def _inspect(self) -> Backlog:
+        self._location = sha256(ascii(self._db.location).encode()).hexdigest()[:16]
+        self._token = administration.token_of(self._db)
         owner = administration.claim(self._db, self.system)
         began = self._clock()
         if began >= self._next_count:

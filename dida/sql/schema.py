@@ -8,6 +8,8 @@ OUTBOX = "dida_outbox"
 RECEIPTS = "dida_receipts"
 
 OWNER_KEY = "dida:owner"
+IDENTITY_KEY = "dida:identity"
+"""A row like the owner's, whose random value tells this database from others of the same name."""
 LEASE_KEY = "dida:lease"
 
 MAX_KEY_LENGTH = 255

@@ -73,6 +73,10 @@ class ReportOutbox(Request, frozen=True):
     """None if the relay cannot read the database."""
     problem: Text = ""
     results: Annotated[dict[Name, CommandResult], Meta(max_length=100)] = {}
+    token: Text = ""
+    """A random text that is stored in the database. It is empty until the relay has read it."""
+    location: Text = ""
+    """A digest of the database's address."""
 
 
 class ListOutboxes(Request, frozen=True):

@@ -95,3 +95,16 @@ def test_a_recovered_system_does_not_miss_a_database_that_was_restored_under_ano
     assert outboxes.names == ["shop"]
     outboxes.on_report(ReportOutbox("shop_restored", "relay1", Backlog("live")), 0)
     assert outboxes.names == ["shop_restored"]
+
+
+def test_databases_with_one_name_are_told_apart(table):
+    def report(token, location, unsent=0):
+        backlog = Backlog("live", unsent, oldest_wait=60)
+        return outboxes.on_report(ReportOutbox("default", location, backlog, token=token, location=location), 0)
+
+    outboxes = Outboxes(table, 0)
+    assert [report("shop", "a", unsent=1), report("blog", "b")] == ["default", "default-2"]
+    assert [len(each["problems"]) for each in outboxes.listing(0)["outboxes"]] == [1, 0]
+    outboxes = Outboxes(reloaded(table), 0)
+    assert report("blog", "moved") == report("", "b") == report("recreated", "b") == "default-2"
+    assert outboxes.names == ["default", "default-2"]

@@ -71,3 +71,5 @@ def test_only_the_relays_of_the_owner_may_send(db):
     assert (staging.check_in(), live.check_in()) == (True, False)
     assert reports[-1].results == {"c1": CommandResult(2, adopted=True)}
     assert reports[-1].backlog.owner == "staging"
+    assert len({(report.token, report.location) for report in reports}) == 1
+    assert all((reports[0].token, reports[0].location))

@@ -40,6 +40,10 @@ class Django(Database):
         return hash(self.alias)
 
     @property
+    def location(self) -> tuple[object, ...]:
+        return tuple(self._connection.settings_dict.get(key) for key in ("HOST", "PORT", "NAME", "USER"))
+
+    @property
     def name(self) -> str:
         return self.alias
 

@@ -60,6 +60,11 @@ class SQLAlchemy(Database):
         return hash(self._factory)
 
     @property
+    def location(self) -> tuple[object, ...]:
+        url = _bind_of(self._factory()).engine.url
+        return url.host, url.port, url.database, url.username
+
+    @property
     def name(self) -> str:
         name = self._database_name()
         alike = [
