@@ -55,6 +55,7 @@ def epilogue_for(app: Any) -> Definition:
 
     definition = vars(epilogue)["__dida__"] = Definition(epilogue, {"retries": 100, "timeout": 600})
     definition.name = EPILOGUE
+    definition.reads_ending = True
     return definition
 
 
@@ -67,6 +68,8 @@ def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> Non
 
 class TaskDefinition(Definition):
     """A task's own failures are final. Its `retries` are for a lost process, which the next attempt deals with."""
+
+    reads_ending = True
 
     def __init__(self, task: Any) -> None:
         isolation = "pool" if worker_of(task.app).pool_cls == "prefork" else "thread"

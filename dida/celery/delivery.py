@@ -47,7 +47,7 @@ from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
 from dida.functions.fences import Interrupted
 from dida.functions.large import stored
-from dida.functions.retry import Continue
+from dida.functions.retry import NO_DECORATOR, Continue, Unsettled
 from dida.functions.sql_step import current_step
 from dida.functions.state import finish
 from dida.protocols.clock import monotonic
@@ -135,6 +135,8 @@ class Delivery:
         """Return True if an earlier attempt has committed the task's SQL, which outranks a timeout, loss or expiry."""
         sql = link_of_context(self._context).sql_attempt
         if sql is None:
+            if link_of_context(self._context).is_settling:  # it has no decision, so it is in doubt
+                raise Unsettled(NO_DECORATOR)
             return False
         step: Any = current_step.get()
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, get_type_hints
@@ -18,6 +19,7 @@ from dida.errors import InvalidValue
 from dida.functions.context import Context
 from dida.functions.decisions import Decision
 from dida.functions.encoding import Codec, codec
+from dida.functions.retry import Unsettled
 from dida.functions.sql_step import SqlStep, sql_body
 
 MUST_RAISE = "{} has @db.transaction, so it cannot both commit and retry: write raise self.retry(), which rolls back"
@@ -27,8 +29,19 @@ NO_REPLACE = "{} has @db.transaction, so it cannot replace itself: use a chain, 
 def prepare_task(task: Any) -> None:
     """Let a task run again after any loss, and refuse the endings that a receipt cannot record."""
     task.acks_late = task.reject_on_worker_lost = True
-    task.retry = _refusing(task, "retry", MUST_RAISE, _does_not_throw)
+    task.retry = _unless_unsettled(_refusing(task, "retry", MUST_RAISE, _does_not_throw))
     task.replace = _refusing(task, "replace", NO_REPLACE, lambda *args, **kwargs: True)
+
+
+def _unless_unsettled(retry: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep `autoretry_for`, or a decorator like it, from spending a retry on a wait for the database."""
+
+    def method(*args: Any, **kwargs: Any) -> Any:
+        if isinstance(problem := sys.exception(), Unsettled):
+            raise problem
+        return retry(*args, **kwargs)
+
+    return method
 
 
 def _does_not_throw(

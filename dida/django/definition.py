@@ -26,6 +26,7 @@ from dida.functions.encoding import codec
 from dida.functions.large import has_store, loaded
 from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
+from dida.wire.live import UNSETTLED
 
 
 class TaskDefinition(Definition):
@@ -154,7 +155,7 @@ class _Signals:
         try:
             yield
         except BaseException as problem:
-            if running.result is not None and not link_of_context(context).aborted:
+            if running.result is not None and not _is_reported_later(context):
                 _finished(running, problem)
             raise
         _finished(running, None)
@@ -165,13 +166,15 @@ class _Signals:
         try:
             yield
         except BaseException as problem:
-            if running.result is not None and not link_of_context(context).aborted:
+            if running.result is not None and not _is_reported_later(context):
                 await sync_to_async(_finished)(running, problem)
             raise
         await sync_to_async(_finished)(running, None)
 
     def on_abort(self, context: BaseContext, error: Exception) -> None:
         """The hook for an attempt that hangs or has lost its process."""
+        if UNSETTLED in str(error):  # the attempt that settles the step reports its ending
+            return
         link = link_of_context(context)
         text = loaded(link.blobs, link.previous_output) if context.position else context.input
         call = self._signature.bind(text, link.form).values["call"]
@@ -179,6 +182,13 @@ class _Signals:
             raise error
         except Exception:  # noqa: BLE001
             _finished(_Running(self._signature.result_of(call, context)), error)
+
+
+def _is_reported_later(context: BaseContext) -> bool:
+    """Return True if a failure is left to the abort hook, or to the attempt that looks for the task's SQL receipt."""
+    link = link_of_context(context)
+    sql = link.sql_attempt
+    return link.aborted or (link.identity is not None and sql is not None and sql.may_have_committed)
 
 
 def _started(result: Any) -> None:

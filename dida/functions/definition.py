@@ -16,6 +16,7 @@ from dida.adapters import ADAPTERS
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
+from dida.functions.hidden_marks import refuse_hidden_mark
 from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
@@ -115,6 +116,8 @@ class Definition:
     """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
 
     is_flow = False
+    reads_ending = False
+    """True for an adapter's operator, which acts on `StepLink.ending` itself."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
@@ -127,6 +130,8 @@ class Definition:
         self.atomic = bool(self.options.get("atomic"))
         self.sql: Any = getattr(function, MARK, None)
         """The mark of `@db.transaction` if this is an SQL step, and otherwise None."""
+        if self.sql is None and not self.is_flow:
+            refuse_hidden_mark(function)
         if self.sql is not None and (self.atomic or self.is_flow or self.options.get("loop") == "twisted"):
             kind = "be a flow" if self.is_flow else "be atomic" if self.atomic else 'have loop="twisted"'
             raise TypeError(f"{self.name} has @db.transaction, so it cannot {kind}: give its SQL a step of its own")

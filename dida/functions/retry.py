@@ -9,6 +9,8 @@ from dida.wire.options import MAX_DELAY
 from dida.wire.runs import Continuation
 from dida.wire.settings import Duration, seconds_of
 
+NO_DECORATOR = "the function is no longer an SQL step: restore @db.transaction until this run has ended"
+
 
 class Retry(Exception):
     """Raise it in a step to get another attempt later. It does not count against ``retries``.

@@ -12,6 +12,7 @@ import os
 import traceback
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
 from inspect import iscoroutine
@@ -28,11 +29,14 @@ from dida.functions.call import AsyncFunctionCall, FunctionCall
 from dida.functions.context import AsyncContext, Context
 from dida.functions.definition import Definition, Stop
 from dida.functions.exception_groups import drop_tracebacks
+from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import StepLink
 from dida.functions.middleware import run_inside, run_inside_async
+from dida.functions.retry import NO_DECORATOR, Unsettled
+from dida.functions.state import finish
 from dida.protocols import tracing
-from dida.protocols.clock import monotonic
+from dida.protocols.clock import monotonic, sleep
 from dida.runner import messages as m
 from dida.runner.failures import UnawaitedCalls, failure_of
 from dida.runner.policy import Operator
@@ -40,6 +44,7 @@ from dida.runner.printing import Printed
 from dida.runner.process.children import end_forked_child
 from dida.runner.programs import Programs
 from dida.runner.storage import BlockingCalls, StorageCalls
+from dida.wire.live import UNSETTLED
 
 MAX_GATHERED = 256 * 1024
 """The characters of emitted items beyond which a message takes no further one."""
@@ -199,6 +204,8 @@ class Attempt:
     def _call_operator(self, operator: Operator, storage: StorageCalls, input: str, previous_output: str) -> Any:
         """Return what the operator returns, which is a coroutine for an `async def`."""
         target, meta = operator.target, self.start.meta
+        if self._link.is_settling and not (isinstance(target, Definition) and (target.sql or target.reads_ending)):
+            raise Unsettled(NO_DECORATOR)
         if not isinstance(target, Definition):
             instance = target()
             instance.configure_storage(storage)
@@ -236,6 +243,11 @@ class Attempt:
             return self.fail(problem)
         self._link.ended = True
         self._link.previous_output = self.start.previous_output
+        has_committed = self._has_committed(operator, self._context(Context, storage), wait)
+        if has_committed:
+            return self._done("")
+        if has_committed is None:
+            text += f" ({UNSETTLED})"
         for hook in operator.hooks.on_abort:
             try:
                 with operator.hooks.around_abort():
@@ -244,6 +256,27 @@ class Attempt:
             except BaseException:  # noqa: BLE001 - the other hooks must hear of it all the same
                 traceback.print_exc()
         return self._done("")
+
+    def _has_committed(
+        self, operator: Operator, context: Context, wait: Callable[[Coroutine[Any, Any, Any]], object]
+    ) -> bool | None:
+        """Return whether an aborted step has an SQL receipt, or None if half of the hooks' time does not tell."""
+        target = operator.target
+        if not isinstance(target, Definition) or target.sql is None:
+            return False
+        result = None
+
+        async def look() -> None:
+            nonlocal result
+            result = await target.sql.fence(context, NO_RANK)  # it waits for a COMMIT, and holds no attempt back
+
+        deadline = monotonic() + self.start.timeout / 2
+        while monotonic() < deadline:
+            with suppress(Exception), operator.hooks.around_abort():
+                (wait if operator.policy.asynchronous else finish)(look())
+                return result is not None
+            sleep(0.5)
+        return None
 
     # --- the end ----------------------------------------------------------------------------------
 
