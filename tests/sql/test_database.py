@@ -151,6 +151,23 @@ def test_the_listeners_of_the_engine_see_every_statement(site, db):
     assert seen == ["SELECT 7"]
 
 
+@on_postgresql
+@pytest.mark.parametrize("orm", ["async"])
+def test_a_connection_is_refused_outside_its_event_loop(site, db):
+    def select():
+        with db.begin() as connection:
+            return connection.rows("SELECT 1")
+
+    async def share_a_connection():
+        async with site.engine.begin() as connection:
+            site.sessions.configure(bind=connection, join_transaction_mode="create_savepoint")
+            with pytest.raises(UserError, match="bind the sessions to an engine"):
+                db.rows("SELECT 1")
+            assert await db.call_async(select) == [(1,)]
+
+    site.run(share_a_connection())
+
+
 def test_sessions_without_transactions_are_refused():
     engine = sqlalchemy.create_engine("sqlite://", isolation_level="AUTOCOMMIT", poolclass=sqlalchemy.NullPool)
     with pytest.raises(TypeError, match="takes a sessionmaker"):

@@ -127,6 +127,7 @@ class SQLAlchemy(Database):
         session = self._factory()
         bind = _bind_of(session)
         if not isinstance(bind, Engine):  # a test has bound the sessions to its own connection
+            _check_loop(bind)
             return session
         pools = self._pools.get()
         pools.leave_parent(bind)
@@ -221,6 +222,19 @@ def _bind_of(session: Any) -> Any:
         return _blocking(session).get_bind()
     except exc.UnboundExecutionError:
         raise UserError("the sessionmaker has no engine: give it bind=engine when its module is imported") from None
+
+
+def _check_loop(connection: Any) -> None:
+    """Refuse a connection that its driver has tied to another event loop."""
+    driver = connection.dialect.driver
+    if driver not in ("asyncpg", "aiomysql"):
+        return
+    loop = getattr(connection.connection.driver_connection, "_loop", None)
+    if loop not in (None, asyncio.get_running_loop()):
+        raise UserError(
+            f"the sessions are bound to an {driver} connection of another event loop:"
+            " bind the sessions to an engine, and empty the tables after each test"
+        )
 
 
 def _connect(session: Session, isolation: str | None) -> None:
