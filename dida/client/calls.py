@@ -7,7 +7,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack
 
 from dida.client import live
-from dida.client.conversation import LOOK, Call, Conversation
+from dida.client.conversation import LOOK, Call, Conversation, check_outside_sql_step
 from dida.client.deployments import CodeDeployment
 from dida.client.driver import driven
 from dida.client.filters import RunFilters, deletion, filtered
@@ -61,6 +61,7 @@ def submit(
 
     if isinstance(target, list | tuple):
         raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
+    check_outside_sql_step()
     input, result = encode_call(target, args, kwargs)
     text = yield from talk.stored(input.text)
     run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form))

@@ -10,6 +10,7 @@ same id when its reply is lost. What one call has seen, the later ones see: runs
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -129,6 +130,16 @@ def check_options_known(reply: Ok) -> None:
     """Raise BadRequest if the scheduler has ignored a run option. A deadline or a name alone is no reason to fail."""
     if ignored := [name for name in reply.object.get("ignored", ()) if name in _SENT - {"application", "run_deadline"}]:
         raise BadRequest(f"the scheduler is too old for the option {ignored[0]}, and went on without it: upgrade it")
+
+
+def check_outside_sql_step() -> None:
+    """Raise UserError in the body of an SQL step, whose runs must go through the outbox."""
+    sql_step = sys.modules.get("dida.functions.sql_step")  # slow to import, and the CLI does without
+    if sql_step is not None and sql_step.sql_body.get() is not None:
+        raise UserError(
+            "a client cannot start a run in an SQL step, which may roll back or run again:"
+            " use db.submit, or a flow if you need the result"
+        )
 
 
 class Ask(Struct, frozen=True):
@@ -526,6 +537,7 @@ class Conversation:
         self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
+        check_outside_sql_step()
         input = yield from self.stored(input)
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
@@ -698,6 +710,7 @@ class Conversation:
         key: str | None = None,
     ) -> Call[Outcome]:
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
+        check_outside_sql_step()
         try:
             input = yield from self.stored(input)
             run = yield from self.start(self.request(input, operators, key, application, LOOK, deadline))

@@ -26,6 +26,8 @@ sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
 after_commit: ContextVar[Callable[[], None] | None] = ContextVar("after_sql_commit", default=None)
 """The host of tests sets this, so that a worker can die just after an SQL step's commit."""
+receipt_suffix: ContextVar[str] = ContextVar("receipt_suffix", default="")
+"""The host of tests adds this to the keys of receipts, since keyed and scheduled runs repeat their ids in each test."""
 
 
 class SqlStep:

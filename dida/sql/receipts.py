@@ -10,6 +10,7 @@ from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
 from dida.functions.fences import is_below
+from dida.functions.sql_step import receipt_suffix
 from dida.protocols.clock import time_of_day
 from dida.sql.errors import Failure
 from dida.sql.schema import RECEIPTS
@@ -55,7 +56,7 @@ class Receipt:
 
     def __init__(self, db: Database, key: str, run: str) -> None:
         self._db = db
-        self._key = key
+        self._key = key + receipt_suffix.get()
         self._run = run
 
     def claim(self, connection: Connection, row: Row, previous: Row | None, idle_seconds: float | None) -> None:
@@ -114,7 +115,7 @@ class Receipt:
 
 
 def delete_old_receipts(db: Database, kept: Callable[[list[str]], set[str]], now: float) -> Iterator[None]:
-    """Delete expired receipts and fences and yield after each batch. `kept` picks the runs that the ledger still has."""
+    """Delete expired receipts and fences and yield after each batch. `kept` picks the runs still in the ledger."""
     before = now - RETENTION_SECONDS
     last_time, last_key = 0.0, ""
     while rows := db.rows(

@@ -44,6 +44,7 @@ ROLLED_BACK = (
     "the transaction was rolled back before the function returned: let database errors propagate,"
     " or catch them outside a savepoint"
 )
+ENCLOSED = "the step runs inside another transaction, so {}: remove the one around @db.transaction"
 COMMITTED_EARLY = (
     "an earlier attempt committed in the middle of the function, so only part of its SQL may have taken effect:"
     " check the data, remove the COMMIT or the schema change, and start a new run"
@@ -81,6 +82,7 @@ class StepTransaction:
 
     def commit(self) -> str:
         """Return the result as the receipt has it."""
+        self._check_outermost()
         row = None
         for number in range(1, MAX_TRANSACTIONS + 1):
             self._phase = Phase.CLAIM
@@ -116,6 +118,14 @@ class StepTransaction:
         if isinstance(value, Stop):
             raise value
         return value
+
+    def _check_outermost(self) -> None:
+        """Inside another transaction, the step is only a savepoint. That is expected in a test alone."""
+        if after_commit.get() is not None or not self._db.in_transaction:
+            return
+        if self._isolation is not None:
+            raise NonRetryable(ENCLOSED.format("its isolation cannot be set"))
+        warn(ENCLOSED.format("it has no idle timeout and is not repeated after a conflict"))
 
     def _transact(self, fence: Row | None) -> str:
         if self._link.is_interrupted:

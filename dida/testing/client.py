@@ -90,7 +90,7 @@ class _Conversation(Conversation):
         self._system = system
 
     def new_id(self) -> str:
-        """Ids repeat from test to test, unless a database may still have the receipts of an earlier one."""
+        """Ids repeat from test to test, unless a database may still have the rows of an earlier one."""
         return (os.urandom(8).hex() if has_databases() else "") + super().new_id()
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
@@ -116,6 +116,7 @@ class LocalSystem(Driver):
     def __init__(self, folder: str) -> None:
         super().__init__((), Access())
         self.storage = MemoryStorage()
+        self.storage.receipt_suffix = f"/{os.urandom(8).hex()}"
         self._folder = folder
         self.catalog = LocalCatalog(folder)
         self.durable = LocalScheduler(self.catalog, self.storage)

@@ -20,7 +20,7 @@ from twisted.internet.defer import Deferred
 
 from dida.functions.large import may_block
 from dida.functions.resources import close_resources, open_resources
-from dida.functions.sql_step import after_commit
+from dida.functions.sql_step import after_commit, receipt_suffix
 from dida.runner import messages as m
 from dida.runner.attempt import Attempt
 from dida.runner.deferreds import run_on_reactor
@@ -43,6 +43,7 @@ class InTest:
         """It is called when a storage call has been made. What it returns is raised by that call and all later ones."""
         self.after_sql_commit: Callable[[], BaseException | None] = lambda: None
         """The same for the commit of an SQL step."""
+        self.receipt_suffix = ""
         self._operator = operator
         self._client = client
         self._lock = RLock()
@@ -56,6 +57,7 @@ class InTest:
         variables = copy_context()
         variables.run(may_block.set, True)
         variables.run(after_commit.set, self._on_sql_commit)
+        variables.run(receipt_suffix.set, self.receipt_suffix)
         self._connection = connection
         self._attempt = Attempt(start, self, connection.printed, variables, self._keep_error)
         if not self._operator.policy.asynchronous:

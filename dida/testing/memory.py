@@ -60,6 +60,7 @@ class MemoryStorage(Storage):
         self._seen = CausalContext()
         self._ids = RequestIds("memory")
         self._runs = 0
+        self.receipt_suffix = ""  # see dida.functions.sql_step
         for key, value in (records or {}).items():
             self.write(key, encode(value, f"the value for {key!r}"))
 

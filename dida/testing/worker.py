@@ -228,6 +228,7 @@ class LocalWorkers:
             return deaths[0]
 
         host.after_sql_commit = after_sql_commit
+        host.receipt_suffix = self._storage.receipt_suffix
         connection = Connection(request, operator.policy, storage, operator.policy.timeout, budget, printed)
         try:
             return await connection.execute(host.execute, effect.history)
