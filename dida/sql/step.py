@@ -197,7 +197,8 @@ class StepTransaction:
                 raise Unsettled(db.explain(error)) from error
             raise RuntimeError(
                 f"the function lost its connection {MAX_DISCONNECTS} times ({db.explain(error)}): if it pauses for"
-                f" over {self._idle_seconds:g} s between statements, give it a longer timeout or time_limit"
+                f" over {self._idle_seconds:g} s between statements, give it a longer timeout or time_limit;"
+                " if it closes connections itself, remove that call"
             ) from error
         if phase is Phase.COMMIT:
             self._commit_error = error
