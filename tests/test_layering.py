@@ -42,6 +42,8 @@ TIME_OF_DAY = {
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
     "dida.celery.message",  # a task's eta is a time of day
+    "dida.sql.oversight",  # the age of the oldest unsent row
+    "dida.cli.outbox",  # --since may be a duration
     "dida.sql.sender",  # an outbox row has an absolute start time
     "dida.sql.receipts",  # a receipt expires after 35 days
     "dida.worker.server.step_events",

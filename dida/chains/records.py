@@ -13,15 +13,12 @@ import msgspec
 from attrs import frozen
 from msgspec import Struct
 
-from dida.blobs.references import MAX_INLINE
 from dida.compat import attrs_compatible
 from dida.records import MAX_OPERATORS, Access
 from dida.versions import Version
 from dida.wire.messages import Counter, Digest, Name, Timestamp
 from dida.wire.runs import TraceParent
 
-MAX_OUTPUT = MAX_INLINE
-"""The most bytes of the output of one operator, as UTF-8."""
 SHORT = 6
 """Characters after the hyphen of a run's id that people see."""
 

@@ -7,15 +7,12 @@ through here. So does the text of an exception that an operator raises.
 
 from __future__ import annotations
 
-import inspect
 import traceback
 from types import FrameType, TracebackType
 
 from attrs import frozen
 
 from dida.adapters import ADAPTERS
-from dida.blobs.references import SETTING
-from dida.chains.records import MAX_OUTPUT
 from dida.errors import DidaError
 from dida.functions.exception_groups import leaves
 
@@ -31,29 +28,6 @@ MAX_REASON = 4000
 """The most characters of the reason why a run failed."""
 _CALLERS = ("dida.runner", "dida.functions", *(adapter.package for adapter in ADAPTERS))
 """The packages whose frames lie between the start of an attempt and the user's code."""
-
-
-class NotAnOutput(TypeError):
-    """The operator did not return an output; the text, to be read after the operator's name, is the reason."""
-
-
-def output_of(returned: object) -> str:
-    """Return an operator's output by its characters. Raises NotAnOutput."""
-    if not isinstance(returned, str):
-        hint = ": write async def process_record" if inspect.isawaitable(returned) else ""
-        if inspect.iscoroutine(returned):
-            returned.close()
-        raise NotAnOutput(f"returned {type(returned).__name__}, not a string{hint}")
-    text = str.__str__(returned)
-    try:
-        size = len(text) if text.isascii() else len(text.encode())
-    except UnicodeEncodeError:
-        raise NotAnOutput("returned text that can't be encoded as UTF-8 (half a surrogate pair)") from None
-    if size > MAX_OUTPUT:
-        raise NotAnOutput(
-            f"returned {size} bytes, more than the {MAX_OUTPUT} of an output: store it and return its key, or {SETTING}"
-        )
-    return text
 
 
 def bounded(text: str, limit: int) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -20,7 +19,7 @@ from dida.client.outcomes import may_have_begun
 from dida.client.sync import Client, Driver
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnknownOutcome
 from dida.project.locate import locate, project_near
-from dida.protocols.clock import monotonic
+from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
 from dida.wire.declarations import QUEUE_IS_UNDECLARED
 from dida.wire.durable import NO_QUEUE
@@ -196,7 +195,7 @@ def _find_nodes(talk: Conversation, drive: Driver, timeout: float, retry: bool) 
         except Unavailable:
             if not retry:
                 raise
-        time.sleep(_call.get().left(RECONNECT_SECONDS))
+        sleep(_call.get().left(RECONNECT_SECONDS))
 
 
 def _check_owner(owner: str | None, project: str | Path) -> None:

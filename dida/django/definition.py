@@ -12,7 +12,6 @@ from attrs import define
 from django.utils import timezone
 
 from dida.blobs.references import Reference, expanded, pack
-from dida.chains.texts import output_of
 from dida.django import api
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.backend import Backend
@@ -24,6 +23,7 @@ from dida.functions.context import BaseContext, link_of_context
 from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
 from dida.functions.large import has_store, loaded
+from dida.functions.output import output_of
 from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
 from dida.wire.live import UNSETTLED

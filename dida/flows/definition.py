@@ -7,12 +7,12 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, overload
 
-from dida.chains.texts import output_of
 from dida.errors import UserError
 from dida.flows.api import Flow
 from dida.flows.awaits import discarded_helpers, forgotten_await
 from dida.flows.replay import Replay
 from dida.functions.definition import Definition, F, Stop, register
+from dida.functions.output import output_of
 from dida.functions.signature import Signature, signature_of
 from dida.functions.warnings import warn
 from dida.wire.flows import Event

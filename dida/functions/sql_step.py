@@ -13,9 +13,9 @@ from copy import deepcopy
 from typing import Any
 
 from dida.blobs.references import Packed, expanded, pack
-from dida.chains.texts import output_of
 from dida.functions.context import BaseContext, link_of_context
 from dida.functions.encoding import Codec
+from dida.functions.output import output_of
 
 MARK = "__dida_sql__"
 """The attribute that `@db.transaction` sets on its function. `functools.wraps` copies it to further wrappers."""

@@ -22,7 +22,6 @@ from typing import Any, TypeVar
 
 from dida.blobs.handle import current_store
 from dida.blobs.references import PREFIX, expanded
-from dida.chains.texts import output_of
 from dida.chains.worker.effects import StepFailed
 from dida.errors import NonRetryable, Unavailable
 from dida.functions.call import AsyncFunctionCall, FunctionCall
@@ -33,6 +32,7 @@ from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import StepLink
 from dida.functions.middleware import run_inside, run_inside_async
+from dida.functions.output import output_of
 from dida.functions.retry import NO_DECORATOR, Unsettled
 from dida.functions.state import finish
 from dida.protocols import tracing

@@ -9,9 +9,10 @@ import os
 import sys
 import traceback
 
-from dida.chains.texts import RETRY_REQUESTED, NotAnOutput, raised
+from dida.chains.texts import RETRY_REQUESTED, raised
 from dida.chains.worker.effects import StepFailed
 from dida.functions.definition import is_final
+from dida.functions.output import NotAnOutput
 from dida.functions.retry import Continue, Unsettled, requested_wait
 from dida.protocols.shortage import Lacking
 from dida.runner.messages import Failed

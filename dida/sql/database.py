@@ -8,19 +8,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, TypeVar
 
 from dida.errors import UserError
-from dida.sql import registry
-from dida.sql.decorator import decorate
 from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure, classify
-from dida.sql.sender import Sender
-from dida.wire.options import SingleRunOptions
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 ISOLATION_LEVELS = ("read committed", "repeatable read", "serializable")
 
@@ -93,34 +87,6 @@ class Database(ABC):
     def in_transaction(self) -> bool:
         """True if `begin` would only create a savepoint."""
 
-    @overload
-    def transaction(self, function: F, /, *, isolation: str | None = None) -> F: ...
-    @overload
-    def transaction(self, /, *, isolation: str | None = None) -> Callable[[F], F]: ...
-    def transaction(self, function: Any = None, /, *, isolation: str | None = None) -> Any:
-        """Make a task or an operator an SQL step: its body may run again, but its SQL commits once.
-
-        Put it below ``@shared_task``, ``@task`` or ``@dida.operator``. A direct call is an ordinary transaction.
-
-        :param isolation: ``"read committed"``, ``"repeatable read"`` or ``"serializable"``.
-        :raises TypeError: for anything but a plain function that suits the database's sessions.
-        """
-        if isolation is not None:
-            isolation_sql(isolation)
-        return partial(decorate, self, isolation) if function is None else decorate(self, isolation, function)
-
-    def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
-        """Have a run start when the current transaction commits, and return its id. Await it if `db` is async."""
-        return self.options().submit(fn, *args, **kwargs)
-
-    def using(self, session: Any) -> Sender:
-        """Return a sender whose `submit` joins the transaction of a SQLAlchemy session."""
-        return self.options().using(session)
-
-    def options(self, **options: Unpack[SingleRunOptions]) -> Sender:
-        """Return a sender whose runs have a client's options, except for `key`, `unique` and `debounce`."""
-        return Sender(self.send, None, {}).options(**options)
-
     @abstractmethod
     def send(self, envelope: Envelope, session: Any = None) -> str:
         """Insert an outbox row in the transaction that `current` finds, and return its run's id. It works anywhere."""
@@ -186,11 +152,6 @@ class Database(ABC):
     @abstractmethod
     def release(self) -> None:
         """Give up the connection that this thread holds outside a transaction, if there is one."""
-
-    def close(self) -> None:
-        """Unregister the database, and close the connections that DIDA has opened."""
-        registry.unregister(self)
-        self.release()
 
     @abstractmethod
     def _driver_error(self, error: BaseException) -> BaseException | None:

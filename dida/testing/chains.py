@@ -22,12 +22,12 @@ from attrs import frozen
 from dida.blobs.references import expanded
 from dida.chains.messages import Ended, Execute, Failed
 from dida.chains.records import Assignment, Meta, Step, steps
-from dida.chains.texts import NotAnOutput
 from dida.chains.worker import effects
 from dida.functions.definition import Definition, Target, definition_in, definition_of, name_of
 from dida.functions.encoding import encode
 from dida.functions.large import loaded
 from dida.functions.live import RecordOnce
+from dida.functions.output import NotAnOutput
 from dida.runner import policy
 from dida.runner.code.packages import PREFIX
 from dida.runner.failures import UnawaitedCalls

@@ -13,7 +13,8 @@ from django.db import Error, connections, router, transaction
 
 from dida.errors import UserError
 from dida.sql import registry
-from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
+from dida.sql.api import ApplicationDatabase
+from dida.sql.database import Connection, isolation_sql, supported_vendor
 from dida.sql.django.apps import SqlConfig
 from dida.sql.django.sending import insert, outside_event_loop
 from dida.sql.envelope import Envelope
@@ -24,7 +25,7 @@ T = TypeVar("T")
 _PARAMETER = re.compile(r"(?<![:\w]):(\w+)")
 
 
-class Django(Database):
+class Django(ApplicationDatabase):
     """The database with this alias in Django's `DATABASES`."""
 
     def __init__(self, alias: str = "default") -> None:

@@ -21,7 +21,8 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from dida.client.forks import PerProcess
 from dida.errors import NonRetryable, UserError
 from dida.sql import registry
-from dida.sql.database import Connection, Database, isolation_sql, supported_vendor
+from dida.sql.api import ApplicationDatabase
+from dida.sql.database import Connection, isolation_sql, supported_vendor
 from dida.sql.envelope import Envelope
 from dida.sql.errors import Failure
 from dida.sql.sqlalchemy.pools import Pools
@@ -37,7 +38,7 @@ _OPENED_BY = "dida.database"
 """The key in a session's `info` that has its database. It is removed at the end, since a task may outlive that."""
 
 
-class SQLAlchemy(Database):
+class SQLAlchemy(ApplicationDatabase):
     """The database of a `sessionmaker` or an `async_sessionmaker`, or of a scoped session over one of them."""
 
     def __init__(self, sessions: Callable[[], Any]) -> None:
