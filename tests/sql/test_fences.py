@@ -1,5 +1,7 @@
 """The rules that keep an overtaken or interrupted attempt from committing."""
 
+from contextvars import ContextVar
+
 import pytest
 
 import dida
@@ -22,6 +24,7 @@ blocking_orms = pytest.mark.parametrize("orm", ["django", "sqlalchemy"])
 def receipt(db, monkeypatch):
     """The row that all steps of the test use."""
     monkeypatch.setattr("dida.functions.context.BaseContext.idempotency_key", "step")
+    monkeypatch.setattr("dida.sql.receipts.receipt_suffix", ContextVar("no_suffix", default=""))
     return Receipt(db, "step", "run")
 
 
