@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from dida.compat import MovedModules
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _PUBLIC = {
     "functions": {
