@@ -7,13 +7,14 @@ from collections import Counter
 
 import pytest
 
+from dida import __version__
 from dida.wire.live import LEDGER_FORMAT
 from tests.support.machines import Machine
 from tools.bank import check_out
 from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
-RELEASE, RELEASE_FORMAT = "b2c9b1c", 4
+RELEASE, RELEASE_VERSION, RELEASE_FORMAT = "b2c9b1c", "0.4.0", 4
 PROJECT = ROOT / "tests/support/upgrade"
 
 
@@ -59,8 +60,8 @@ def upgrade(server):
     server.becomes("healthy", seconds=120)
 
 
-def scheduler_formats(machine):
-    return [node["format"] for node in machine.nodes().values() if node["role"] == "scheduler"]
+def scheduler_versions(machine):
+    return [(node["release"], node["format"]) for node in machine.nodes().values() if node["role"] == "scheduler"]
 
 
 def await_orders(journal, customer):
@@ -79,7 +80,7 @@ def test_three_servers_upgrade_under_flows_and_celery_chains(journal, machines):
     """No request of an old client fails, every step and task takes effect once, and the cluster ends healthy."""
     *servers, laptop = machines
     form_cluster(servers, laptop)
-    assert scheduler_formats(laptop) == [RELEASE_FORMAT] * 3
+    assert scheduler_versions(laptop) == [(RELEASE_VERSION, RELEASE_FORMAT)] * 3
 
     with laptop.popen([sys.executable, "customer.py"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as customer:
         try:
@@ -101,6 +102,6 @@ def test_three_servers_upgrade_under_flows_and_celery_chains(journal, machines):
         for action in ("reserve", "charge", "ship" if number % 3 else "release")
     ]
     assert Counter(journal.read_text().splitlines()) == Counter(expected)
-    assert scheduler_formats(laptop) == [LEDGER_FORMAT] * 3
+    assert scheduler_versions(laptop) == [(__version__, LEDGER_FORMAT)] * 3
     for server in servers:
         server("status --check")
