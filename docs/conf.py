@@ -25,7 +25,7 @@ html_theme = "furo"
 html_title = "DIDA"
 html_copy_source = False
 
-# The address of a page that was merged into another one leads to its new place.
+# The address of a page that was renamed, or merged into another one, leads to its new place.
 MOVED = {
     "explanation/control": "explanation/architecture#control-processes",
     "explanation/reliability": "reference/guarantees#records",
@@ -36,6 +36,7 @@ MOVED = {
     "howto/run-nodes": "howto/start-by-hand#pid-files-and-logs",
     "howto/standby": "howto/start-by-hand#add-a-standby-scheduler",
     "howto/systemd": "howto/start-by-hand#run-nodes-under-systemd",
+    "howto/use-a-cluster": "howto/dask-and-ray#run-an-operator-on-a-dask-or-ray-cluster",
     "howto/write-a-client": "reference/protocol#write-a-client",
     "howto/write-a-script": "tutorial/puppetmaster#write-a-script",
     "reference/environment": "reference/configuration#environment-variables",
