@@ -40,6 +40,7 @@ _PUBLIC = {
         "functions.needs": "Needs",
         "functions.live": "Wait",
         "functions.retry": "Retry",
+        "functions.failure": "Failure",
         "blobs.handle": "Blob",
     },
     "flows": {
@@ -97,6 +98,7 @@ if TYPE_CHECKING:
     from dida.functions.context import Context as Context
     from dida.functions.definition import Stop as Stop
     from dida.functions.definition import operator as operator
+    from dida.functions.failure import Failure as Failure
     from dida.functions.live import Wait as Wait
     from dida.functions.middleware import middleware as middleware
     from dida.functions.middleware import on_abort as on_abort

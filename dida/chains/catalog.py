@@ -39,6 +39,7 @@ class _List:
     """Operators that the worker can't execute, with the reasons."""
     flows: frozenset[str]
     sql_steps: frozenset[str]
+    failure_hooks: Mapping[str, str]
 
 
 class Catalog:
@@ -51,7 +52,8 @@ class Catalog:
         self._flows: frozenset[str] = frozenset()
         """The flows that are in any list."""
         self._durable: frozenset[str] = frozenset()
-        """Those flows, and the SQL steps."""
+        """Those flows, the SQL steps, and the operators with `on_failure`."""
+        self._failure_hooks: dict[str, str] = {}
         self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
@@ -143,6 +145,7 @@ class Catalog:
         unable: Mapping[str, str] = MappingProxyType({}),
         flows: Iterable[str] = (),
         sql_steps: Iterable[str] = (),
+        failure_hooks: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
         execute, with the reasons."""
@@ -151,7 +154,7 @@ class Catalog:
             self.on_unknown(worker)
         else:
             self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
-            listed = _List(frozenset(operators), classes, unable, frozenset(flows), frozenset(sql_steps))
+            listed = _List(frozenset(operators), classes, unable, frozenset(flows), frozenset(sql_steps), failure_hooks)
             if listed != self._lists.get(worker):
                 self._lists[worker] = listed
                 self._summarize()
@@ -269,7 +272,8 @@ class Catalog:
         lists = self._lists.values()
         self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
         self._flows = frozenset().union(*(known.flows for known in lists))
-        self._durable = self._flows.union(*(known.sql_steps for known in lists))
+        self._failure_hooks = {name: hook for known in lists for name, hook in known.failure_hooks.items()}
+        self._durable = self._flows.union(self._failure_hooks, *(known.sql_steps for known in lists))
         self._operators = frozenset().union(*(known.operators for known in lists))
         self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
 
@@ -292,11 +296,20 @@ class Catalog:
             return name in found.flows if found and name in found.operators else None
         return name in self._flows if name in self._operators else None
 
-    def needs_ledger(self, names: Collection[str], code: str) -> bool:
-        """Return True if one of the operators is a flow or an SQL step, so that their run must be durable."""
+    def failure_hook(self, name: str, code: str) -> str | None:
+        """Return the name of an operator's `on_failure`: empty if it has none, and None if no worker lists it."""
         if code:
             found = self.bundles[code].manifest if code in self.bundles else None
-            return found is not None and any(name in found.flows or name in found.sql_steps for name in names)
+            return found.failure_hooks.get(name, "") if found else None
+        return self._failure_hooks.get(name, "") if name in self._operators else None
+
+    def needs_ledger(self, names: Collection[str], code: str) -> bool:
+        """Return True if a run must be durable, because it has a flow, an SQL step or a step with `on_failure`."""
+        if code:
+            found = self.bundles[code].manifest if code in self.bundles else None
+            return found is not None and any(
+                name in found.flows or name in found.sql_steps or name in found.failure_hooks for name in names
+            )
         return not self._durable.isdisjoint(names)
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:

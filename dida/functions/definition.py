@@ -16,6 +16,7 @@ from dida.adapters import ADAPTERS
 from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
+from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
 from dida.functions.hidden_marks import refuse_hidden_mark
 from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
@@ -51,6 +52,7 @@ class Options(TypedDict, total=False):
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     backoff: float
     max_backoff: float
+    on_failure: Callable[..., Any]
     isolation: Literal["thread", "pool", "process"]
     pass_env: Sequence[str]
     on: str
@@ -76,6 +78,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
+    :param on_failure: a function that is queued with a `Failure` when the step has failed for good. It makes the
+        operator's runs durable.
     :param isolation: ``"pool"`` runs it in the main thread of a reusable process, which has no other step meanwhile.
         ``"process"`` runs each attempt in a new process, which gets the secrets in ``pass_env``.
     :param on: a label, such as ``"gpu"``. The step runs only on workers that were started with that ``--label``.
@@ -118,6 +122,8 @@ class Definition:
     is_flow = False
     reads_ending = False
     """True for an adapter's operator, which acts on `StepLink.ending` itself."""
+    on_failure: Callable[..., Any] | None = None
+    """The operator or flow that is queued when a step has failed for good."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
@@ -150,6 +156,10 @@ class Definition:
             if not self.options.get("engine"):
                 raise TypeError(f'{self.name} asks for {min(asked)}, which needs engine="dask" or engine="ray"')
             self.options["needs"] = Needs(**asked)
+        if (hook := self.options.pop("on_failure", None)) is not None:
+            if not (inspect.isfunction(hook) and is_class_name(hook.__name__)):
+                raise TypeError(f"on_failure of {self.name} must be a function with a name, not {hook!r}")
+            self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
 
     @cached_property
     def path_end(self) -> str:
@@ -178,6 +188,12 @@ class Definition:
     def checked(self) -> Definition:
         """Return this definition. Raises UserError if the function cannot be an operator."""
         _ = self.signature
+        if self.on_failure is not None:
+            hook = definition_of(self.on_failure)
+            try:
+                hook.signature.bind(encode_failure(Failure("", self.name)), FAILURE_FORM)
+            except InvalidValue:
+                raise UserError(f"{hook.name}, the on_failure of {self.name}, must take one dida.Failure") from None
         return self
 
     def around(self, outer: Callable[..., Any]) -> Definition:
@@ -195,7 +211,8 @@ class Definition:
         return other
 
     def __getstate__(self) -> dict[str, Any]:
-        return {key: each for key, each in vars(self).items() if key not in ("signature", "legacy_signature")}
+        left_out = "signature", "legacy_signature", "on_failure"
+        return {key: each for key, each in vars(self).items() if key not in left_out}
 
     def describe(self) -> dict[str, Any]:
         """Return the signature, the docstring's first line, and the JSON Schemas of input and output."""
@@ -213,6 +230,11 @@ Target = Definition | type[Any]
 def is_sql_step(target: Target | None) -> bool:
     """Return True for an operator with `@db.transaction`."""
     return isinstance(target, Definition) and target.sql is not None
+
+
+def failure_hook_of(target: Target | None) -> str:
+    """Return the name of an operator's `on_failure`, or an empty string if it has none."""
+    return name_of(target.on_failure) if isinstance(target, Definition) and target.on_failure else ""
 
 
 def is_pooled(target: Target | None) -> bool:

@@ -40,6 +40,7 @@ from dida.functions.comparison import identical
 from dida.functions.context import BaseContext
 from dida.functions.defaults import defaults_text, read_defaults
 from dida.functions.encoding import Codec, codec, encode
+from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
 from dida.functions.warnings import warn
@@ -250,6 +251,8 @@ class Signature:
     def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
         """Decode an input, with the `defaults` that were recorded for it. Raises InvalidValue if it does not fit."""
         arguments, values = self._decode(opened(text), "" if self._legacy else form)
+        if form == FAILURE_FORM and self._codecs[self._first].is_untyped:
+            values[self._first] = codec(Failure).decode_json(text, self._what(self._first))
         recorded = read_defaults(defaults) if defaults else {}
         generated: dict[str, object] = {}
         found: object

@@ -19,7 +19,7 @@ from dida.ledger.attempts import Attempts
 from dida.ledger.cancellation import Cancellation
 from dida.ledger.compensations import Compensations
 from dida.ledger.effects import Changed, Launch, LedgerEnvironment, Release
-from dida.ledger.epilogues import epilogue_of
+from dida.ledger.epilogues import epilogue_of, would_loop
 from dida.ledger.families import Families
 from dida.ledger.flows import Flows
 from dida.ledger.history import digest
@@ -300,10 +300,17 @@ class Jobs:
             self.postponed.forget(job)
             self.flows.launch(job)
             return
+        self._note_failure_hook(job)
         self.labels.on_launch(job)
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
             self.cancellation.interrupt(job)
+
+    def _note_failure_hook(self, job: Job) -> None:
+        hook = self.environment.catalog.failure_hook(job.operator, self.labels.code_for(job))
+        if hook is not None and hook != job.on_failure:
+            job.on_failure = hook
+            self.table.put(job)
 
     def restart(self, job: Job, input: Input | None = None) -> None:
         """Start a flow over with a new input. A retry passes none, and gets the one that the flow last began with."""
@@ -330,6 +337,7 @@ class Jobs:
         self.postponed.forget(job)
         self.labels.on_end(job)
         job.doubt = None
+        job.on_failure = ""
         job.cancelling |= settlement.finish(job)
         if stop or len(job.steps) == len(job.operators):
             self.end(job, DONE)
@@ -412,11 +420,7 @@ class Jobs:
         """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
         if phase != DONE:
             self.warn(job, settlement.close(job, self.attempts.has_decided(job)))
-            wait, was_interrupted = self.postponed.latest(job), self.tasks.was_interrupted(job)
-            epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
-            if epilogue is not None:
-                job.epilogue = epilogue.id
-                self.add(epilogue)
+            self._queue_epilogue(job, phase)
         self.waiters.remove(job)
         self.postponed.forget(job)
         if job.flow:
@@ -434,6 +438,14 @@ class Jobs:
             if not child.undoing:
                 self.cancellation.request(child)
         self.compensations.advance(job)
+
+    def _queue_epilogue(self, job: Job, phase: str) -> None:
+        self._note_failure_hook(job)
+        wait, was_interrupted = self.postponed.latest(job), self.tasks.was_interrupted(job)
+        epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
+        if epilogue is not None and not would_loop(epilogue, self.families.lineage(job)):
+            job.epilogue = epilogue.id
+            self.add(epilogue)
 
     def finish(self, job: Job, phase: str) -> None:
         """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""

@@ -31,11 +31,15 @@ class PostponedSteps:
         """Return the same, but only until the next attempt is launched."""
         return self._rows.get(job.id) if self._rows and job.phase != RUNNING else None
 
+    def is_waiting(self, job: Job) -> bool:
+        """Return True if the time of a run's next attempt has not come yet."""
+        return job.id in self._rows and job.phase == WAITING and not job.awaited
+
     def is_in_backoff(self, job: Job) -> bool:
         """Return True if a run waits for one of its `retries`, as opposed to a time that its step has asked for."""
-        wait = self.pending(job)
-        if wait is None or job.phase != WAITING or job.awaited:
+        if not self.is_waiting(job):
             return False
+        wait = self._rows[job.id]
         return wait.input is None and not wait.error.startswith((RETRY_REQUESTED, UNSETTLED))
 
     def add(self, job: Job, row: Postponed) -> None:
@@ -55,6 +59,14 @@ class PostponedSteps:
             row.input = earlier.input
             row.runners_lost = earlier.runners_lost
         self.add(job, row)
+
+    def end_wait(self, job: Job) -> None:
+        """Make a waiting run's next attempt due now."""
+        row = self._rows[job.id]
+        self._jobs.timers.discard((row.until, job.id))
+        row.until = min(row.until, self._jobs.environment.wall())
+        self._jobs.table.put(row)
+        self._jobs.timers.add((row.until, job.id))
 
     def move(self, job: Job, to: Continuation) -> None:
         """Give a running job the queue and the priority that its step has asked for."""

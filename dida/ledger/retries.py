@@ -30,6 +30,10 @@ class Retries:
         """Raise BadRequest or Unavailable if a run cannot be retried with these flags."""
         if job.phase == PARKED:
             return
+        if self._jobs.postponed.is_waiting(job):
+            if fresh:
+                raise BadRequest(f"run {job.id} waits for its next attempt: retry without --fresh, or cancel it first")
+            return
         if job.phase in ENDED:
             self._jobs.unique.check_retry(job)
         if job.parent and not job.undoing:
@@ -40,7 +44,8 @@ class Retries:
                 raise BadRequest(f"run {job.id} {text}")
             return
         if job.phase not in (FAILED, CANCELLED):
-            raise BadRequest(f"run {job.id} is {job.phase}: only a failed or cancelled run can be retried")
+            text = "only a failed or cancelled run can be retried, or one that waits for its next attempt"
+            raise BadRequest(f"run {job.id} is {job.phase}: {text}")
         if job.epilogue in self._jobs.all and self._jobs.all[job.epilogue].phase not in ENDED:
             raise Unavailable(f"run {job.epilogue} has yet to record how run {job.id} ended: retry it after that")
         self._jobs.backlog(job.queue)
@@ -52,6 +57,10 @@ class Retries:
         """Continue a run that has passed `check`, at its failed step and with the current code."""
         if job.phase == PARKED:
             self.resume(job, fresh)
+        elif self._jobs.postponed.is_waiting(job):
+            if not (job.parent or job.settling):  # a call stays on the code of its flow
+                job.code = self._jobs.code
+            self._jobs.postponed.end_wait(job)
         elif self._only_compensates(job):  # once they have run again, it ends as it did before
             for each in self._failed_compensations(job):
                 self._compensations.clear_failure(each)

@@ -140,6 +140,8 @@ class Job(Row, eq=False):
     """The run options that are set and have no member of their own, by name."""
     epilogue: str = ""
     """The id of its latest epilogue."""
+    on_failure: str = ""
+    """The hook of its current step, for a leader that no worker has reported to. One before format 5 ignores it."""
     settling: tuple[str, str] | None = None
     """The interruption that is put off while its step is settled (`dida.ledger.settlement`). It needs format 5."""
     pending_failure: Failure | None = None

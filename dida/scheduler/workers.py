@@ -394,6 +394,7 @@ class Workers:
                     },
                     found.get("flows", ()),
                     found.get("sql_steps", ()),
+                    found.get("failure_hooks", {}),
                 )
                 self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))

@@ -25,7 +25,7 @@ from dida.flows.definition import FlowDefinition
 from dida.flows.large import fetch, save
 from dida.flows.replay import Replay
 from dida.flows.sessions import Sessions
-from dida.functions.definition import Target, file_of, is_sql_step, name_of
+from dida.functions.definition import Definition, Target, file_of, is_sql_step, name_of
 from dida.ledger.ledger import Ledger
 from dida.ledger.queues import NEVER
 from dida.ledger.rows import ENDED, PARKED, Schedule
@@ -97,7 +97,17 @@ class LocalCatalog(Catalog):
             return False  # running it says what is wrong
 
     def needs_ledger(self, names: Collection[str], code: str) -> bool:
-        return any(self.is_flow(name) or self._is_sql_step(name) for name in names)
+        return any(self.is_flow(name) or self._is_sql_step(name) or self.failure_hook(name, code) for name in names)
+
+    def failure_hook(self, name: str, code: str) -> str | None:
+        try:
+            target = self.target(name)
+        except DidaError:
+            return None
+        if not isinstance(target, Definition) or target.on_failure is None:
+            return ""
+        self.add([target.on_failure])
+        return name_of(target.on_failure)
 
     def _is_sql_step(self, name: str) -> bool:
         try:

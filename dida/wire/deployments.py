@@ -69,6 +69,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The operators with `@db.transaction`."""
     has_databases: bool = False
     """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
+    failure_hooks: dict[str, str] = {}
+    """The operator that `on_failure` names."""
 
 
 def bounded_warnings(warnings: list[str]) -> list[str]:

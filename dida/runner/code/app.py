@@ -15,7 +15,7 @@ from typing import Any
 from dida.adapters import Adapter, declared_databases
 from dida.chains.texts import raised
 from dida.errors import UserError
-from dida.functions.definition import Definition, Target, is_pooled, is_sql_step, registered
+from dida.functions.definition import Definition, Target, failure_hook_of, is_pooled, is_sql_step, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.records import is_class_name
 from dida.runner.code.integration import Integration
@@ -340,6 +340,7 @@ class AppCode:
             flows=flows,
             pooled=pooled,
             sql_steps=tuple(name for name in self.files if is_sql_step(self._targets[name])),
+            failure_hooks={name: hook for name in self.files if (hook := failure_hook_of(self._targets[name]))},
             engines=engines,
             labels=labels,
             hints=self.hints,

@@ -26,7 +26,7 @@ from attrs import define, field
 
 from dida.chains.texts import raised
 from dida.errors import DidaError, UserError
-from dida.functions.definition import Definition, Target, definition_in, is_pooled, is_sql_step
+from dida.functions.definition import Definition, Target, definition_in, failure_hook_of, is_pooled, is_sql_step
 from dida.functions.middleware import MARKS
 from dida.records import is_class_name
 from dida.runner.code import packages
@@ -145,6 +145,9 @@ class OperatorFolder:
         if not loader.is_fresh():  # it has changed since its import began, maybe in another thread
             self.scan()
             kind, loader = self._load(name)
+        hook = failure_hook_of(kind)
+        if hook and not self.holders(hook):
+            raise NoOperator(f"{hook}, the on_failure of {name}, is not an operator of the folder: add @dida.operator")
         self._found[name] = kind, loader
         return kind
 
@@ -283,6 +286,20 @@ class OperatorFolder:
     def sql_steps(self, operators: Mapping[str, str]) -> tuple[str, ...]:
         """Return those of the operators that had `@db.transaction` at their last import."""
         return tuple(name for name in operators if name in self._found and is_sql_step(self._found[name][0]))
+
+    def failure_hooks(self, operators: Mapping[str, str]) -> dict[str, str]:
+        """Return the `on_failure` of those operators that have one. It imports the files whose text names one."""
+        hooks = {}
+        for name, file in operators.items():
+            target = self._found[name][0] if name in self._found else None
+            if self._files[file].failure_hooks:
+                try:
+                    target = self.known(name) or self.find(name, rescan=False)
+                except LoadingError:
+                    continue  # running it says what is wrong
+            if hook := failure_hook_of(target):
+                hooks[name] = hook
+        return hooks
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""

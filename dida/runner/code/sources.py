@@ -189,6 +189,9 @@ class Outline:
                     options.get("on", ""),
                     options.get("isolation") == "pool",
                 )
+            elif node.name in self.failure_hooks:
+                name = node.name
+                found[name] = Class(True, (), "", (*lines.get(name, ()), node.lineno))
             else:
                 continue
             if not node.col_offset and found[name].processes:  # the branches of an if are alternatives
@@ -201,6 +204,12 @@ class Outline:
         constants = constants_in(self.tree.body)
         functions = (node for node in _definitions(self.tree.body) if isinstance(node, Function))
         return {node: options for node in functions if (options := options_of(node, self.imported, constants))}
+
+    @cached_property
+    def failure_hooks(self) -> set[str]:
+        """The source text of each `on_failure` that the decorators of its operators have."""
+        calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
+        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == "on_failure"}
 
     @cached_property
     def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:

@@ -150,6 +150,7 @@ def _inspect(
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
         flows=tuple(folder.flows(operators)),
         sql_steps=folder.sql_steps(operators),
+        failure_hooks=folder.failure_hooks(mine),
         pooled=folder.pooled(operators),
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},

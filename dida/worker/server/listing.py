@@ -36,6 +36,7 @@ class OperatorNames:
     pooled: Sequence[str] = ()
     """The operators with `isolation="pool"`."""
     sql_steps: Sequence[str] = ()
+    failure_hooks: dict[str, str] = field(factory=dict)
 
 
 def names_in_folder(
@@ -57,6 +58,7 @@ def names_in_folder(
         folder.flows(able),
         labels=needed,
         sql_steps=folder.sql_steps(able),
+        failure_hooks=folder.failure_hooks(able),
         pooled=folder.pooled(able),
     )
 
@@ -74,6 +76,7 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
         [it for it in found.flows if it in able],
         labels=found.labels,
         sql_steps=found.sql_steps,
+        failure_hooks=found.failure_hooks,
         pooled=found.pooled,
     )
 

@@ -362,6 +362,7 @@ class WorkerNode(NodeCommands):
             "labels": self.operators.labels,
             "build": self.build,
             "sql_steps": names.sql_steps,
+            "failure_hooks": names.failure_hooks,
             "pooled": names.pooled,
             "processes": request.semantics and self.operators.processes.size,
             "pool_group": request.semantics and self._pool_group,

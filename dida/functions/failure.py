@@ -1,0 +1,33 @@
+"""The argument of an `on_failure` hook."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import msgspec
+
+FAILURE_FORM = "json:dida.Failure"
+"""The form of a hook's input. It gives a parameter without an annotation a `Failure`, and not a dictionary."""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """Describes a failed run to the ``on_failure`` hook of its operator."""
+
+    run: str
+    """The id of the run."""
+    operator: str
+    """The name of the operator whose step has failed."""
+    type_name: str = ""
+    """The name of the exception's class. It is empty if nothing was raised, as when the worker was lost."""
+    message: str = ""
+    """The exception's message, or else the reason for the failure."""
+    traceback: str = ""
+    """The exception's traceback, if there is one."""
+    input: str | None = None
+    """The step's input as it was encoded, or None if that takes more than 128 KiB."""
+
+
+def encode_failure(failure: Failure) -> str:
+    """Return the input for a hook."""
+    return msgspec.json.encode(failure).decode()
