@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from errno import ENOSYS, EPERM
 from threading import Condition, Thread
 from typing import Any, BinaryIO
 
@@ -55,21 +55,38 @@ def how_it_ended(failure: Failure) -> str:
 
 def start_time(pid: int) -> str:
     """Return the start of the machine and of a process, which identify the process; empty if it has ended."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as boot, open(f"/proc/{pid}/stat") as stat:
-            fields = stat.read().rpartition(")")[2].split()
-            return "" if fields[0] in "ZX" else f"{boot.read().strip()} {fields[19]}"
-    except OSError as problem:
-        return _start_time_from_ps(pid) if str(problem.filename).endswith("boot_id") else ""
+    import psutil  # most nodes import this module without calling this function
 
-
-def _start_time_from_ps(pid: int) -> str:
-    command = ["ps", "-o", "stat=", "-o", "lstart=", "-p", str(pid)]
     try:
-        words = subprocess.check_output(command, env={"TZ": "UTC"}, stderr=subprocess.DEVNULL, timeout=10).split()  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
+        process = psutil.Process(pid)
+        if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+            return ""
+        boot = _boot_id()
+        if not boot:
+            return str(hash(process))  # of its id and start; unlike `create_time`, it survives a change of the clock
+        while True:  # node tables on disk have the clock ticks since the boot
+            booted = psutil.boot_time()
+            seconds = psutil.Process(pid).create_time() - booted
+            if psutil.boot_time() == booted:  # otherwise the clock was set in between
+                return f"{boot} {round(seconds * os.sysconf('SC_CLK_TCK'))}"
+    except (psutil.Error, OSError, OverflowError, ValueError):
         return ""
-    return b" ".join(words[1:]).decode() if words and not words[0].startswith(b"Z") else ""
+
+
+def _boot_id() -> str:
+    with suppress(OSError), open("/proc/sys/kernel/random/boot_id") as file:
+        return file.read().strip()
+    return ""
+
+
+def _open_pidfd(pid: int) -> int | None:
+    """Return a descriptor for a process, or None if the system lacks the call or a container forbids it."""
+    try:
+        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else None
+    except OSError as problem:
+        if problem.errno in (ENOSYS, EPERM):
+            return None
+        raise
 
 
 class _Probes(Factory):
@@ -132,8 +149,8 @@ class AdoptedProcess:
         self._started = start_time(pid)
         if not self._started:
             raise ProcessLookupError(pid)
-        if hasattr(os, "pidfd_open"):
-            self._file = os.pidfd_open(pid)
+        self._file = _open_pidfd(pid)
+        if self._file is not None:
             reactor.addReader(self)
         else:
             self._polling.start(POLL_INTERVAL, now=False)

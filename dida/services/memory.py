@@ -80,8 +80,9 @@ def own_memory(most: int) -> int:
 
 
 def _resident() -> int:
+    import psutil  # only storage nodes need it
+
     try:
-        with open("/proc/self/statm", encoding="ascii") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError, IndexError):
+        return int(psutil.Process().memory_info().rss)
+    except (OSError, psutil.Error):
         return 48 * MIB

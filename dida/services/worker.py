@@ -203,7 +203,7 @@ class Options(NodeOptions):
         if self["operator-sandbox"] not in SANDBOXES:  # from the environment
             raise usage.UsageError(f"--operator-sandbox {self['operator-sandbox']}: expected none, landlock or bwrap")
         if self["max-runner-memory"] and not resident_memory(os.getpid()):
-            raise usage.UsageError("--max-runner-memory needs Linux's /proc: use --max-steps-per-runner")
+            raise usage.UsageError("--max-runner-memory cannot be measured here: use --max-steps-per-runner")
         self.app = self._app()
         if self["operators"] is None:
             self["operators"] = stock_folder("operators")

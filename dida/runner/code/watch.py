@@ -1,4 +1,7 @@
-"""Notices that an application's files have changed, in one system call where the kernel has inotify."""
+"""Notices that an application's files have changed, in one system call where the kernel has inotify.
+
+Elsewhere a thread scans the files. The caller checks only those that were saved last, as they change most often.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,31 @@ import os
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from heapq import nlargest
+from threading import Event, Thread
 
+from dida.protocols.clock import monotonic
 from dida.runner.code.sources import Stamp, stamp_of
 
 MAX_DIRECTORIES = 5000
 """The most directories that are watched, the nearest ones."""
+RECENT_FILES = 32
+"""The number of files that every call of `changed` checks without inotify."""
+MIN_PAUSE, MAX_PAUSE = 0.5, 2.0
+PAUSE_FACTOR = 20
+"""The thread pauses this many times as long as its last scan took, within those bounds in seconds."""
 _EVENTS = 0x4 | 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x800
 """inotify(7): ATTRIB, CLOSE_WRITE, MOVED_FROM, MOVED_TO, CREATE, DELETE, DELETE_SELF and MOVE_SELF."""
 _IS_DIRECTORY = 0x40000000
 _EVENT = struct.Struct("iIII")
 
 _libc = ctypes.CDLL(None)
+
+
+def _stamp(path: str) -> Stamp | None:
+    with suppress(OSError):
+        return stamp_of(os.stat(path))
+    return None
 
 
 class Watch:
@@ -31,20 +48,51 @@ class Watch:
         self._complete = self._inotify >= 0
         self.suspect = False
         """Set it to have the next `changed` look at every file."""
-        self.stamps = self.snapshot(watching=True)
+        self.stamps: dict[str, Stamp] = {}
+        self._recent: list[str] = []
+        self._is_polling = False
+        self._closed = Event()
+        self._scan()
 
     def close(self) -> None:
         """Stop watching."""
         if self._inotify >= 0:
             os.close(self._inotify)
         self._inotify, self._complete = -1, False
+        self._is_polling = False
+        self._closed.set()
 
     def changed(self) -> list[str]:
         """Return the files that have changed since the last call."""
-        if self._complete and not (self._has_events() or self.suspect):
+        if not (self._may_have_changed() or self.suspect):
             return []
-        self.suspect, before, self.stamps = False, self.stamps, self.snapshot(watching=True)
+        before = self.stamps
+        self._scan()
         return sorted({path for path, _ in self.stamps.items() ^ before.items()})
+
+    def _may_have_changed(self) -> bool:
+        if self._complete:
+            return self._has_events()
+        return not self._is_polling or any(_stamp(path) != self.stamps.get(path) for path in self._recent)
+
+    def _scan(self) -> None:
+        self.stamps = self.snapshot(watching=True)
+        self.suspect = False
+        if self._complete or not self._roots or self._closed.is_set():
+            return
+        self._recent = [*self._files, *nlargest(RECENT_FILES, self.stamps, key=self.stamps.__getitem__)]
+        if not self._is_polling:
+            with suppress(RuntimeError):  # without a thread, `changed` scans
+                Thread(target=self._poll, name="watch", daemon=True).start()
+                self._is_polling = True
+
+    def _poll(self) -> None:
+        pause = MIN_PAUSE
+        while not self._closed.wait(pause):
+            began = monotonic()
+            if self.snapshot() != self.stamps:
+                self.suspect = True
+            pause = min(MAX_PAUSE, max(MIN_PAUSE, PAUSE_FACTOR * (monotonic() - began)))
 
     def _has_events(self) -> bool:
         found = False
@@ -60,11 +108,7 @@ class Watch:
 
     def snapshot(self, watching: bool = False) -> dict[str, Stamp]:
         """Return the stamps of all files as they are now."""
-        stamps = {}
-        for path in self._paths(watching):
-            with suppress(OSError):
-                stamps[path] = stamp_of(os.stat(path))
-        return stamps
+        return {path: stamp for path in self._paths(watching) if (stamp := _stamp(path))}
 
     def _paths(self, watching: bool) -> Iterator[str]:
         for path in self._files:

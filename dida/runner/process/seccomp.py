@@ -14,6 +14,7 @@ import os
 import platform
 import struct
 import sys
+from errno import EINVAL
 
 LINUX = sys.platform == "linux" and hasattr(ctypes.CDLL(None), "prctl")
 """True if Linux's system calls are available. Elsewhere their numbers mean other calls."""
@@ -57,4 +58,6 @@ def forbid(sandbox: bool) -> None:
     program = ctypes.create_string_buffer(struct.pack("HxxxxxxQ", len(code), ctypes.addressof(text)))
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_NO_NEW_PRIVILEGES, 1, 0, 0, 0) or libc.prctl(_SET_SECCOMP, _FILTER, program, 0, 0):
+        if ctypes.get_errno() == EINVAL and not sandbox:  # the kernel or an emulator has no filters
+            return
         raise OSError(ctypes.get_errno(), f"seccomp: {os.strerror(ctypes.get_errno())}")

@@ -1,22 +1,25 @@
-"""What Linux says about processes in /proc. On other systems nothing is known."""
+"""Facts about other processes. psutil is imported on first use, because most runners never need it."""
 
 from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def start_time(pid: int) -> str:
-    """Return what tells a process from a later one with the same id."""
-    return b"".join(_stat(pid)[19:20]).decode()
+    """Return what tells a process from a later one with the same id; empty if there is no such process."""
+    # The hash covers the id and the start. Unlike `create_time`, it stays the same when the clock is set.
+    return _ask(lambda psutil: str(hash(psutil.Process(pid))), "")
 
 
 def resident_memory(pid: int) -> int:
     """Return the bytes of a process that are in memory, or 0."""
-    fields = _stat(pid)
-    return int(fields[21]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+    return _ask(lambda psutil: psutil.Process(pid).memory_info().rss, 0) if pid else 0
 
 
 def kill_with_descendants(pids: Iterable[int]) -> None:
@@ -29,18 +32,25 @@ def kill_with_descendants(pids: Iterable[int]) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _stat(pid: int | str) -> list[bytes]:
-    """Return the fields of /proc/PID/stat from the state on, or none if there is no such file."""
-    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()
-    return []
-
-
 def _children() -> dict[int, list[int]]:
-    """Return the children of every process. Without /proc none are known."""
+    """Return the children of every process that may be inspected."""
     found: dict[int, list[int]] = {}
-    with suppress(OSError):
-        for name in filter(str.isdigit, os.listdir("/proc")):
-            if fields := _stat(name):
-                found.setdefault(int(fields[1]), []).append(int(name))
+    pids: list[int] = _ask(lambda psutil: psutil.pids(), [])
+    for pid in pids:
+        if parent := _parent(pid):
+            found.setdefault(parent, []).append(pid)
     return found
+
+
+def _parent(pid: int) -> int:
+    return _ask(lambda psutil: psutil.Process(pid).ppid(), 0)
+
+
+def _ask(question: Callable[[Any], T], default: T) -> T:
+    """Pass psutil to a function. Return the default if the process is gone or hidden, or descriptors have run out."""
+    with suppress(OSError):
+        import psutil
+
+        with suppress(psutil.Error):
+            return question(psutil)
+    return default

@@ -21,8 +21,10 @@ for module, names in (
 
 def _refuse(event, arguments):
     if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc"):
+        if sys._getframe(1).f_globals["__name__"].startswith("psutil"):  # it has other sources on other systems
+            return
         raise FileNotFoundError(errno.ENOENT, "No such file or directory", arguments[0])
-    if event == "ctypes.dlsym" and arguments[1] in ("prctl", "syscall"):
+    if event == "ctypes.dlsym" and arguments[1] in ("prctl", "syscall", "inotify_init1"):
         raise AttributeError(arguments[1])
 
 
