@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
+
+from dida.platforms import WINDOWS
+
+if not WINDOWS:
+    import fcntl
 
 
 def sync_file(descriptor: int, data_only: bool = False) -> None:
@@ -12,7 +16,7 @@ def sync_file(descriptor: int, data_only: bool = False) -> None:
 
     On macOS `fsync` leaves the data in the drive's cache, so F_FULLFSYNC is used where the file system supports it.
     """
-    if hasattr(fcntl, "F_FULLFSYNC"):
+    if not WINDOWS and hasattr(fcntl, "F_FULLFSYNC"):
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
             return
@@ -23,3 +27,14 @@ def sync_file(descriptor: int, data_only: bool = False) -> None:
         os.fdatasync(descriptor)
     else:
         os.fsync(descriptor)
+
+
+def sync_folder(path: str | os.PathLike[str]) -> None:
+    """Make the names in a directory survive a power loss. Windows cannot open a directory, so it is skipped there."""
+    if WINDOWS:
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)

@@ -11,7 +11,7 @@ from typing import BinaryIO, Protocol
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
 from dida.file_modes import private
-from dida.fsync import sync_file
+from dida.fsync import sync_file, sync_folder
 
 PARTIAL = "partial-"
 """The prefix of files that are being written."""
@@ -149,6 +149,8 @@ class Directory:
 
     def check_room(self, size: int) -> None:
         """Raise StorageFull if so many more bytes would use up the headroom."""
+        if not hasattr(os, "statvfs"):  # Windows, where no node needs the headroom
+            return
         space = os.statvfs(self.where)
         headroom = min(HEADROOM, space.f_blocks * space.f_frsize // 4)  # 0 if the file system reports no size
         if (self._id or self._opener) and headroom and space.f_bavail * space.f_frsize - size < headroom:
@@ -197,11 +199,7 @@ class Directory:
 
     def sync(self) -> None:
         with self.errors():
-            descriptor = os.open(self.where, os.O_RDONLY)
-            try:
-                sync_file(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_folder(self.where)
 
     def open(self, name: str) -> BinaryIO | None:
         with self.errors(), suppress(FileNotFoundError):
@@ -247,5 +245,6 @@ class _Draft:
         with self._directory.errors():
             self._file.flush()
             sync_file(self._file.fileno())
+            self._file.close()  # Windows cannot rename an open file
             os.replace(self._file.name, os.path.join(self._directory.where, name))
         self._directory.sync()

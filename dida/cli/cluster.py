@@ -19,6 +19,7 @@ from dida.client import membership
 from dida.cluster.folder import MachineFolder
 from dida.cluster.standing import Action, no_cluster_error
 from dida.errors import Forbidden, UserError
+from dida.platforms import require_posix
 from dida.project.files import FOLDER, StateFolder
 from dida.project.locate import project_root
 from dida.project.state import running_pid
@@ -106,6 +107,7 @@ def join(server: str, token: str | None, role: Role | None, detach: bool, **give
     if invited is not None and role not in (None, invited):
         raise Forbidden(f"the token is for the role {invited}: get one with dida invite --role {role}")
     if invited is None or invited in WITH_NODES:
+        require_posix("a server or a worker")
         retry_until_reached(lambda: joining.join_with_nodes(folder, address, token, flags, CONSOLE), CONSOLE)
         _become_up(flags, detach)
     for_nodes = [*(name for name in flags if name != "host"), *["detach"] * detach]

@@ -10,6 +10,7 @@ import os
 import sys
 import warnings
 from importlib import import_module
+from io import TextIOWrapper
 from typing import Any, NoReturn
 
 import click
@@ -18,6 +19,7 @@ from dida import __version__
 from dida.cli.join_token import hidden
 from dida.cli.output import warn
 from dida.errors import BAD_REQUEST, Damaged, DidaError, exit_status, plain
+from dida.platforms import WINDOWS, require_posix
 from dida.text import escape_controls
 
 INTERRUPTED = 130
@@ -47,6 +49,8 @@ COMMANDS = {
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
 LONG_RUNNING = ("up", "join", "server", "worker")
 """The commands that can be the first process of a container."""
+POSIX_ONLY = ("up", "play", "check", "down", "restart", "service", "server", "worker", "recover", "restore", "data")
+"""The commands that work with this machine's nodes, runners or data directories."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
     "Runs": ("runs", "live", "retry", "queues", "outbox"),
@@ -75,7 +79,13 @@ class _Main(click.Group):
         return None
 
     def resolve_command(self, context: click.Context, words: list[str]) -> Any:
-        """Suggest the nearest name for an unknown command."""
+        """Suggest the nearest name for an unknown command, and refuse one that this platform cannot run."""
+        if (
+            words[0] in POSIX_ONLY
+            and not context.resilient_parsing
+            and set(words).isdisjoint(context.help_option_names)
+        ):
+            require_posix(f"dida {words[0]}")
         if (
             words[0] not in (names := self.list_commands(context))
             and words[0].isalpha()
@@ -103,6 +113,9 @@ class _Main(click.Group):
     def main(self, *arguments: Any, **named: Any) -> NoReturn:
         """Run the command of this process, and end with its status."""
         status = 0
+        for stream in (sys.stdout, sys.stderr):
+            if WINDOWS and isinstance(stream, TextIOWrapper):  # a pipe's default code page lacks most characters
+                stream.reconfigure(encoding="utf-8", errors=stream.errors)
         warnings.showwarning = lambda message, *where, **more: warn(str(message))
         try:
             super().main(*arguments, **{**named, "prog_name": "dida", "standalone_mode": False})

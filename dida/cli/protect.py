@@ -128,7 +128,7 @@ def secrets() -> None:
     from dida.security.server_secret import ServerSecret
 
     with suppress(OSError):  # not every output is a file that has a mode
-        if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
+        if hasattr(os, "fchmod") and stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             os.fchmod(sys.stdout.fileno(), 0o600)
     for name, value in ServerSecret.generate().variables.items():
         click.echo(f"{name}={value}")

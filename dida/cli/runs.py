@@ -26,6 +26,7 @@ from dida.errors import (
     NoSuchOperator,
     NoSuchRun,
 )
+from dida.platforms import WINDOWS
 from dida.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
@@ -343,6 +344,8 @@ def _print_ids(lines: Sequence[tuple[int, str]], queued: Iterator[Run | Outcome]
 
 def _shrink_threads() -> None:
     """Fit many threads under `ulimit -v`: by default each reserves an 8 MiB stack and, in glibc, a 64 MiB arena."""
+    if WINDOWS:
+        return
     import resource
 
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:

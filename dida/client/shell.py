@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 
 from dida.addresses import Address
 from dida.client.membership import renewing
@@ -20,7 +21,8 @@ def talk(url: str) -> None:
     connection = Connection(Address.parse(url), renewing(Access.given()))
     typed = sys.stdin.isatty()
     if typed:
-        import readline  # noqa: F401 - gives input() its history and editing
+        with suppress(ImportError):  # Windows has none
+            import readline  # noqa: F401 - gives input() its history and editing
 
         print(f"connected to {url}; help shows the verbs, quit exits")  # noqa: T201
     try:

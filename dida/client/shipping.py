@@ -187,7 +187,7 @@ class AppFiles:
 
     def _name_of(self, path: str, setting: str) -> str:
         absolute = os.path.normpath(os.path.join(self._given, os.path.expanduser(path)))
-        for name in (os.path.relpath(absolute, self._given), os.path.relpath(absolute, self._project)):
+        for name in (_relative(absolute, self._given), _relative(absolute, self._project)):
             if not is_outside(name):
                 return name
         raise BadRequest(f"{APP} {setting}: {path} is outside the project, so it cannot be shipped: move it inside")
@@ -237,7 +237,7 @@ class AppFiles:
             return "excluded by a ! in include"
         if ignorable and (place := self._ignoring_line(name)):
             return f"ignored by {place}"
-        real = os.path.relpath(path.parent.resolve() / path.name, self._project)
+        real = _relative(path.parent.resolve() / path.name, self._project)
         if real != name and not is_outside(real):  # it is reached through a link to a directory
             return self._reason_to_skip(real, ignorable)
         if path.name in ("__pycache__", "node_modules") or (os.path.isdir(path) and is_environment(path)):
@@ -250,7 +250,7 @@ class AppFiles:
         if self._include.verdict(name, os.path.isdir(path)) is not None:
             return ""
         rule = self._gitignore.rule_for(path, os.path.isdir(path) and not path.is_symlink())
-        return f"{os.path.relpath(rule.file, self._project)} line {rule.line}" if rule else ""
+        return f"{_relative(rule.file, self._project)} line {rule.line}" if rule else ""
 
     def _reason_to_withhold(self, name: str, ignorable: bool) -> str:
         path = self._project / name
@@ -259,7 +259,7 @@ class AppFiles:
                 return "a backup"
             real = os.path.realpath(path)
             return self._named.get(real) or ("a data directory" if path.is_dir() and is_data_directory(path) else "")
-        if is_outside(target := os.path.relpath(path.resolve(), self._project)):
+        if is_outside(target := _relative(path.resolve(), self._project)):
             return "a link that leaves the project"
         for each in _way_to(target):
             if what := self._reason_to_skip(each, ignorable) or self._reason_to_withhold(each, ignorable):
@@ -308,6 +308,14 @@ class AppFiles:
             return [line.path] if line.path else []
         entries = sorted(each for each in os.listdir(self._project / line.path) if not each.startswith("."))
         return [name for each in entries if line.needs(name := str(PurePosixPath(line.path, each)))]
+
+
+def _relative(path: str | Path, start: str | Path) -> str:
+    """Return a relative path with forward slashes, as bundles have them on every platform."""
+    try:
+        return os.path.relpath(path, start).replace(os.sep, "/")
+    except ValueError:  # it is on another drive
+        return ".."
 
 
 def _way_to(name: str) -> list[str]:

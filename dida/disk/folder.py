@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 from contextlib import suppress
@@ -18,6 +17,11 @@ from typing import Any
 from dida.errors import UserError
 from dida.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, private
 from dida.fsync import sync_file
+from dida.fsync import sync_folder as sync_folder
+from dida.platforms import WINDOWS
+
+if not WINDOWS:
+    import fcntl
 
 EXIT_TIMEOUT = 2.0
 """Seconds to wait for a node that has stopped, and its log writer, to let go of their folder."""
@@ -198,15 +202,6 @@ def write_synced(path: Path, content: bytes) -> None:
         file.write(content)
         file.flush()
         sync_file(file.fileno())
-
-
-def sync_folder(path: Path) -> None:
-    """Have the names in a folder survive a loss of power."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def wait_for_folder(*arguments: Any, **identity: Any) -> DataFolder:

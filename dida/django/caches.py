@@ -7,7 +7,6 @@ thread-safe.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextvars import ContextVar
 from threading import local
@@ -16,13 +15,15 @@ from typing import Any
 
 from django.core.cache import caches
 
+from dida.platforms import after_fork
+
 _borrowed: ContextVar[SimpleNamespace | None] = ContextVar("caches", default=None)
 _spare: list[SimpleNamespace] = []
 """The sets that no step is using. There are never more than the most steps that have run at once."""
 _of_thread = local()
 """The backends of code that runs outside of any step."""
 
-os.register_at_fork(after_in_child=_spare.clear)
+after_fork(_spare.clear)
 
 
 class _Backends:

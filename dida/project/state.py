@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 from dida.errors import UserError
+from dida.platforms import WINDOWS
 from dida.project.files import FOLDER, StateFolder
 from dida.project.locate import STATE, project_root, read_state
+
+if not WINDOWS:
+    from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 
 if TYPE_CHECKING:
     from dida.wire.backups import Generation
@@ -36,6 +39,9 @@ RUNNING = "a system is already running here: stop it with dida down"
 
 def running_pid(folder: Path) -> int | None:
     """Return the pid of the `dida up` that holds the directory: None if none does, 0 if it has only just started."""
+    if WINDOWS:  # the lock of a system in WSL cannot be seen, but its files can
+        state = read_state(folder)
+        return None if state is None else state.pid
     try:
         with StateFolder(folder).lock.open() as lock:
             flock(lock, LOCK_SH | LOCK_NB)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, date, datetime
+from functools import partial
 from typing import Any, TypeVar
 
-_BOOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_BOOT: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 """It goes on while the machine sleeps: a node that wakes up must not use a lease that has expired."""
 _Reactor = TypeVar("_Reactor")
 
@@ -24,11 +25,11 @@ def steady(reactor: _Reactor) -> _Reactor:
     from twisted.internet.base import ReactorBase  # clients without Twisted use the other functions
 
     if isinstance(reactor, ReactorBase) and "seconds" not in vars(reactor):
-        clock_gettime, boot = time.clock_gettime, _BOOT
-        ahead = reactor.seconds() - clock_gettime(boot)
+        read = time.monotonic if _BOOT is None else partial(time.clock_gettime, _BOOT)
+        ahead = reactor.seconds() - read()
 
         def seconds() -> float:
-            return clock_gettime(boot) + ahead
+            return read() + ahead
 
         patched: Any = reactor
         patched.seconds = seconds
@@ -39,7 +40,7 @@ def steady(reactor: _Reactor) -> _Reactor:
 
 def monotonic() -> float:
     """Return the seconds on the steady clock, for a process that has no reactor yet."""
-    return time.clock_gettime(_BOOT)
+    return time.monotonic() if _BOOT is None else time.clock_gettime(_BOOT)
 
 
 def cpu_time() -> float:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 from contextlib import suppress
 
 from dida.errors import Unavailable
+from dida.platforms import WINDOWS
+
+if not WINDOWS:
+    import resource
 
 RESERVE = 32
 """Descriptors in reserve; a quarter of a limit below 128."""
@@ -56,6 +59,8 @@ def raise_descriptor_limit() -> None:
 
 def lack_of_descriptors() -> str:
     """Return what is lacking if only the reserve of descriptors is left, else an empty string."""
+    if WINDOWS:
+        return ""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
         lowest = os.dup(0)  # the lowest number that is free

@@ -94,4 +94,5 @@ class Interrupts:
 
 
 interrupts = Interrupts()
-atexit.register(interrupts.stop)  # Python drops its handlers as it ends: the signal would kill the process then
+if hasattr(signal, "setitimer"):
+    atexit.register(interrupts.stop)  # Python drops its handlers as it ends: the signal would kill the process then

@@ -14,6 +14,7 @@ from contextlib import suppress
 from contextvars import ContextVar, Token
 from typing import Any
 
+from dida.platforms import after_fork
 from dida.runner import messages as m
 from dida.runner.log_levels import own_logs
 from dida.runner.log_lines import LineCutter, level_of_write, with_level
@@ -26,7 +27,7 @@ MAX_LOGGED = 1000
 """The most characters of a line in the log."""
 
 _step: ContextVar[Printed | None] = ContextVar("step", default=None)
-os.register_at_fork(after_in_child=lambda: _step.set(None))  # a child cannot reach the worker, but has its descriptors
+after_fork(lambda: _step.set(None))  # a child cannot reach the worker, but has its descriptors
 
 
 def current_printed() -> Printed | None:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from fcntl import LOCK_EX, flock
+from importlib import import_module
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from dida.disk.folder import sync_folder
 from dida.errors import UserError
-from dida.fsync import sync_file
+from dida.fsync import sync_file, sync_folder
+from dida.platforms import WINDOWS
+
+if not WINDOWS:
+    from fcntl import LOCK_EX, flock
 
 T = TypeVar("T")
 
@@ -77,6 +80,15 @@ def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
 @contextmanager
 def alone_in(folder: Path) -> Iterator[None]:
     """Keep other commands from changing files of a folder meanwhile."""
+    if WINDOWS:  # it can lock only files, and gives up after ten seconds
+        msvcrt = import_module("msvcrt")
+        with open(folder / ".lock", "ab") as file:
+            msvcrt.locking(file.fileno(), msvcrt.LK_LOCK, 1)
+            try:
+                yield
+            finally:
+                msvcrt.locking(file.fileno(), msvcrt.LK_UNLCK, 1)
+        return
     number = os.open(folder, os.O_RDONLY)
     try:
         flock(number, LOCK_EX)

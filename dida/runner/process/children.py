@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import sys
@@ -27,6 +26,8 @@ def end_children_with_this_process() -> Callable[[], None]:
     """
     if sys.platform != "linux":
         return lambda: None
+    import fcntl  # the test fixture imports this module on Windows too
+
     ends = list(os.pipe())
     with suppress(OSError):  # some sandboxes lack it
         for end in ends:
