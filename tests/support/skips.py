@@ -2,8 +2,8 @@
 
 import pytest
 
-EXPECTED = ("it takes Linux 6.",)
-"""Skip reasons that CI accepts: it can install any tool, but not a newer kernel."""
+EXPECTED = ("it takes Linux 6.", "MariaDB has no deferred constraints")
+"""Skip reasons that CI accepts: it can install any tool, but not a newer kernel or a feature of a database."""
 
 
 def pytest_addoption(parser):
