@@ -14,8 +14,8 @@ from benchmarks.bench import Bench
 from benchmarks.ledger import in_turns_row, job_rate
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import Chains, chains, resident
-from benchmarks.report import Row
-from tools.harness.history import fill
+from benchmarks.report import Row, Target
+from tools.harness.history import fill, fill_with_copies
 from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, free_port
 
@@ -25,8 +25,11 @@ SEARCHES = {
 }
 
 
-def _scheduler(stack: ExitStack, folder: Path, runs: int) -> NodeProcess:
-    fill(folder / f"data{runs}", "sc1", runs)
+def _scheduler(stack: ExitStack, folder: Path, runs: int, failures: int = 0) -> NodeProcess:
+    if failures:
+        fill_with_copies(folder / f"data{runs}", "sc1", runs, failures)
+    else:
+        fill(folder / f"data{runs}", "sc1", runs)
     port = free_port()
     words = ("--id", "sc1", "--url", f"127.0.0.1:{port}", "--data", f"data{runs}")
     node = NodeProcess("dida-scheduler", *words, folder=folder, port=port)
@@ -68,3 +71,26 @@ def history(bench: Bench) -> Iterator[Row]:
     with ExitStack() as stack:
         archiving, plain = (partial(job_rate, system(days), bench.scaled(2000)) for days in ("30", "0"))
         yield in_turns_row(bench, "history", "queued jobs finished", "/s", archiving, [("no archive", plain)])
+
+
+def _overview(node: NodeProcess, failures: int) -> float:
+    """Return the milliseconds for the requests of `dida failures --since 7d` and of a week's charts."""
+    times = []
+    for _ in range(20):
+        begun = time.perf_counter()
+        groups = object_of(node.ask('failures {"age":604800}'))["failures"]
+        charts = object_of(node.ask('stats {"range":"week"}'))
+        times.append(1000 * (time.perf_counter() - begun))
+        if sum(group["count"] for group in groups) != failures or "trend" not in charts:
+            raise LoadFailed("failures or charts are missing")
+    return statistics.median(times)
+
+
+def on_call(bench: Bench) -> Iterator[Row]:
+    """The failures and a week's charts with a large archive, beside one of a tenth its size with as many failures."""
+    many, few, failures = 10 * bench.backlog, bench.backlog, bench.backlog // 20
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        large, small = (_scheduler(stack, Path(folder), runs, failures) for runs in (many, few))
+        other = (f"{few:,} runs", partial(_overview, small, failures), Target(2, least=False, ratio=True))
+        what = f"{many:,} runs, failures and charts"
+        yield in_turns_row(bench, "failures", what, "ms", partial(_overview, large, failures), [other])

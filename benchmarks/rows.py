@@ -23,7 +23,7 @@ from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
-from benchmarks.history import history
+from benchmarks.history import history, on_call
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
@@ -367,6 +367,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "sql": sql,
     "live": live,
     "history": history,
+    "failures": on_call,
     "backup": backup,
     "slow-server": slow_server,
     "resize": resize,

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from dida.chains.causes import Cause, cause_of
 from dida.chains.run_view import RunView, result, summary
 from dida.errors import NO_SUCH_RUN, DidaError
 from dida.wire.durable import Retry, Tree
@@ -22,6 +23,8 @@ MAX_CHILDREN = 1000
 """The most calls and waits of a flow in an entry, and the most steps or records."""
 MAX_ENTRY = 2**17
 """The most bytes of an entry's detail. A larger one has its lists, and the values in them, cut further."""
+MAX_CAUSES = 200
+"""The most causes in the reply to `failures`."""
 RECENT = 600.0
 """Seconds after its end for which a run's timestamp is passed on. An old one may name storage nodes that are gone."""
 _TOP = ("top", "")
@@ -39,6 +42,7 @@ class Search(NamedTuple):
     endings: list[int]
     first: Position
     last: int
+    cause: str | None = None
 
 
 def position(start: float, id: str) -> Position:
@@ -80,7 +84,7 @@ def search(request: ListRuns, first: Position | None) -> Search:
     end = 2**63 - 1 if request.until is None else _place_from(request.until)
     last = _place_from(request.since or 0.0)
     terms = _terms(pairs if request.lists_calls else [*pairs, _TOP], request.tags)
-    return Search(terms, endings, min(first or (end, ""), (end, "")), last)
+    return Search(terms, endings, min(first or (end, ""), (end, "")), last, request.cause)
 
 
 def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:
@@ -102,10 +106,25 @@ def _first(values: list[Any], count: int) -> list[Any]:
     return [values[at] for at in sorted(sorted(range(len(values)), key=lambda at: at not in failed)[:count])]
 
 
-def entry_of(run: RunView, generation: int, ended: float, keyed: bool, tree: Mapping[str, Any] | None = None) -> Entry:
-    """Return the entry of an ended run. `keyed`: its client's id may be an idempotency key."""
+def entry_of(
+    run: RunView,
+    generation: int,
+    ended: float,
+    keyed: bool,
+    tree: Mapping[str, Any] | None = None,
+    due: float | None = 0.0,
+) -> Entry:
+    """Return the entry of an ended run. `keyed`: its client's id may be an idempotency key.
+
+    `due` is the end of its delay, or None if a retry has made its time in the queue unknown.
+    """
     reply = result(run, detail=True)
-    whole = _encode({"text": reply.words[1], "outcome": reply.object, "tree": tree})
+    parts: dict[str, object] = {"text": reply.words[1], "outcome": reply.object, "tree": tree}
+    if run.cause:
+        parts["cause"] = run.cause
+    if due != 0:
+        parts["due"] = due
+    whole = _encode(parts)
     detail, length, items = whole, MAX_VALUE, MAX_CHILDREN
     while len(detail) > (MAX_VALUE if detail is whole else MAX_ENTRY):
         members = _shortened(original := msgspec.json.decode(whole), length, items)
@@ -126,6 +145,22 @@ def entry_of(run: RunView, generation: int, ended: float, keyed: bool, tree: Map
     place, ending, terms = position(run.start, run.id)[0], ENDINGS.index(run.phase), _terms(pairs, run.tags)
     listed = _encode(summary(run)).decode()
     return Entry(run.id, place, ending, generation, round(ended * 1000), terms, listed, detail.decode())
+
+
+def with_cause(summary: str, detail: str) -> tuple[str, str, str]:
+    """Return the id of the cause of an earlier release's entry, and its summary and detail with that cause."""
+    parts = msgspec.json.decode(detail)
+    outcome = parts["outcome"]
+    cause = cause_of(outcome.get("operator", ""), parts["text"], outcome.get("traceback", ""))
+    parts["cause"] = cause
+    outcome["cause"] = cause.id
+    return cause.id, _encode(msgspec.json.decode(summary) | {"cause": cause.id}).decode(), _encode(parts).decode()
+
+
+def failure_group(cause: Cause, count: int, first_ms: int, last_ms: int, example: str, reason: str) -> dict[str, Any]:
+    """Return a cause as `failures` lists it."""
+    figures = {"count": count, "first": first_ms / 1000, "last": last_ms / 1000}
+    return {"cause": cause.id, **msgspec.structs.asdict(cause), **figures, "example": example, "reason": reason}
 
 
 def listed(entry: Entry, record: str | None) -> dict[str, Any]:

@@ -58,9 +58,7 @@ def _frames(traceback: str) -> Iterator[Frame]:
     """Yield all frames, except those that an exception's message quotes."""
     has_frames = in_message = False
     for number, line in enumerate(traceback.split("\n")):
-        if line.endswith(_CHAINED):
-            has_frames = in_message = False
-        elif " characters more … " in line:  # the gap in a long traceback may hide the next exception's beginning
+        if line.endswith(_CHAINED) or " characters more … " in line:
             has_frames = in_message = False
         elif has_frames and line[:1].strip():
             in_message = True

@@ -35,6 +35,7 @@ def matches(run: RunView, request: ListRuns) -> bool:
         and (request.since is None or run.start >= request.since)
         and (request.until is None or run.start < request.until)
         and request.tags.items() <= run.tags.items()
+        and (request.cause is None or (run.cause is not None and run.cause.id.startswith(request.cause)))
         and (request.record is None or bool(run.wrote(request.record)))
         and (request.operator is None or any(step.operator == request.operator for step in run.chain))
     )

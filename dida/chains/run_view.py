@@ -8,6 +8,7 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct, to_builtins
 
 from dida import errors
+from dida.chains.causes import Cause, cause_of
 from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment, Step
 from dida.chains.run_record import MAX_SHOWN, RunRecord, cut
@@ -139,6 +140,14 @@ class RunView(Struct, frozen=True):
         """The step that has failed it."""
         return None if self.failure is None or self.failure.position is None else self.chain[self.failure.position]
 
+    @property
+    def cause(self) -> Cause | None:
+        """What it has in common with similar failures. A cancelled run has no cause."""
+        if self.failure is None or self.phase != FAILED:
+            return None
+        step = self.failed_step
+        return cause_of(step.operator if step else "", self.failure.reason, self.failure.traceback)
+
     def wrote(self, key: str) -> list[Version]:
         """Return the versions of a record that it has made, as far as that is known here."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
@@ -163,6 +172,8 @@ def _optional(run: RunView) -> Mapping[str, object]:
     """Return the members that only some runs have."""
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     names["last_error"] = run.last_error
+    if cause := run.cause:
+        names["cause"] = cause.id
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
         names["last_error"] = it.last_retry[2]
     members = {member: value for member, value in {**names, "tags": run.tags}.items() if value}

@@ -120,10 +120,27 @@ def workers(url: str | None, form: str) -> None:
     emit(form, {"workers": found}, as_table(rows, (1, 2)), [each["id"] for each in found], "workers")
 
 
+def _emit_figures(since: str, url: str | None, form: str) -> None:
+    from dida.cli.runs import selection
+    from dida.client.sync import operator_figures
+    from dida.console.figures import operators_table
+
+    start = selection(app=None, since=since, until=None, state=None).since or 0.0
+    with system(url) as d:
+        found = operator_figures(d, start)
+    rows = found["operators"]
+    names = [row["operator"] for row in rows]
+    emit(form, found, lambda page: operators_table(rows, page) if rows else ["  none"], names, "operators")
+
+
 @click.command()
+@click.option("--since", help="show their runs, failures and times since this age (1h, 7d) or date (2026-12-01)")
 @asks
-def operators(url: str | None, form: str) -> None:
+def operators(since: str | None, url: str | None, form: str) -> None:
     """List the operators that the workers have (verb: operators)."""
+    if since is not None:
+        _emit_figures(since, url, form)
+        return
     with system(url) as d:
         found = [each for each in d.operators() if form != "table" or not each.built_in]
     rows = [["operator", "workers", "file"]]

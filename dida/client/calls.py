@@ -209,6 +209,7 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `since`: a maximum age, such as "10m" or a timedelta; or a date, a datetime or a Unix time.
         - `until`: a minimum age, or such a time.
         - `tags`: tags that the run must all have.
+        - `cause`: the id of a cause from `dida failures`, or at least its first four digits.
         - `key`: an idempotency key.
         - `record`: the key of a record that the run has changed.
         - `limit`: the size of the page, 1,000 by default.

@@ -746,8 +746,12 @@ class Conversation:
             found = (yield from self.ask_leader(part)).object
             if "age" in found.get("ignored", ()):
                 raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
-            if ignored := {"tags", "until", "min_age"}.intersection(found.get("ignored", ())):
+            if ignored := {"cause", "tags", "until", "min_age"}.intersection(found.get("ignored", ())):
                 raise BadRequest(f"the scheduler is too old to filter by {min(ignored)}: upgrade it")
+            if request.cause and any(
+                not run.get("cause", "").startswith(request.cause) for run in found.get("runs", ())
+            ):
+                raise BadRequest("the gateway is too old to filter by cause: upgrade it")
             runs |= {run["run"]: RunInfo(run) for run in found.get("runs", ())}
             if "next" not in found or len(runs) >= request.limit:
                 return RunPage(found, runs=list(runs.values()))

@@ -38,6 +38,7 @@ class RunFilters(TypedDict, total=False):
     tags: Mapping[str, str] | None
     key: str | None
     record: str | None
+    cause: str | None
     limit: int | None
     start: str | None
 

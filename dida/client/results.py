@@ -44,6 +44,7 @@ class RunInfo(_Members):
     start: float
     ms: float
     reason: str | None
+    cause: str | None
     application: str | None
     queue: str | None
     waiting_for: str | None
@@ -66,6 +67,7 @@ class RunStatus(_Members):
     output_problem: str | None
     """Why that output could not be fetched."""
     reason: str | None
+    cause: str | None
     traceback: str | None
     warnings: list[str] | None
     queue: str | None

@@ -25,7 +25,7 @@ from weakref import ref
 
 from dida.addresses import Address
 from dida.blobs.handle import NO_CLIENT
-from dida.client import calls, driver
+from dida.client import calls, driver, figures
 from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.conversation import Ask, Call, Conversation, Operator
@@ -44,6 +44,7 @@ from dida.records import Change
 from dida.security.client import Access
 from dida.wire.logs import LogLine
 from dida.wire.messages import DEFAULT_DEADLINE, Reply, Request
+from dida.wire.runs import ListRuns
 from dida.wire.settings import Duration
 
 if TYPE_CHECKING:
@@ -315,3 +316,13 @@ def unconnected(
     found = locate(urls, tls, token=token)
     talk = Conversation(found.urls, os.urandom(8).hex(), monotonic, deadline)
     return Client(talk, renewing(Access.given(found.tls, token), talk.nodes.servers))
+
+
+def failure_groups(client: Client, selection: ListRuns) -> dict[str, Any]:
+    """Return what `dida failures` shows."""
+    return client._drive(figures.failures(client._talk, selection))
+
+
+def operator_figures(client: Client, since: float) -> dict[str, Any]:
+    """Return what `dida operators --since` shows."""
+    return client._drive(figures.operators(client._talk, since))

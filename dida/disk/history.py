@@ -20,7 +20,9 @@ import msgspec
 from dida import decoding
 from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
+from dida.chains.operator_times import TimesPage
 from dida.chains.records import SHORT
+from dida.disk import failures
 from dida.errors import BadRequest, Unavailable
 from dida.file_modes import prepare_private
 from dida.wire.history import DELETED, Entry
@@ -39,6 +41,8 @@ AT_ONCE = 5000
 """The most entries of one ending that expire in one call."""
 MAX_CALLS = 5000
 """The most calls on one level of flows that are deleted at once."""
+TIMES_BYTES = 2**22
+"""About the most bytes of entries that are counted for one page of operators' times."""
 NEWEST = 100
 """Successes that stay in an archive which is full of failures, so that listings still show what is happening."""
 RECOVERY_GRACE = 7 * 86_400.0
@@ -161,6 +165,7 @@ class Archive:
                 if not db.execute("SELECT name FROM identity").fetchone():  # it is a restored backup
                     with db:
                         db.execute("INSERT INTO identity VALUES (?)", (token_hex(8),))
+                failures.prepare(db)
                 (self.name,) = db.execute("SELECT name FROM identity").fetchone()
             except sqlite3.Error:
                 db.close()
@@ -201,6 +206,7 @@ class Archive:
         with self._errors(), db:
             db.execute(_PUT, {"entries": _json(entries), "source": source})
             if source:
+                failures.classify(db)
                 db.execute("REPLACE INTO cursors VALUES (?, ?)", (source, cursor))
             (found,) = db.execute(_TOMBSTONES, (_json([each.id for each in entries]),)).fetchone()
         if any(each.ending == DELETED for each in entries):
@@ -234,6 +240,8 @@ class Archive:
                 while (excess := self._bytes(db) - self._max_bytes) > 0:
                     if not drop(ending, until, min(AT_ONCE, 1 + excess // 8192)):
                         break
+            with db:
+                failures.classify(db)
 
     def _bytes(self, db: sqlite3.Connection) -> int:
         pages, free, size = (
@@ -259,19 +267,61 @@ class Archive:
         """Return the newest entries that match."""
         found: list[Entry] = []
         with self._reading() as db:
-            for ending in search.endings:
-                bounds = (ending, *search.first, search.last)
-                terms = self._rarest_first(db, search.terms, bounds)
-                ids = f"SELECT id {_RANGE}{_ALSO * (len(terms) - 1)} ORDER BY place DESC, id DESC LIMIT ?"
+            for clauses, parameters in self._ranges(db, search):
+                ids = f"SELECT id {clauses} ORDER BY place DESC, id DESC LIMIT ?"
                 entry = _ENTRY.format("detail" if detail else "''")
                 query = f"SELECT json_group_array({entry}) FROM runs WHERE id IN ({ids})"  # noqa: S608
-                found += _decode_entries(db.execute(query, (terms[0], *bounds, *terms[1:], limit)).fetchone()[0])
+                found += _decode_entries(db.execute(query, (*parameters, limit)).fetchone()[0])
         return sorted(found, key=lambda it: (it.place, it.id), reverse=True)[:limit]
+
+    def _ranges(self, db: sqlite3.Connection, search: Search) -> Iterator[tuple[str, Sequence[object]]]:
+        """Yield the FROM and WHERE clauses and the parameters of each range of an index that a search reads."""
+        if search.cause is not None:
+            yield failures.matching(db, search)
+            return
+        for ending in search.endings:
+            bounds = (ending, *search.first, search.last)
+            terms = self._rarest_first(db, search.terms, bounds)
+            yield _RANGE + _ALSO * (len(terms) - 1), (terms[0], *bounds, *terms[1:])
 
     def _rarest_first(self, db: sqlite3.Connection, terms: list[int], bounds: tuple[Any, ...]) -> list[int]:
         """Of two terms that fill the sample, the rarer is the one whose sample reaches further back."""
         sample = f"SELECT count(*), min(place) FROM (SELECT place {_RANGE} ORDER BY place DESC LIMIT {SAMPLE})"  # noqa: S608
         return terms if len(terms) == 1 else sorted(terms, key=lambda it: db.execute(sample, (it, *bounds)).fetchone())
+
+    def causes(self, search: Search, open_runs: Sequence[str]) -> dict[str, Any]:
+        """Group the failed runs that match by their causes, without those that are open again."""
+        with self._reading() as db:
+            return failures.grouped(db, search, open_runs)
+
+    def operator_times(
+        self, search: Search, cursor: tuple[int, int, int] | None, open_runs: Sequence[str]
+    ) -> TimesPage:
+        """Count a page of the successful and then the failed runs that were submitted at `search.last` or later."""
+        query = """
+        SELECT json_group_array(json_array(ended, number, place, id, detail)) FROM (
+            SELECT * FROM runs WHERE ending = ? AND (ended, number) > (?, ?) ORDER BY ended, number LIMIT 200
+        )
+        """
+        earliest = search.last // 10**6
+        ending, ended, number = cursor or (0, earliest, 0)
+        page, size, skipped = TimesPage(), 0, set(open_runs)
+        with self._reading() as db:
+            while size < TIMES_BYTES:
+                (text,) = db.execute(query, (ending, ended, number)).fetchone()
+                size += len(text)
+                rows = msgspec.json.decode(text)
+                for _, _, place, id, detail in rows:
+                    if detail and place >= search.last and id not in skipped:
+                        page.add(detail)
+                if rows:
+                    ended, number = max(rows)[:2]
+                elif ending == failures.FAILED:
+                    return page
+                else:
+                    ending, ended, number = failures.FAILED, earliest, 0
+        page.next = ending, ended, number
+        return page
 
     def descendants(self, ids: Sequence[str]) -> tuple[dict[str, int], bool]:
         """Return the ids and places of the calls of those flows, of their calls, and so on; and if those are all.

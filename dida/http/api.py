@@ -20,6 +20,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from dida import errors
 from dida.addresses import is_transient
 from dida.blobs.references import value_reference
+from dida.client import figures
 from dida.client.calls import with_options
 from dida.client.conversation import Call
 from dida.client.filters import AGES, check_period, time_filter
@@ -37,7 +38,7 @@ from dida.versions import MAX_NUMBER, Version
 from dida.wire.history import DeleteRuns
 from dida.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
 from dida.wire.options import Deadline, Option, RunOptions, add_fields, options_of
-from dida.wire.runs import TRACE_PARENT, ListRuns, Operators, Phase
+from dida.wire.runs import TRACE_PARENT, CauseId, ListRuns, Operators, Phase
 from dida.wire.settings import build
 
 CONFLICT = 409
@@ -101,6 +102,8 @@ class RunFilterQuery(Query):
     """Runs that have changed this record."""
     key: Name | None = None
     """The run that was started with this `Idempotency-Key`."""
+    cause: CauseId | None = None
+    """Failed runs with this cause."""
 
 
 class RunsQuery(RunFilterQuery):
@@ -241,6 +244,10 @@ def list_runs(request: Exchange) -> Call[Response]:
     found = yield from request.talk.runs(build(ListRuns, **_filters(request)))
     warning = {"warning": found.warning} if found.warning else {}
     return Response(200, {"runs": found["runs"], **_cursor(found.get("next")), **warning})
+
+
+def list_failures(request: Exchange) -> Call[Response]:
+    return Response(200, (yield from figures.failures(request.talk, build(ListRuns, **_filters(request)))))
 
 
 def cancel_run(request: Exchange) -> Call[Response]:
@@ -450,6 +457,14 @@ ROUTES = (
         form=EVENT_STREAM,
     ),
     Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
+    Route(
+        "GET",
+        "/v1/failures",
+        "Group the failed runs by cause, commonest first.",
+        list_failures,
+        query=RunFilterQuery,
+        statuses={200: "the causes"},
+    ),
     *durable.ROUTES,
     *live_runs.ROUTES,
     *dashboard.ROUTES,

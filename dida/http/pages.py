@@ -10,7 +10,7 @@ from dida.http.exchange import Response
 
 FOLDER = Path(__file__).parent / "page"
 KINDS = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
-PAGES = ("", "runs", "start", "queues", "schedules", "operators", "records", "nodes")
+PAGES = ("", "runs", "failures", "start", "queues", "schedules", "operators", "records", "nodes")
 """First parts of the paths that the browser shows; the script there knows which page each is."""
 MAX_DEPTH = 100
 POLICY = (

@@ -356,6 +356,27 @@ class Statistics:
     deployments: dict[str, Figures]
 
 
+class FailureGroup:
+    """The failed runs with one cause. `first` and `last` are Unix times, and `example` is the run that failed last."""
+
+    cause: str
+    operator: str
+    type: str
+    function: str
+    count: int
+    first: float
+    last: float
+    example: str
+    reason: str
+
+
+class FailureList(_Warned):
+    """The commonest causes, and the `total` number of causes."""
+
+    failures: list[FailureGroup]
+    total: int
+
+
 class StoredBlob:
     """An operator gets it as a `dida.Blob` from `{"reference": REFERENCE}`."""
 
@@ -383,6 +404,7 @@ RESPONSES: dict[str, Any] = {
     "GET /v1/runs/*/logs": Log,
     "POST /v1/runs/*/upgrade": UpgradeReport,
     "POST /v1/upgrades": UpgradeReport,
+    "GET /v1/failures": FailureList,
     "GET /v1/queues": QueueList,
     "GET /v1/queues/*": QueueSettings,
     "PUT /v1/queues/*": QueueInfo,

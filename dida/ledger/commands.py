@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dida.chains.causes import CAUSED
 from dida.chains.records import Step
 from dida.chains.run_ids import call_id
 from dida.chains.texts import MAX_TRACE, bounded
@@ -29,7 +30,6 @@ MAX_DEPTH = 100
 MAX_CHILDREN = 1_000_000
 """By how many runs the children of flows may exceed the backlog's limit."""
 IDLE_RETRY = "; the retry only replayed its history: fix the code, or start it over with dida retry --fresh"
-CAUSED = "The failure of that call caused the following exception:"
 
 
 class Commands:

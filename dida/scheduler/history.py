@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from msgspec import to_builtins
 from msgspec.structs import replace
+from twisted.internet.task import coiterate
 
 from dida.chains import archived
 from dida.chains.archived import Position
@@ -15,10 +17,11 @@ from dida.scheduler.archiving import Archiver
 from dida.scheduler.blobs import Sweeper
 from dida.scheduler.driver import Driver
 from dida.scheduler.outboxes import OutboxControl
+from dida.scheduling import figures
 from dida.scheduling.blobs import last_uses
 from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
-from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry
+from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry, ListFailures, OperatorTimes
 from dida.wire.messages import Ok, Request
 from dida.wire.runs import GOING_ON, ListRuns, is_outbox_run
 
@@ -69,17 +72,58 @@ class History:
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:
         """Return the object of the reply to `runs`. While the archive cannot be written, it has the runs in memory."""
+        if archiver := await self._working_archiver():
+            return await self._merged(archiver, request)
+        if request.cause and not request.from_:  # this refuses a prefix of several causes
+            await self._scan(figures.failures(self._ended, request))
+        if (first := self._runs.cursor(request.from_) if request.from_ else None) is None and request.from_:
+            raise NoSuchRun(request.from_)
+        return self._runs.listing(request, first) | self._memory_warning
+
+    async def failures(self, request: ListFailures) -> Ok:
+        """Answer `failures`."""
+        request = request.at(self._ended.wall())
+        if archiver := await self._working_archiver():
+            search = archived.search(request, None)
+            found = await archiver.read(archiver.archive.causes, search, self._ended.open_jobs())
+        else:
+            found = await self._scan(figures.failures(self._ended, request))
+        return Ok((), self.warning | found | {"failures": found["failures"][: request.limit]})
+
+    async def operator_times(self, request: OperatorTimes) -> Ok:
+        """Answer `operator-times`."""
+        if archiver := await self._working_archiver():
+            search = archived.search(ListRuns(since=request.since), None)
+            page = await archiver.read(archiver.archive.operator_times, search, request.cursor, self._ended.open_jobs())
+            return Ok((), self.warning | to_builtins(page))
+        if request.cursor:
+            raise Unavailable("the archive of the earlier pages cannot be used any more: try again")
+        return Ok((), await self._scan(figures.operator_times(self._ended, request)))
+
+    async def _working_archiver(self) -> Archiver | None:
+        """Return the archiver once it has all ended runs, or None if only the runs in memory can be used."""
         if self.archiver is not None:
             await self.archiver.flush()
         if self._machine.election.active:
             self._machine.election.ledger()
-        if self.archiver is not None and not self.archiver.problem:
-            return await self._merged(self.archiver, request)
-        if (first := self._runs.cursor(request.from_) if request.from_ else None) is None and request.from_:
-            raise NoSuchRun(request.from_)
+        return None if self.archiver is None or self.archiver.problem else self.archiver
+
+    @property
+    def _memory_warning(self) -> dict[str, str]:
         problem = self.archiver.problem if self.archiver else ""
-        warning = {"warning": f"archived runs are not listed: {problem}"} if problem else {}
-        return self._runs.listing(request, first) | warning
+        return {"warning": f"archived runs are not listed: {problem}"} if problem else {}
+
+    async def _scan(self, scan: figures.Scan) -> dict[str, Any]:
+        """Go through the runs in memory without holding up the reactor."""
+        members: dict[str, Any] = self._memory_warning
+
+        def work() -> Iterator[None]:
+            members.update((yield from scan))
+
+        await coiterate(work())
+        if self._machine.election.active:  # a leader that was replaced meanwhile has skipped the durable runs
+            self._machine.election.ledger()
+        return members
 
     async def _first(self, archiver: Archiver, name: str) -> Position:
         if run := self._runs.cursor(name):
@@ -94,7 +138,7 @@ class History:
         limit = min(request.limit, MAX_PAGE if request.record is None else MAX_DETAILS)
         found: dict[Position, dict[str, Any]] = {}
         unseen: list[Position] = []
-        may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS
+        may_be_open = request.state in (None, GOING_ON) and request.phase not in ENDINGS and not request.cause
         if request.key is not None:  # it may also name a run that its submission has joined
             held: Any = self._runs.listing(request, None)["runs"]
             found = {at: it for it in held if (at := archived.position(it["start"], it["run"])) <= search.first}

@@ -32,7 +32,7 @@ from dida.scheduling.machine import Answer as MachineAnswer
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.deployments import LOOPBACK_ONLY
 from dida.wire.durable import Retry, Signal, Tree
-from dida.wire.history import DeleteRuns, PullHistory, PushHistory
+from dida.wire.history import DeleteRuns, ListFailures, OperatorTimes, PullHistory, PushHistory
 from dida.wire.live import AboutLiveRun, ListOutdated
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.relay import KeptRuns, RelayRuns
@@ -207,7 +207,7 @@ class ClientVerbs(NodeCommands, ABC):
     def _list(self, request: ListRuns) -> Answer:
         if self.election.active:
             self.election.ledger()
-        if self._history.archiver is not None:
+        if self._history.archiver is not None or request.cause:
             listing = self._history.listing(request.at(self.election.environment.wall()))
             return Deferred.fromCoroutine(listing).addCallback(lambda members: Ok((), self._history.warning | members))
         if not request.from_:
@@ -221,6 +221,14 @@ class ClientVerbs(NodeCommands, ABC):
 
     def _listed(self, request: ListRuns, first: RunView | None) -> Reply:
         return Ok((), self.runs.listing(request.at(self.election.environment.wall()), first))
+
+    def cmd_failures(self, request: ListFailures) -> Answer:
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(self._history.failures(request)))
+
+    def cmd_operator_times(self, request: OperatorTimes) -> Answer:
+        return self._router.route(
+            request, lambda request: Deferred.fromCoroutine(self._history.operator_times(request))
+        )
 
     def cmd_delete_runs(self, request: DeleteRuns) -> Answer:
         async def delete(request: DeleteRuns) -> Reply:

@@ -34,6 +34,7 @@ class Ended:
 
     def __init__(self, machine: SchedulerMachine) -> None:
         self.wall = machine.context.wall
+        self.view_of = machine.view_of
         self._machine = machine
         self._runs = machine.runs
 
@@ -59,6 +60,10 @@ class Ended:
         """Return True if there is such a run, and clients do not see it as ended."""
         return (run := self.get(id)) is not None and not self.has(run)
 
+    def open_jobs(self) -> list[str]:
+        """Return the ids of the open durable runs, which include all runs that are being retried."""
+        return [job.id for job in self._jobs.values() if job.phase not in ENDED]
+
     def all(self) -> list[RunRecord | Job]:
         """Return the ended runs, newest first."""
         jobs = (job for job in reversed(list(self._jobs.values())) if job.phase in ENDED)
@@ -79,7 +84,8 @@ class Ended:
             calls = tree(term.ledger.jobs, run, Tree(run.id, limit=MAX_CHILDREN - 100))
             if rest := calls.pop("next", 0):
                 calls["children"] += tree(term.ledger.jobs, run, Tree(run.id, rest, 100, "failed"))["children"]
-        return entry_of(term.views.of(run), _generation(run), run.ended, run.keyed, calls)
+        due = None if run.retry_id else run.not_before
+        return entry_of(term.views.of(run), _generation(run), run.ended, run.keyed, calls, due)
 
     def open_runs(self, request: ListRuns, first: Position) -> Iterator[tuple[Position, RunView | None]]:
         """Yield the open runs from `first` back, with None in place of most that do not match."""

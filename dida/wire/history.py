@@ -1,4 +1,4 @@
-"""The verbs of the history: deleting ended runs, and copying entries between the schedulers' archives."""
+"""The verbs of the history: summarizing and deleting ended runs, and copying entries between archives."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class DeleteRuns(ListRuns, frozen=True):
     def has_filter(self) -> bool:
         """False if it would match nearly every run, as the empty name of an application does."""
         names = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
-        return any((*names, self.tags, self.since)) or {self.age, self.until, self.min_age} != {None}
+        return any((*names, self.cause, self.tags, self.since)) or {self.age, self.until, self.min_age} != {None}
 
     @property
     def is_everything(self) -> bool:
@@ -64,6 +64,28 @@ class DeleteRuns(ListRuns, frozen=True):
             raise ValueError(f"{vague[0]!r} may mean several runs: give the id as dida runs lists it")
         if not (self.all or self.runs or self.has_filter):
             raise ValueError("no filter was given: give one, or use all to delete every ended run")
+
+
+class ListFailures(ListRuns, frozen=True):
+    usage: ClassVar[str] = "failures"
+    about: ClassVar[str] = "the commonest causes of the failed runs that match the filters of `runs`"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.from_:
+            raise ValueError("failures has no pages: narrow it with since and until")
+
+
+_Number = Annotated[int, Meta(ge=0, le=2**62)]
+
+
+class OperatorTimes(Request, frozen=True):
+    usage: ClassVar[str] = "operator-times"
+    about: ClassVar[str] = "each operator's failures and histograms of times in a page of ended runs; {since, cursor}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    since: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
+    cursor: tuple[_Number, _Number, _Number] | None = None
+    """The `next` of the previous page."""
 
 
 class PullHistory(Request, frozen=True):
@@ -84,4 +106,4 @@ class PushHistory(Request, frozen=True):
     entries: list[Entry] = []
 
 
-HISTORY = (DeleteRuns, PullHistory, PushHistory)
+HISTORY = (DeleteRuns, ListFailures, OperatorTimes, PullHistory, PushHistory)

@@ -33,6 +33,10 @@ TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
 """The form of a trace's name (https://www.w3.org/TR/trace-context/#traceparent-header)."""
 TraceParent = Annotated[str, msgspec.Meta(pattern=f"^({TRACE_PARENT})?$", description="W3C traceparent, or empty")]
 
+CauseId = Annotated[
+    str, msgspec.Meta(pattern="^[0-9a-f]{4,8}$", description="4 to 8 digits of an id from dida failures")
+]
+
 _durable_options = attrgetter(*(option.member for option in sent(RunOptions).values() if option.durable))
 
 
@@ -140,7 +144,7 @@ class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
         "the runs, newest first; {limit, state, phase, queue, operator, application, since, until, age, key, record,"
-        " tags, from}"
+        " tags, cause, from}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -166,6 +170,8 @@ class ListRuns(Request, frozen=True):
     """Runs that began more than this many seconds ago."""
     tags: Tags = {}
     """Runs that have all of these."""
+    cause: CauseId | None = None
+    """Failed runs with this cause (`dida.chains.causes`)."""
 
     @property
     def lists_calls(self) -> bool:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 from dida.chains.archived import entry_of
 from dida.chains.records import Assignment, Step
 from dida.chains.run_ids import computed
-from dida.chains.run_view import Durable, RunView
+from dida.chains.run_view import Durable, RunFailure, RunView
 from dida.disk.folder import DataFolder
 from dida.disk.history import Archive
 from dida.protocols.clock import time_of_day
@@ -32,6 +33,24 @@ def order(number: int, start: float, parent: str = "") -> Entry:
     return entry_of(run, 0, start, keyed=False)
 
 
+def failure(number: int, start: float, error: str = "ValueError") -> Entry:
+    """Return the entry of a run that has waited for two seconds, and raised that error after 30 ms."""
+    trace = f'Traceback (most recent call last):\n  File "/app/shop.py", line {number}, in ship\n{error}: {number}'
+    run = RunView(
+        computed(str(number), "", (), ""),
+        round(start, 3),
+        "failed",
+        "failed",
+        f"order {number}",
+        [Assignment("ship", 0, "w1", "", 0)],
+        ms=30.0,
+        began=start + 2,
+        failure=RunFailure(f"ship at position 0 on w1 raised {error}: {number}", 0, "", trace, None, 1),
+        durable=Durable("failed", "default"),
+    )
+    return entry_of(run, 0, start + 2.03, keyed=False)
+
+
 def fill(path: Path, scheduler: str, runs: int) -> None:
     """Archive so many orders, spread over the last 20 days, for a scheduler that is not running."""
     folder = DataFolder(str(path), "scheduler", scheduler)
@@ -44,3 +63,31 @@ def fill(path: Path, scheduler: str, runs: int) -> None:
     finally:
         archive.close()
         folder.close()
+
+
+def fill_with_copies(path: Path, scheduler: str, runs: int, failures: int) -> None:
+    """Archive so many runs of the last six days, of which `failures` have one of three causes.
+
+    SQLite copies the successes from one entry, which is much faster than `fill`. They differ only in id and time.
+    """
+    copy = """
+    WITH RECURSIVE copies(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copies WHERE n < :count)
+    INSERT INTO runs (id, place, ending, generation, ended, source, terms, summary, detail)
+    SELECT printf('r%08d-copy', n), (:first + n * :gap) * 1000000, 0, 0, :first + n * :gap,
+        '', :terms, :summary, :detail
+    FROM copies
+    """
+    span = 6 * 86_400
+    first = time_of_day() - span
+    model = order(0, first)
+    errors = ("ValueError", "KeyError", "ConnectionError")
+    values = {"terms": str(model.terms), "summary": model.summary, "detail": model.detail}
+    with (
+        closing(DataFolder(str(path), "scheduler", scheduler)) as folder,
+        closing(Archive(folder.path, span, 2**31)) as archive,
+    ):
+        db = archive.open()
+        db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -200000")
+        with db:
+            db.execute(copy, {"count": runs - failures, "first": model.ended, "gap": 1000 * span // runs, **values})
+        archive.put([failure(n, first + span * n / failures, errors[n % 3]) for n in range(failures)])

@@ -2,6 +2,7 @@
 import { identify, notify } from "./actions.js";
 import { ROOT } from "./api.js";
 import { h } from "./dom.js";
+import failures from "./failures.js";
 import live from "./live.js";
 import nodes from "./nodes.js";
 import operators from "./operators.js";
@@ -18,6 +19,7 @@ const PAGES = new Map([
   ["", ["Live", live]],
   ["runs", ["Runs", runs]],
   ["runs/*", ["Run", run]],
+  ["failures", ["Failures", failures]],
   ["start", ["Start a run", start]],
   ["queues", ["Queues", queues]],
   ["schedules", ["Schedules", schedules]],

@@ -1,0 +1,55 @@
+// The failed runs, grouped by their causes.
+import { action, confirmed, roleHint } from "./actions.js";
+import { get, listRuns, search } from "./api.js";
+import { h } from "./dom.js";
+import { count, exceptionFirst, plural, time } from "./format.js";
+import { polled, refresh } from "./poll.js";
+import { canRetry, retryRuns } from "./run-actions.js";
+import { code, note, remember, runLink, runsLink, table } from "./ui.js";
+
+const PERIODS = [["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["all", "any time"]];
+const COLUMNS = ["Cause:text", "Runs:number", "First:number", "Last:number", "Latest example:text", "Actions:actions"];
+
+/** Retry the runs of one cause that were submitted in the last `seconds`, oldest first. */
+async function retryAll(group, seconds, signal) {
+  const found = [];
+  for await (const page of listRuns({ cause: group.cause, since: seconds && `${seconds}s` }, Infinity, signal)) found.push(...page.runs);
+  if (!found.length) return "No failed run has this cause any more.";
+  const runs = found.filter(canRetry).reverse();
+  const leftOut = runs.length < found.length ? `${plural(found.length - runs.length, "archived or compensated run")} cannot be retried.` : "";
+  if (!runs.length) throw new Error(leftOut);
+  const consequence = `Each run of ${group.operator} with this cause continues at its failed step. ${leftOut}`;
+  return (await confirmed(`Retry ${plural(runs.length, "run")}?`, consequence, "Retry")) && retryRuns(runs);
+}
+
+const row = (group, seconds, signal) => [
+  [h("strong", {}, h("bdi", {}, group.type)), " in ", code(group.operator), note(code(group.cause), group.function && [" · ", code(group.function)])],
+  runsLink({ cause: group.cause, since: seconds }, count(group.count)),
+  time(group.first),
+  time(group.last),
+  [runLink(group.example), note(h("bdi", {}, exceptionFirst(group.reason)))],
+  action("Retry all", "runner", () => retryAll(group, seconds, signal), { "data-key": `retry ${seconds}` }),
+];
+
+export default function failures(main, { query, signal }) {
+  const initial = PERIODS.some(([value]) => value === query.get("since")) ? query.get("since") : "86400";
+  const period = h("select", { name: "since", onchange }, PERIODS.map(([value, label]) => h("option", { value, selected: value === initial }, label)));
+
+  function onchange() {
+    remember({ since: period.value });
+    refresh();
+  }
+
+  async function view() {
+    const seconds = period.value === "all" ? "" : period.value;
+    const { failures: groups, total, warning } = await get(`v1/failures${search({ since: seconds && `${seconds}s` })}`, signal);
+    return [
+      warning && h("p", { className: "message warning" }, `Warning: ${warning}`),
+      table(COLUMNS, groups.map((group) => row(group, seconds, signal)), "No run of this period has failed."),
+      total > groups.length && note(`These are the ${count(groups.length)} commonest of ${count(total)} causes.`),
+      roleHint("runner", "Retrying"),
+    ];
+  }
+
+  main.append(h("form", {}, h("label", {}, "Since", period)), polled(signal, 5000, view, { steady: true }));
+}
