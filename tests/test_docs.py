@@ -149,6 +149,12 @@ def test_help_lists_every_command_in_full(group):
     assert "..." not in listing
 
 
+@pytest.mark.parametrize("flag", ["--unique", "--debounce", "--max-wait"])
+def test_the_help_of_map_omits_the_flags_that_it_refuses(flag):
+    assert flag in CliRunner().invoke(main, ["run", "--help"]).output
+    assert flag not in CliRunner().invoke(main, ["map", "--help"]).output
+
+
 def test_every_verb_has_a_reply() -> None:
     """Of every verb the document says what it is answered."""
     for match in _TABLE.finditer(PROTOCOL.read_text()):

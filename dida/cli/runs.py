@@ -60,7 +60,7 @@ def _pairs(context: click.Context, flag: click.Parameter, words: Sequence[str]) 
     return pairs
 
 
-def _flag(name: str, option: Option) -> Callable[[Any], Any]:
+def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
     kind = type_info(option.type)
     settings: dict[str, Any] = {}
     match kind.types[0] if isinstance(kind, UnionType) else kind:
@@ -73,12 +73,13 @@ def _flag(name: str, option: Option) -> Callable[[Any], Any]:
         case DictType():
             settings = {"multiple": True, "callback": _pairs}
     flag = option.flag or f"--{name.replace('_', '-')}"
-    return click.option(flag, name, metavar=option.metavar, help=option.help, **settings)
+    return click.option(flag, name, metavar=option.metavar, help=option.help, hidden=hidden, **settings)
 
 
-def with_run_options(scope: type) -> Callable[[F], F]:
-    """Return a decorator that gives a command the flags of a class of `dida.wire.options`."""
-    return _options(*(_flag(name, option) for name, option in sent(scope).items() if option.flag is not None))
+def with_run_options(scope: type, hidden: tuple[str, ...] = ()) -> Callable[[F], F]:
+    """Return a decorator that gives a command the flags of a class of `dida.wire.options`. Its help omits `hidden`."""
+    flags = [_flag(name, option, name in hidden) for name, option in sent(scope).items() if option.flag is not None]
+    return _options(*flags)
 
 
 with_waiting = _options(
@@ -244,7 +245,7 @@ def _wait(run: Run) -> Outcome:
     help="maximum concurrent runs (default 50)",
 )
 @click.option("--detach", is_flag=True, help="queue durable runs and print their ids without waiting")
-@with_run_options(RunOptions)
+@with_run_options(RunOptions, hidden=("unique", "debounce", "max_wait"))  # These are refused with a reason.
 @asks
 def map_(
     inputs: str,
