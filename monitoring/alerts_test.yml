@@ -113,7 +113,8 @@ tests:
   - name: old queues and expiring certificates
     interval: 1m
     input_series:
-      - {series: 'dida_queue_oldest_wait_seconds{queue="mail"}', values: "0+60x20"}
+      - {series: 'dida_queue_late_seconds{queue="mail"}', values: "0+60x20"}
+      - {series: 'dida_queue_oldest_wait_seconds{queue="mail"}', values: "0x20"}
       - {series: 'dida_queue_oldest_wait_seconds{queue="quick"}', values: "5x20"}
       - {series: 'dida_queue_oldest_wait_seconds{queue="paused"}', values: "0+60x20"}
       - {series: 'dida_queue_paused{queue="paused"}', values: "1x20"}

@@ -54,6 +54,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     unique: str = ""
     compensated: bool = False
     """True if it has ended and all its compensations have succeeded, so that it can never be retried."""
+    stage: str = ""
+    """Refines the phase: `scheduled` if it is queued but not due, `waiting` if it is running but nothing executes."""
     in_backoff: bool = False
     """True while it waits in the ledger for one of its `retries`."""
     build: str = ""

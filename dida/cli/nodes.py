@@ -104,13 +104,15 @@ def top(url: str | None) -> None:
 @click.command()
 @asks
 def workers(url: str | None, form: str) -> None:
-    """List workers and their active steps (verb: workers)."""
+    """List workers with their active steps, slots and memory (verb: workers)."""
     with system(url) as d:
         found = d.workers()
-    rows = [["worker", "active", "ever", "url", "state"]]
+    rows = [["worker", "active", "ever", "url", "state", "processes", "threads", "memory"]]
     for each in found:
         state = "leaving" if each["leaving"] else "ready" if each["reachable"] else "silent"
-        rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state])
+        slots = ["{used} used, {free} free".format(**it) if it else "-" for it in (each.processes, each.threads)]
+        memory = f"{each.memory / 2**20:.0f} MiB" if each.memory else "-"
+        rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state, *slots, memory])
     if any("labels" in each for each in found):
         labels = ["labels", *(" ".join(each.get("labels", ())) for each in found)]
         rows = [[*row, cell] for row, cell in zip(rows, labels, strict=True)]

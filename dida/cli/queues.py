@@ -34,12 +34,15 @@ def _duration(seconds: float) -> str:
 
 
 def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
-    rows = [["queue", "state", "queued", "running", "concurrency", "rate", "per key", "oldest wait"]]
+    rows = [["queue", "state", "scheduled", "due", "running", "concurrency", "rate", "per key", "late by"]]
     for each in queues:
         limits = each.concurrency, each.rate and _rate(each.rate), each.per_key
         state = "paused" if each.paused else "undeclared" if each.undeclared else "active"
-        row = [each.name, state, str(each.queued), str(each.running)]
-        rows.append([*row, *(str(limit or "-") for limit in limits), f"{each.oldest_wait:.0f} s"])
+        # A scheduler of 0.4.0 has only the coarser figures.
+        counts = each.get("scheduled", "-"), each.get("due", each.queued), each.get("executing", each.running)
+        late = each.get("late", each.oldest_wait)
+        row = [each.name, state, *map(str, counts)]
+        rows.append([*row, *(str(limit or "-") for limit in limits), f"{late:.0f} s"])
     if any(each.on for each in queues):
         for row, label in zip(rows, ["on", *(each.on for each in queues)], strict=True):
             row.append(label or "-")

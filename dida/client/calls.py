@@ -247,7 +247,7 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
     @driven
     def workers(self) -> Call[list[WorkerInfo]]:
         """Return the workers as the scheduler sees them."""
-        return self._talk.workers()
+        return self._talk.workers(detail=True)
 
     @driven
     def operators(self) -> Call[list[OperatorInfo]]:

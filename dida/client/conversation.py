@@ -382,9 +382,9 @@ class Conversation:
             found = {**found, "clock": round(found["time"] - self._now(), 1)}
         return {**found, **node, "state": "ready" if found.get("ready") else "starting"}
 
-    def workers(self) -> Call[list[WorkerInfo]]:
-        """Return the workers as the scheduler sees them."""
-        reply = yield from self.ask_leader(ListWorkers())
+    def workers(self, detail: bool = False) -> Call[list[WorkerInfo]]:
+        """Return the workers as the scheduler sees them; with `detail` also their slots and memory."""
+        reply = yield from self.ask_leader(ListWorkers(detail=detail))
         return [WorkerInfo(worker) for worker in reply.object["workers"]]
 
     def operators(self) -> Call[list[OperatorInfo]]:

@@ -47,6 +47,8 @@ class RunInfo(_Members):
     cause: str | None
     application: str | None
     queue: str | None
+    stage: Literal["scheduled", "waiting"] | None
+    """Set if a `queued` run is not due yet, or a `running` one lacks a worker, a process or a thread."""
     waiting_for: str | None
     tags: dict[str, str] | None
     archived: bool | None
@@ -71,6 +73,7 @@ class RunStatus(_Members):
     traceback: str | None
     warnings: list[str] | None
     queue: str | None
+    stage: Literal["scheduled", "waiting"] | None
     waiting_for: str | None
     unique: str | None
     tags: dict[str, str] | None
@@ -112,6 +115,15 @@ class QueueInfo(_Members):
     queued: int
     running: int
     oldest_wait: float
+    scheduled: int | None
+    """The runs whose delay or backoff is not over."""
+    delayed: int | None
+    """The scheduled runs that have never started, which `queued` includes."""
+    due: int | None
+    """The runs that are due and are not executing, whether or not they hold a slot."""
+    executing: int | None
+    late: float | None
+    """The longest wait of a run that is due, in seconds."""
     etag: str | None
     """For `If-Match` over HTTP."""
 
@@ -170,6 +182,12 @@ class WorkerInfo(_Members):
     executing: int
     reachable: bool
     leaving: bool
+    threads: dict[str, int] | None
+    """How many are `used` and `free`."""
+    processes: dict[str, int] | None
+    """The same for its pool."""
+    memory: int | None
+    """In bytes, with all its child processes."""
 
 
 class OperatorInfo(_Members):

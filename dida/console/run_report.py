@@ -43,6 +43,7 @@ class Outcome:
     schedule: str = ""
     unique: str = ""
     waiting_for: str = ""
+    stage: str = ""
     last_error: str = ""
     parent: str = ""
     reason: str = ""
@@ -70,7 +71,7 @@ def run_report(
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
-    lines = [f"run      {short_id(outcome.run)}  {label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
+    lines = [f"run      {short_id(outcome.run)}  {outcome.stage or label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("input", outcome.input, width)
     if submitted is not None:
         lines += _paragraph("submitted", minute(submitted), width)

@@ -22,7 +22,9 @@ from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
 from dida.chains.operator_times import TimesPage
 from dida.chains.records import SHORT
+from dida.chains.trends import Bucket
 from dida.disk import failures
+from dida.disk.trends import load_buckets, save_buckets
 from dida.errors import BadRequest, Unavailable
 from dida.file_modes import prepare_private
 from dida.wire.history import DELETED, Entry
@@ -213,6 +215,18 @@ class Archive:
             with self._errors():
                 db.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the pages of the deleted runs
         return msgspec.json.decode(found, type=dict[str, int])
+
+    def load_trends(self) -> list[Bucket]:
+        """Return the buckets of the charts. The writing thread calls this before it saves any."""
+        db = self.open()
+        with self._errors(), db:
+            return load_buckets(db)
+
+    def save_trends(self, buckets: Sequence[Bucket], now: float) -> None:
+        """Store buckets of the charts, in the writing thread."""
+        db = self.open()
+        with self._errors(), db:
+            save_buckets(db, buckets, now)
 
     def note_recovery(self, time: float) -> None:
         """Keep the runs that ended before `time`, in seconds since 1970, until RECOVERY_GRACE after it."""

@@ -382,7 +382,7 @@ def list_targets(request: Exchange) -> Call[Response]:
 
 
 def list_workers(request: Exchange) -> Call[Response]:
-    return Response(200, {"workers": (yield from request.talk.workers())})
+    return Response(200, {"workers": (yield from request.talk.workers(detail=True))})
 
 
 def list_operators(request: Exchange) -> Call[Response]:

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
+from msgspec import UNSET, Struct, UnsetType
+
 from dida.client.conversation import Call
 from dida.http.exchange import Exchange, Response, Route
 from dida.permissions import OF_PEOPLE
 from dida.wire.runs import Stats
+
+
+class StatsQuery(Struct, forbid_unknown_fields=True):
+    range: Literal["hour", "day", "week"] | UnsetType = UNSET
 
 
 def read_caller(request: Exchange) -> Call[Response]:
@@ -15,11 +23,18 @@ def read_caller(request: Exchange) -> Call[Response]:
 
 
 def read_stats(request: Exchange) -> Call[Response]:
-    reply = yield from request.talk.ask_leader(Stats())
+    reply = yield from request.talk.ask_leader(Stats(range=request.query.range or None))
     return Response(200, {name: value for name, value in reply.object.items() if name != "leader"})
 
 
 ROUTES = (
     Route("GET", "/v1/me", "The caller's token name and permissions.", read_caller, statuses={200: "the caller"}),
-    Route("GET", "/v1/stats", "Recent throughput, errors and latency.", read_stats, statuses={200: "the figures"}),
+    Route(
+        "GET",
+        "/v1/stats",
+        "Recent throughput, errors and latency. `range` adds the `trend` of an `hour`, `day` or `week`.",
+        read_stats,
+        StatsQuery,
+        statuses={200: "the figures"},
+    ),
 )

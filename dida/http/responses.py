@@ -346,6 +346,17 @@ class Figures:
     p99_ms: float | None
 
 
+class Trend:
+    """A point every `interval` seconds from `start`; null where nothing was recorded. `queues` has peak due runs."""
+
+    start: int
+    interval: int
+    finished: list[int | None]
+    failed: list[int | None]
+    queues: dict[str, list[int | None]]
+    omitted_queues: int
+
+
 class Statistics:
     """`runs` has a point every `interval` seconds, oldest first. The others cover the last `window` seconds."""
 
@@ -354,6 +365,7 @@ class Statistics:
     window: float
     operators: dict[str, Figures]
     deployments: dict[str, Figures]
+    trend: Trend | None
 
 
 class FailureGroup:

@@ -174,6 +174,8 @@ class Jobs:
         self.by_start.add(job)
         self.scheduled[job.schedule] += 1
         backlog = self.backlogs[job.queue]
+        if job.retry_id:  # the time of a retry is not stored
+            backlog.retried_at[job] = self.environment.wall()
         if self.postponed.pending(job):
             backlog.hold(job)
             self.postponed.wait(job)
@@ -185,7 +187,7 @@ class Jobs:
             backlog.release(job)
             backlog.returning[job] = None
         elif job.not_before and job.not_before > self.environment.wall():
-            backlog.queued[job] = 0
+            backlog.delay(job)
             self.timers.add((job.not_before, job.id))
         else:
             backlog.offer(job)
@@ -256,6 +258,7 @@ class Jobs:
     def _on_due(self, job: Job) -> None:
         job.phase = QUEUED
         if job.settling:  # it starts no new work, so a pause of its queue does not apply
+            self.backlogs[job.queue].postponed.discard(job)
             self.backlogs[job.queue].returning[job] = None
         else:
             self.backlogs[job.queue].offer(job)

@@ -23,6 +23,7 @@ from dida.ledger.deployments import Deployments
 from dida.ledger.effects import LedgerEnvironment, ResultStored
 from dida.ledger.jobs import Jobs
 from dida.ledger.outboxes import Outboxes
+from dida.ledger.queue_load import QueueLoad
 from dida.ledger.queues import NEVER, Backlog
 from dida.ledger.results import Results
 from dida.ledger.retention import KEY_AGE, RESEND_AGE
@@ -173,7 +174,8 @@ class Ledger:
             case ChangeQueue():
                 return self._queue(request)
             case ListQueues():
-                return Ok((), {"queues": [self._shown(each) for _, each in sorted(self.jobs.backlogs.items())]})
+                load = QueueLoad(self.jobs, self.turns)
+                return Ok((), {"queues": [self._shown(each, load) for _, each in sorted(self.jobs.backlogs.items())]})
             case ChangeSchedule():
                 return self._schedule(request)
             case ListSchedules():
@@ -300,7 +302,7 @@ class Ledger:
         else:
             backlog.settings.paused = it.action == "pause"
         self.table.put(backlog.settings)
-        return Ok((), self._shown(backlog))
+        return Ok((), self._shown(backlog, QueueLoad(self.jobs, self.turns)))
 
     def _delete(self, backlog: Backlog) -> None:
         name = backlog.settings.id
@@ -314,15 +316,8 @@ class Ledger:
         del self.jobs.backlogs[name]
         self.table.remove(backlog.settings)
 
-    def _ready_since(self, job: Job) -> float:
-        wait = self.jobs.postponed.pending(job)
-        return wait.until if wait else max(job.start, job.not_before)
-
-    def _shown(self, backlog: Backlog) -> dict[str, Any]:
-        queue, now = backlog.settings, self.environment.wall()
-        oldest = next((self._ready_since(job) for job, ready in backlog.queued.items() if ready), now)
-        for job in backlog.returning:
-            oldest = min(oldest, job.steps[-1].start + job.steps[-1].ms / 1000 if job.steps else now)
+    def _shown(self, backlog: Backlog, load: QueueLoad) -> dict[str, Any]:
+        queue = backlog.settings
         return {
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
@@ -330,7 +325,5 @@ class Ledger:
             "paused": queue.paused,
             **({"undeclared": True} if queue.undeclared else {}),
             "etag": etag(queue),
-            "queued": len(backlog.queued) + len(backlog.returning),
-            "running": len(backlog.running),
-            "oldest_wait": round(max(0.0, now - oldest), 3),
+            **load.figures(backlog),
         }

@@ -82,6 +82,7 @@ class PostponedSteps:
     def wait(self, job: Job) -> None:
         """Give up the run's slot, and set the timer of its stored wait."""
         self._jobs.backlogs[job.queue].release(job)
+        self._jobs.backlogs[job.queue].postponed.add(job)
         row = self._rows[job.id]
         self._jobs.timers.add((row.until, job.id))
         self.unsettled.pop(job, None)
@@ -94,4 +95,5 @@ class PostponedSteps:
             row = self._rows[job.id]
             self._jobs.timers.discard((row.until, job.id))
             self._jobs.table.remove(row)
+            self._jobs.backlogs[job.queue].postponed.discard(job)
             self.unsettled.pop(job, None)

@@ -33,7 +33,13 @@ class Backlog:
     def __init__(self, settings: Queue, now: float) -> None:
         self.settings = settings
         self.queued: dict[Job, int] = {}
-        """In the order of arrival, each with the ticket of its entry; 0 while it is delayed."""
+        """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
+        self.delayed: set[Job] = set()
+        """The queued runs that are not due yet."""
+        self.postponed: set[Job] = set()
+        """The started runs whose next attempt is not due yet."""
+        self.retried_at: dict[Job, float] = {}
+        """When each retried run was queued again, or was loaded by this leader."""
         self.running: set[Job] = set()
         """Those that hold a slot."""
         self.started: set[Job] = set()
@@ -53,8 +59,17 @@ class Backlog:
         self._last_start = now
         """A new leader assumes that its predecessor has just used the rate."""
 
+    def delay(self, job: Job) -> None:
+        """Queue a run that is not due yet."""
+        self.queued[job] = 0
+        self.delayed.add(job)
+
     def offer(self, job: Job) -> None:
         """Let a queued run start when it is its turn."""
+        if job in self.delayed:
+            self.delayed.remove(job)
+            del self.queued[job]
+        self.postponed.discard(job)
         self.queued[job] = next(self._tickets)
         heappush(self._ready, (-job.priority, job.number, self.queued[job], job))
 
@@ -85,6 +100,8 @@ class Backlog:
     def release(self, job: Job) -> None:
         """Note that a run neither holds a slot nor waits for one."""
         self._cancelled += bool(self.queued.pop(job, 0))
+        self.delayed.discard(job)
+        self.postponed.discard(job)
         self.returning.pop(job, None)
         self.resuming.pop(job, None)
         self.running.discard(job)
@@ -98,6 +115,7 @@ class Backlog:
                 del self._holders[key]
             self._unblock(key)
         self.started.discard(job)
+        self.retried_at.pop(job, None)
         if self._cancelled > 100 + len(self.queued):
             self.reorder()
 

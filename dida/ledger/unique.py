@@ -56,5 +56,6 @@ class UniqueRuns:
         backlog = self._jobs.backlogs[job.queue]
         self._jobs.timers.discard((job.not_before, job.id))
         backlog.release(job)
-        backlog.queued[job], job.not_before = 0, until
+        backlog.delay(job)
+        job.not_before = until
         self._jobs.timers.add((until, job.id))

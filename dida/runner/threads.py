@@ -88,6 +88,16 @@ class Threads:
         self._stopped = False
 
     @property
+    def busy(self) -> int:
+        """The number of threads that are in a call, including stuck ones."""
+        return self._busy
+
+    @property
+    def free(self) -> int:
+        """The number of further calls that could start now."""
+        return max(0, self.size + min(self.stuck, self.spare) - self._busy)
+
+    @property
     def waiting(self) -> int:
         """The number of calls that have no thread yet."""
         return len(self._waiting)

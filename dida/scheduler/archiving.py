@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -18,6 +19,7 @@ from twisted.python.threadpool import ThreadPool
 from dida.addresses import Address
 from dida.chains.messages import HOP_TIMEOUT
 from dida.chains.run_record import RunRecord
+from dida.chains.trends import TrendPage, Trends
 from dida.errors import DidaError, Unavailable
 from dida.ledger.clock_jumps import ClockJumps
 from dida.ledger.rows import Job
@@ -54,6 +56,12 @@ class Archiver:
         self.archive = archive
         self.problem = ""
         """Why the archive cannot be written, if it cannot."""
+        self.trends = Trends(token_hex(6))
+        """The data of the charts, which is saved and copied along with the runs."""
+        self._trends_file = ""
+        """The name of the archive from which they were loaded."""
+        self._trends_saved = 0
+        self._trend_cursors: dict[Address, dict[str, int]] = {}
         self._reactor = reactor
         self._ended = ended
         self._others = others
@@ -98,6 +106,8 @@ class Archiver:
         self._links.stop()
         if self._writer.started:
             await self.flush()
+            with suppress(DidaError):  # a failing disk must not prevent the shutdown
+                await self._save_trends()
         self._stopped = True
         self._readers.stop()
         self._writer.stop()
@@ -188,8 +198,21 @@ class Archiver:
         if trim:
             by_age = self._jumps.is_plausible(self._reactor.seconds(), wall := self._ended.wall())
             await self._in(self._writer, self.archive.trim, wall if by_age else 0.0)
+            await self._save_trends()
         if (self._behind or self.archive.name != self._name) and (trim or not self.problem) and not self._closing:
             await self._catch_up()
+
+    async def _save_trends(self) -> None:
+        now = self._ended.wall()
+        if not self._trends_file or self._trends_file != self.archive.name:
+            self.trends.merge(await self._in(self._writer, self.archive.load_trends), now)
+            self._trends_file = self.archive.name
+            self._trends_saved = 0
+        last_change = self.trends.last_change
+        changed = [bucket for _, bucket in self.trends.changes(self._trends_saved)]
+        if changed:
+            await self._in(self._writer, self.archive.save_trends, changed, now)
+            self._trends_saved = last_change
 
     async def _catch_up(self) -> None:
         self._behind = False
@@ -210,13 +233,18 @@ class Archiver:
         try:
             with suppress(DidaError):  # it is down, or has no archive; a problem of this disk shows in `flush`
                 while True:
-                    request = PullHistory(self.archive.name, await self.read(self.archive.cursors))
+                    cursors = await self.read(self.archive.cursors)
+                    request = PullHistory(self.archive.name, cursors, self._trend_cursors.get(other, {}))
                     if self._closing:
                         return
                     reply = await self._links.ask(other.host, other.port, request, PULL_TIMEOUT)
                     if not isinstance(reply, Ok):
                         return
                     page = reply.object
+                    if "trends" in page:
+                        trends = grammar.structure(page["trends"], TrendPage)
+                        self.trends.merge(trends.buckets, self._ended.wall())
+                        self._trend_cursors[other] = trends.cursor
                     if page["more"] and page["entries"]:
                         self._copied.setdefault(other, False)
                     if page["cursor"] != request.cursors.get(page["archive"], 0):

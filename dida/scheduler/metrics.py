@@ -25,6 +25,10 @@ def ledger_metrics(election: Election) -> Iterator[Metric]:
         ("queue_depth", "queued", "Queued runs, including delayed ones, and started runs that wait for a worker."),
         ("queue_running", "running", "Runs that hold a slot."),
         ("queue_oldest_wait_seconds", "oldest_wait", "Age of the oldest run that is due."),
+        ("queue_scheduled", "scheduled", "Runs whose delay or backoff is not over."),
+        ("queue_due", "due", "Runs that are due and are not executing."),
+        ("queue_executing", "executing", "Runs that a worker is executing."),
+        ("queue_late_seconds", "late", "The longest wait of a run that is due, with or without a slot."),
         ("queue_paused", "paused", "1 if the queue is paused."),
     ):
         yield Metric(name, text, [({"queue": queue["name"]}, float(queue[member])) for queue in queues])

@@ -26,8 +26,10 @@ from dida.chains.messages import (
     Register,
     ReportTo,
 )
+from dida.chains.run_record import RunRecord
 from dida.chains.run_view import RunView
 from dida.chains.runs import Runs
+from dida.chains.trends import Trends
 from dida.client.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.metrics import Metric, counter, gauge
@@ -52,7 +54,7 @@ from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Timing, Workers
 from dida.scheduling.blobs import named_blobs, result_blobs
 from dida.scheduling.context import Context
-from dida.scheduling.demand import has_waiting_work
+from dida.scheduling.demand import due_runs, has_waiting_work
 from dida.scheduling.effects import NewRole, RunEnded
 from dida.scheduling.election import LEADER_CHANGED, NotLeading
 from dida.scheduling.ended import Ended
@@ -72,6 +74,8 @@ if TYPE_CHECKING:
 
 TICK = 0.25
 """Interval between two looks at overdue runs and workers, in seconds."""
+SAMPLE_INTERVAL = 1.0
+"""The seconds between two samples for the charts."""
 LEADER_TIMEOUT = 1.0
 """The seconds for which a standby waits for the leader before it accepts a `dida worker`."""
 NO_STORAGE = (
@@ -143,6 +147,8 @@ class SchedulerNode(ClientVerbs):
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
         ended = Ended(self.machine)
         self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
+        self._trends = self._archiver.trends if self._archiver else Trends(me.id)
+        self._next_sample = float("-inf")
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         home = "" if failover else data and ascii(os.path.realpath(data))
@@ -173,6 +179,7 @@ class SchedulerNode(ClientVerbs):
         """Close the connections, fail the requests that wait, and save what is not on disk yet."""
         if self._ticking.running:
             self._ticking.stop()
+        self._trends.sample(None, time_of_day())
         self.machine.stop()
         self.driver.stop()
         self.storage_client.stop()
@@ -318,12 +325,27 @@ class SchedulerNode(ClientVerbs):
                 self._archiver.catch_up()
             self._router.on_role()
             return
+        if not (isinstance(event.run, RunRecord) and self._is_old_outcome(event.run)):
+            self._trends.on_run(event.run.phase)
         if self._archiver is not None:
             self._archiver.add(event.run)
         if self._on_end is not None or event.run.id in self.results:
             self.results.call(event.run.id, view := self.machine.view_of(event.run))
             if self._on_end is not None:
                 self._on_end(view)
+
+    def _is_old_outcome(self, run: RunRecord) -> bool:
+        """Return True if a run ended before this scheduler took over. Workers report such runs again."""
+        return run.adopted and time_of_day() - (run.start + run.ms / 1000) > self._now() - self.runs.began
+
+    def _sample_trends(self, now: float) -> None:
+        if now < self._next_sample:
+            return
+        self._next_sample = now + SAMPLE_INTERVAL
+        if self.machine.term is not None:
+            self._trends.sample(due_runs(self.machine.term.ledger), time_of_day())
+        else:
+            self._trends.sample(None if self.election.active else {}, time_of_day())
 
     @property
     def _open_jobs(self) -> int:
@@ -401,6 +423,7 @@ class SchedulerNode(ClientVerbs):
             self.machine.tick()
             self._deploying.tick(now)
             self._watching.look()
+            self._sample_trends(now)
             if self._archiver is not None:
                 self._archiver.tick(now)
             self._sweeper.tick(now)

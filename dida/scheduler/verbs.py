@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 from dida import errors
 from dida.chains.run_view import RunView
 from dida.chains.runs import Runs
+from dida.chains.trends import Trends
 from dida.errors import DidaError, NoSuchRun, Unavailable
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
@@ -25,6 +26,7 @@ from dida.scheduler.outboxes import OutboxControl
 from dida.scheduler.relayed import accept_batch
 from dida.scheduler.results import Results
 from dida.scheduler.routing import Router
+from dida.scheduler.usage import add_usage
 from dida.scheduler.watching import Watching
 from dida.scheduler.workers import Workers
 from dida.scheduling.election import Election
@@ -60,6 +62,7 @@ class ClientVerbs(NodeCommands, ABC):
     _keeping: Keeping | None
     _outboxes: OutboxControl
     _router: Router
+    _trends: Trends
     _watching: Watching
 
     @abstractmethod
@@ -246,7 +249,8 @@ class ClientVerbs(NodeCommands, ABC):
     def cmd_pull_history(self, request: PullHistory) -> Answer:
         archiver = self._own_archiver()
         page = archiver.read(archiver.archive.changes, request.archive, request.cursors)
-        return Deferred.fromCoroutine(page).addCallback(lambda members: Ok((), members))
+        trends = {} if request.trends is None else {"trends": self._trends.page(request.trends)}
+        return Deferred.fromCoroutine(page).addCallback(lambda members: Ok((), members | trends))
 
     def cmd_push_history(self, request: PushHistory) -> Answer:
         return Deferred.fromCoroutine(self._own_archiver().put(request.entries)).addCallback(lambda _: Ok())
@@ -260,7 +264,13 @@ class ClientVerbs(NodeCommands, ABC):
         return self._router.route(request, self._watching.watch)
 
     def cmd_stats(self, request: Stats) -> Answer:
-        return self._router.route(request, lambda request: Ok((), self.machine.context.activity.report(self._now())))
+        return self._router.route(request, self._stats)
+
+    def _stats(self, request: Stats) -> Ok:
+        report = self.machine.context.activity.report(self._now())
+        if request.range:
+            report["trend"] = self._trends.report(request.range, self.machine.context.wall())
+        return Ok((), report)
 
     def cmd_blobs(self, request: FindBlobs) -> Answer:
         return Ok((), self.runs.catalog.blob_store)
@@ -275,6 +285,9 @@ class ClientVerbs(NodeCommands, ABC):
             able = catalog.having(request.having, self.workers.reachable)
             workers = [worker for worker in workers if worker.id in able]
         shown = [it.shown(loads[it.id], catalog.labels.get(it.id, ()), catalog.build_of(it.id)) for it in workers]
+        if request.detail:
+            added = Deferred.fromCoroutine(add_usage(shown, self.workers, self.runs))
+            return added.addCallback(lambda _: ok(workers=shown, **more))
         return ok(workers=shown, **more)
 
 

@@ -7,6 +7,13 @@ from collections.abc import Collection
 
 from dida.chains.runs import Runs
 from dida.ledger.ledger import Ledger
+from dida.ledger.queue_load import QueueLoad
+
+
+def due_runs(ledger: Ledger) -> dict[str, int]:
+    """Count, by queue, the runs that are due and are not executing."""
+    load = QueueLoad(ledger.jobs, ledger.turns)
+    return {name: load.due(backlog) for name, backlog in ledger.jobs.backlogs.items()}
 
 
 def waiting_without_slot(ledger: Ledger) -> Counter[str]:

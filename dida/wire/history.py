@@ -96,6 +96,8 @@ class PullHistory(Request, frozen=True):
     archive: str
     cursors: dict[str, int] = {}
     """How far the sender has copied each archive."""
+    trends: dict[str, int] | None = None
+    """The cursor of the last `TrendPage` that the sender got, if it wants the next one."""
 
 
 class PushHistory(Request, frozen=True):

@@ -231,6 +231,8 @@ class Status(Request, frozen=True):
     usage: ClassVar[str] = "status"
     about: ClassVar[str] = "the node's state, the nodes it considers alive or dead, its counters"
     permission: ClassVar[Permission] = Permission.VIEWER
+    detail: bool = False
+    """Makes a worker add its slots and memory."""
 
 
 class Crash(Request, frozen=True):

@@ -208,6 +208,8 @@ class Stats(Request, frozen=True):
     usage: ClassVar[str] = "stats"
     about: ClassVar[str] = "recent throughput, errors and latency of runs, operators and deployments"
     permission: ClassVar[Permission] = Permission.VIEWER
+    range: Literal["hour", "day", "week"] | None = None
+    """Adds the finished runs and the queues' depths of that time."""
 
 
 class Cancel(Request, frozen=True):
@@ -222,6 +224,8 @@ class ListWorkers(Request, frozen=True):
     about: ClassVar[str] = "the workers and how many operators each executes; only those {having} an operator"
     permission: ClassVar[Permission] = Permission.VIEWER
     having: str = ""
+    detail: bool = False
+    """Adds each worker's slots and memory."""
 
 
 class FindBlobs(Request, frozen=True):

@@ -1,7 +1,7 @@
 // What is stuck and why: problems with schedulers, queues and schedules, and the runs that are in progress.
 import { get, listRuns } from "./api.js";
 import { h } from "./dom.js";
-import { age, cause, count, plural, took } from "./format.js";
+import { age, cause, count, phaseOf, plural, took } from "./format.js";
 import { polled } from "./poll.js";
 import { link, runLink, runsLink, section, state, table } from "./ui.js";
 
@@ -10,6 +10,8 @@ const SAMPLE = 200; // runs of each phase
 const SHOWN = 8;
 const LONG_WAIT = 60;
 
+const due = (queue) => queue.due ?? queue.queued; // a scheduler of 0.4.0 has only the coarser figures
+const late = (queue) => queue.late ?? queue.oldest_wait;
 const warning = (...text) => h("p", { className: "message warning" }, text);
 
 export const schedulerNotes = (nodes) =>
@@ -28,16 +30,22 @@ export function inProgress(signal, onCounted) {
     const runs = [...new Map(samples.flat().map((run) => [run.run, run])).values()].sort((a, b) => urgency(a) - urgency(b) || a.start - b.start);
     const queued = queues.reduce((sum, each) => sum + each.queued, 0) + newestQueued.filter((run) => !run.durable).length;
     onCounted({ total: samples.flat().length + queued, isExact: samples.every((each) => each.length < SAMPLE) });
-    const totals = [...PHASES.map((phase, at) => [phase, samples[at].length < SAMPLE ? samples[at].length : `${SAMPLE}+`]), ["queued", queued]];
+    const delayed = queues.reduce((sum, each) => sum + (each.delayed ?? 0), 0);
+    const totals = PHASES.flatMap((phase, at) => {
+      const heldUp = samples[at].filter((run) => run.stage).length;
+      const shown = (total) => (total && samples[at].length >= SAMPLE ? `${total}+` : total);
+      return [[phase, shown(samples[at].length - heldUp)], [phase, shown(heldUp), "waiting for a worker"]];
+    });
+    totals.push(["queued", queued - delayed], ["queued", delayed, "scheduled"]);
     return [
-      queues.filter((it) => (it.paused && it.queued) || it.oldest_wait > LONG_WAIT).sort((a, b) => b.oldest_wait - a.oldest_wait).slice(0, SHOWN).map((it) =>
-        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(it.queued, "run")}.`, it.oldest_wait > 0 && ` The oldest has waited ${took(1000 * it.oldest_wait)}.`)),
+      queues.filter((it) => (it.paused && due(it)) || late(it) > LONG_WAIT).sort((a, b) => late(b) - late(a)).slice(0, SHOWN).map((it) =>
+        warning("Queue ", link("queues", it.name), ` is ${it.paused ? "paused" : "backed up"} with ${plural(due(it), "run")}.`, late(it) > 0 && ` The oldest has waited ${took(1000 * late(it))}.`)),
       schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
       schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",
-        h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total]) => runsLink({ state: phase }, state(phase), ` ${count(total)}`))),
+        h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total, label = phase]) => runsLink({ state: phase }, state(label), ` ${count(total)}`))),
         table(["run", "state", "operators:text", "input:text code", "details:text", "age:number"],
-          runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(run.phase), run.operators.join(" → "), run.input, cause(run), age(run.start)]), "Nothing is running or waiting.")),
+          runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(phaseOf(run)), run.operators.join(" → "), run.input, cause(run), age(run.start)]), "Nothing is running or waiting.")),
     ];
   }, { steady: true });
 }

@@ -31,7 +31,7 @@ export function time(seconds) {
   return `${date.toDateString() === new Date().toDateString() ? "" : `${DAY.format(date)}, `}${CLOCK.format(date)}`;
 }
 
-export const phaseOf = (run) => run.phase ?? (run.state === "going on" ? "running" : run.state);
+export const phaseOf = (run) => run.stage ?? run.phase ?? (run.state === "going on" ? "running" : run.state);
 
 /** What a run is waiting for, with deadlines in local time. */
 export const awaited = (run) => run.waiting_for.replace(/until (\S+\+00:00)/g, (all, iso) => (Date.parse(iso) ? `until ${time(Date.parse(iso) / 1000)}` : all));

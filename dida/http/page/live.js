@@ -7,17 +7,18 @@ import { count, exceptionFirst, phaseOf, time, took, shortId } from "./format.js
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
 import { watch } from "./stream.js";
 import { facts, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
+import workerTable from "./workers.js";
 
 const FAILURES = 5;
 const MANY = 3000; // runs in the window from which on it is drawn once a second
 
-export default function live(main, { signal }) {
+export default function live(main, { query, signal }) {
   const [figures, problems, failures, cluster] = [h("div"), h("div"), h("div"), h("div", { className: "columns" })];
   const canvas = h("canvas", { role: "img" });
   const legend = h("p", { className: "legend" });
   let counted = null; // the sum of the counts under "In progress"
-  main.append(figures, charts(signal), problems, inProgress(signal, (found) => { counted = found; }), section("Recent failures", failures),
-    section("Finished steps by worker", h("div", { className: "sheet" }, canvas), legend), cluster);
+  main.append(figures, charts(signal, query), problems, inProgress(signal, (found) => { counted = found; }), section("Recent failures", failures),
+    section("Finished steps by worker", h("div", { className: "sheet" }, canvas), legend), workerTable(signal), cluster);
   const colours = new Map();
   let failed = []; // the latest first
   const drawn = new Map();
@@ -98,7 +99,6 @@ function nodeTables(nodes) {
     nodes.filter((node) => node.role === role).map((node) => [nodeName(node, shortId(node.id)), state(node.state), ...numbers(node)]), "None is known."));
   return [
     some("Schedulers", "scheduler", ["open runs and calls"], (node) => [node.going_on]),
-    some("Workers", "worker", ["active steps", "executed"], (node) => [node.active, node.executed]),
     some("Storage", "storage", ["view", "records", "lag"], (node) => [node.view, node.records, Object.values(node.lag ?? {}).reduce((sum, each) => sum + each, 0)]),
   ];
 }

@@ -1,4 +1,4 @@
-// Queues: their depth, oldest wait and limits.
+// Queues: their scheduled, due and running runs, and their limits.
 import { action, confirmed, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { count, plural, rounded, took } from "./format.js";
@@ -8,7 +8,7 @@ import { runsLink, state, table } from "./ui.js";
 
 export default function queues(main, { signal }) {
   main.append(polled(signal, 1000, async () => [
-    table(["queue:text", "state", "depth:number", "running:number", "oldest wait:number", "limits", "actions:actions"], (await get("v1/queues", signal)).queues.map(row)),
+    table(["queue:text", "state", "scheduled:number", "due:number", "running:number", "late by:number", "limits", "actions:actions"], (await get("v1/queues", signal)).queues.map(row)),
     roleHint("admin", "Changing a queue"),
   ]));
 }
@@ -16,8 +16,9 @@ export default function queues(main, { signal }) {
 function row(queue) {
   const { name, concurrency, rate, per_key: perKey } = queue;
   const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`), perKey && `${perKey} per key`, queue.on && `on ${queue.on}`];
-  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"), count(queue.queued), count(queue.running),
-    took(1000 * queue.oldest_wait || null), limits.filter(Boolean).join(", ") || "none",
+  return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"),
+    count(queue.scheduled ?? "–"), count(queue.due ?? queue.queued), count(queue.executing ?? queue.running), // 0.4.0 has only the coarser figures
+    took(1000 * (queue.late ?? queue.oldest_wait) || null), limits.filter(Boolean).join(", ") || "none",
     [pauseButton("queue", queue), action("Purge", "admin", () => purge(queue), { "aria-label": `Purge ${name}`, disabled: !queue.queued })]];
 }
 

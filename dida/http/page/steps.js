@@ -17,7 +17,7 @@ export default function steps(run) {
   } else if (next) {
     all.push({ operator: next, worker: run.worker, phase: phaseOf(run) });
   }
-  const running = all.find((step) => step.phase === "running");
+  const running = all.find((step) => step.phase === (run.stage === "waiting" ? "waiting" : "running"));
   const stall = running && !run.flow && stalled(running.worker, run.waiting_for);
   if (stall) Object.assign(running, { phase: "waiting", stall, progress: null });
   all.push(...later.map((operator) => ({ operator, phase: run.state === "going on" ? "pending" : "not run" })));

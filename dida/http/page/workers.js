@@ -1,0 +1,14 @@
+// Each worker's used and free slots, and its memory.
+import { get } from "./api.js";
+import { count, shortId } from "./format.js";
+import { polled } from "./poll.js";
+import { section, state, table } from "./ui.js";
+
+const slots = (counts) => (counts ? `${counts.used} used, ${counts.free} free` : "–");
+const row = (worker) => [shortId(worker.id), state(worker.leaving ? "leaving" : worker.reachable ? "ready" : "silent"), worker.active,
+  slots(worker.processes), slots(worker.threads), worker.memory ? `${count(Math.round(worker.memory / 2 ** 20))} MiB` : "–"];
+
+export default function workers(signal) {
+  const columns = ["worker", "state", "active steps:number", "pool processes:number", "threads:number", "memory:number"];
+  return section("Workers", polled(signal, 3000, async () => table(columns, (await get("v1/workers", signal)).workers.map(row), "None is known.")));
+}
