@@ -86,6 +86,17 @@ with_waiting = _options(
     click.option("--detach", is_flag=True, help="print the run's id without waiting"),
     click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues"),
 )
+with_history_filters = _options(
+    click.option("--queue", help="filter by queue"),
+    click.option("--app", help="filter by application or schedule"),
+    click.option("--operator", help="filter by operator"),
+    click.option("--cause", metavar="ID", help="filter by a cause from dida failures; four digits are enough"),
+    click.option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
+    click.option("--until", help="minimum age, or a date"),
+    click.option(
+        "--tag", "tags", metavar="KEY=VALUE", multiple=True, callback=_pairs, help="filter by tag; repeatable"
+    ),
+)
 with_filters = _options(
     click.option(
         "--state",
@@ -93,14 +104,7 @@ with_filters = _options(
         help="filter by state; running and going on both mean not ended",
     ),
     click.option("--phase", type=click.Choice(PHASES), help="filter by phase"),
-    click.option("--queue", help="filter by queue"),
-    click.option("--app", help="filter by application or schedule"),
-    click.option("--operator", help="filter by operator"),
-    click.option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
-    click.option("--until", help="minimum age, or a date"),
-    click.option(
-        "--tag", "tags", metavar="KEY=VALUE", multiple=True, callback=_pairs, help="filter by tag; repeatable"
-    ),
+    with_history_filters,
 )
 with_key = click.option("--key", "--idempotency-key", "key", help="filter by idempotency key")
 
