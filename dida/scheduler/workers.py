@@ -516,7 +516,10 @@ class Workers:
             worker.lost = self._now()
             worker.left = worker.leaving
             worker.silent = worker.leaving = False
-            _log.warn("{id} can't be reached", id=worker.id)
+            if worker.left:
+                _log.info("{id} has left", id=worker.id)
+            else:
+                _log.warn("{id} can't be reached", id=worker.id)
         self.look()
 
     def _ping(self, worker: Worker) -> None:
