@@ -26,6 +26,8 @@ CLOCK = "dida.protocols.clock"
 """The one module that knows the machine's clocks."""
 TIME_OF_DAY = {
     "dida.sql.relay_process",  # the times in the outbox are shared with other machines
+    "dida.foreground.following",
+    "dida.worker.server.flow_events",
     "dida.foreground.output",  # the time of a line in the log
     "dida.backup.creation",
     "dida.supervisor.backups",

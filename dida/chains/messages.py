@@ -18,7 +18,7 @@ from dida.wire.durable import DURABLE
 from dida.wire.flows import Turn
 from dida.wire.history import HISTORY
 from dida.wire.live import LIVE, Emit, Once
-from dida.wire.logs import ReadLogs
+from dida.wire.logs import ReadLogs, ReadWorkLog
 from dida.wire.messages import FIRST, Counter, Epoch, Error, Name, Request, SchedulerAt, Seconds, Several, Timestamp
 from dida.wire.options import MAX_DELAY
 from dida.wire.outbox import OUTBOX
@@ -557,6 +557,7 @@ WORKER = (
     ReportTo,
     ListOperators,
     ReadLogs,
+    ReadWorkLog,
     Build,
     Inspect,
     WorkerDebug,

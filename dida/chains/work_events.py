@@ -26,3 +26,18 @@ class WorkEvent(Struct, frozen=True, omit_defaults=True, gc=False):
     """A line of output, or the reason why the attempt has not succeeded."""
     seconds: float | None = None
     traceback: str = ""
+    logged_traceback: str = ""
+    """Takes the place of `traceback` if the attempt's output has it already."""
+
+
+class WorkPage(Struct, frozen=True, gc=False):
+    """The reply to `worklog`."""
+
+    recording: str
+    """It changes when the worker restarts, or has not been followed for a while."""
+    next: int
+    """The `after` of the next request."""
+    events: list[WorkEvent] = []
+    missing: int = 0
+    """The number of events before these that are no longer kept."""
+    more: bool = False

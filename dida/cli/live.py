@@ -15,6 +15,7 @@ from dida.cli.runs import FAILED, run_named, whole_id
 from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, plain
 
 if TYPE_CHECKING:
+    from dida.foreground.follower import Batch
     from dida.wire.logs import LogLine
 
 
@@ -26,14 +27,59 @@ def _emit_value(form: str, members: dict[str, Any], value: Any) -> None:
 
 
 @click.command()
-@click.argument("run")
-@click.option("--follow", "-f", is_flag=True, help="keep printing new lines until the run ends")
+@click.argument("run", required=False)
+@click.option(
+    "--follow", "-f", is_flag=True, help="keep printing new lines until the run ends; without RUN, show all work"
+)
 @asks
-def logs(run: str, follow: bool, url: str | None, form: str) -> None:
-    """Print what a run's steps and flows have printed or logged (verb: logs)."""
+def logs(run: str | None, follow: bool, url: str | None, form: str) -> None:
+    """Print what a run's steps and flows have printed or logged (verb: logs).
+
+    With --follow and no RUN, show the start, output and end of every run until Ctrl-C.
+    """
+    if run is None:
+        if not follow:
+            raise click.UsageError("expected RUN, or --follow to show all runs from now on")
+        _follow_work(url, form)
+        return
     with system(url) as d:
         for line in d.find(run_named(d, run)).logs(follow=follow):
             _emit_log_line(form, line)
+
+
+def _follow_work(url: str | None, form: str) -> None:
+    from dida.foreground.follower import Follower
+    from dida.foreground.following import work_as_text
+
+    with system(url) as d:
+        workers = {worker.id: worker.url for worker in d.workers()}
+        follower = Follower(d)
+        follower.start(workers)
+        try:
+            if not workers:
+                warn("this system has no workers: waiting for one")
+            elif sys.stderr.isatty():
+                warn("showing all runs from now on; Ctrl-C ends this, and the system keeps running")
+            if form == "table":
+                for text in work_as_text(follower):
+                    click.echo(text.encode(errors="backslashreplace"), nl=False)
+            else:
+                while batch := follower.take(None):
+                    _emit_batch(form, batch)
+        finally:
+            follower.stop()
+
+
+def _emit_batch(form: str, batch: Batch) -> None:
+    from dida.console.work_log import event_as_json
+
+    if batch.warning:
+        warn(batch.warning)
+    for event in batch.events:
+        if form != "value":
+            click.echo(event_as_json(event, batch.worker), nl=False)
+        elif event.event == "output":
+            click.echo(displayed(event.text).encode(errors="backslashreplace"))
 
 
 def _emit_log_line(form: str, line: LogLine) -> None:

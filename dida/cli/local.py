@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -49,8 +49,9 @@ detach = click.option("--detach", is_flag=True, help="run in the background; sto
 )
 @host
 @click.option("--open", "browser", is_flag=True, help="open the dashboard in a browser")
+@click.option("--quiet", "-q", is_flag=True, help="do not show the start, output and end of each run")
 @detach
-def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
+def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **given: Any) -> None:
     """Start this machine's nodes; Ctrl-C stops them.
 
     Flags override the settings in dida.toml. With [cluster] there, this is one machine of a cluster.
@@ -64,6 +65,7 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
 
     from dida.cli.existing_project import warn_of_missing_config
     from dida.disk import shrinking
+    from dida.foreground.terminal import Terminal
     from dida.pcs.data_root import check_data_root
     from dida.supervisor.facts import require_startable
     from dida.supervisor.pcs_process import end_leftovers, refuse_copy
@@ -89,8 +91,15 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
         member = Member(folder, project, flags, CONSOLE)
     if script is not None and (in_cluster or flags.get("restart") == "on-failure"):
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
+    terminal = Terminal(CONSOLE)
+    shows_work = not (quiet or detach or script) and None not in (sys.stdout, sys.stderr)
     running = Supervisor(
-        folder, project, flags, options_of(project, folder.parent, in_cluster, member.listen if member else ""), CONSOLE
+        folder,
+        project,
+        flags,
+        options_of(project, folder.parent, in_cluster, member.listen if member else ""),
+        terminal,
+        terminal if shows_work else None,
     )
     own_data = Path(project.data) if project.data and not in_cluster else None
     factor = replication_factor(project)
@@ -117,7 +126,8 @@ def up(script: Path | None, browser: bool, detach: bool, **given: Any) -> None:
         click.echo(f"ports    in use: {' '.join(map(str, free.taken))}; using the next free ones")
     if script is not None:
         running.with_script(layout, script, browser, detach)
-    running.supervised(layout, member, browser)
+    with closing(terminal):
+        running.supervised(layout, member, browser)
 
 
 @click.command()

@@ -38,6 +38,7 @@ def event_as_json(event: WorkEvent, node: str) -> str:
     """Return one line with a JSON object."""
     level = _LEVELS.get(event.level, event.level.lower()) or _LEVELS_OF_EVENTS.get(event.event, "info")
     members = to_builtins(event) | {"time": _timestamp(event.time), "level": level, "node": node}
+    members.pop("logged_traceback", None)
     if event.event == "output":
         members["text"] = event.text  # even an empty line has it
     return _json_line(members)

@@ -368,7 +368,9 @@ class Replay:
                         self.emit(Command("take", event.id, target=number))
                         return value, event.id
                 await _suspend()
-            raise self.caused(TimeoutError(f"no {kind} {wait.name} within {wait.seconds:g} s"))
+            # A wait without a limit can meet the timeout of another command, in a replay that has diverged.
+            limit = "" if wait.seconds is None else f" within {wait.seconds:g} s"
+            raise self.caused(TimeoutError(f"no {kind} {wait.name}{limit}"))
         finally:
             self._mailbox.leave(wait.name, number)
             self._leave(number, taken)

@@ -1,1 +1,1 @@
-"""The process of `dida worker`: one worker, which a container platform starts, probes and stops."""
+"""What runs in the foreground: the process of `dida worker`, and the work log that it and `dida up` print."""

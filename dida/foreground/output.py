@@ -25,9 +25,12 @@ FLUSH_TIMEOUT = 5.0
 
 @implementer(ILogObserver)
 class Output:
-    """The log of `dida worker`. Any thread may use it."""
+    """A log that never waits for its reader, on standard output by default. Any thread may use it."""
 
-    def __init__(self, is_json: bool) -> None:
+    def __init__(self, is_json: bool, descriptor: int | None = None) -> None:
+        self._descriptor = STDOUT if descriptor is None else descriptor
+        self._is_terminal = os.isatty(self._descriptor)
+        """Unlike a pipe, a writable terminal may have room for only one byte."""
         self.is_json = is_json
         self.node = ""
         """The worker's id, once a server has chosen it."""
@@ -38,7 +41,7 @@ class Output:
 
     def show(self, event: WorkEvent) -> None:
         """Write an event of the work log."""
-        self._write(work_log.event_as_json(event, self.node) if self.is_json else work_log.event_as_text(event))
+        self.write(work_log.event_as_json(event, self.node) if self.is_json else work_log.event_as_text(event))
 
     def __call__(self, event: LogEvent) -> None:
         level = event.get("log_level") or LogLevel.info
@@ -47,19 +50,20 @@ class Output:
         text = formatEvent(event)
         if "log_failure" in event:
             text += "\n" + event["log_failure"].getTraceback()
-        self._write(self._notice(event["log_time"], level.name, text))
+        self.write(self._notice(event["log_time"], level.name, text))
 
-    def flush(self) -> None:
-        """Wait until everything is written, but for at most FLUSH_TIMEOUT seconds."""
+    def flush(self) -> bool:
+        """Wait until everything is written, but for at most FLUSH_TIMEOUT seconds. Return True if it is."""
         with self._lock:
-            self._lock.wait_for(lambda: not self._pending, FLUSH_TIMEOUT)
+            return self._lock.wait_for(lambda: not self._pending, FLUSH_TIMEOUT)
 
     def _notice(self, time: float, level: str, text: str) -> str:
         if self.is_json:
             return work_log.notice_as_json(time, level, text, self.node)
         return work_log.notice_as_text(time, level, text)
 
-    def _write(self, text: str) -> None:
+    def write(self, text: str) -> None:
+        """Write whole lines."""
         data = text.encode(errors="backslashreplace")
         with self._lock:
             if self._dropped or len(self._pending) >= MAX_PENDING_BYTES:
@@ -68,7 +72,10 @@ class Output:
                 self._pending += data
             else:
                 self._pending += data
-                while self._pending and (written := _write_some(self._pending[: select.PIPE_BUF], timeout=0)):
+                while self._pending and not self._is_terminal:
+                    written = _write_some(self._descriptor, self._pending[: select.PIPE_BUF], timeout=0)
+                    if not written:
+                        break
                     del self._pending[:written]
                 if self._pending:
                     Thread(target=self._catch_up, name="output", daemon=True).start()
@@ -86,14 +93,14 @@ class Output:
                     self._lock.notify_all()
                     return
                 data = self._pending[:CHUNK_BYTES]
-            written = _write_some(data, timeout=None)
+            written = _write_some(self._descriptor, data, timeout=None)
 
 
-def _write_some(data: bytearray, timeout: float | None) -> int:
+def _write_some(descriptor: int, data: bytearray, timeout: float | None) -> int:
     """Return how many bytes were written or discarded. A writable pipe takes PIPE_BUF of them without blocking."""
     try:
-        _, writable, _ = select.select([], [STDOUT], [], timeout)
-        return os.write(STDOUT, data) if writable else 0
+        _, writable, _ = select.select([], [descriptor], [], timeout)
+        return os.write(descriptor, data) if writable else 0
     except BlockingIOError:
         return 0
     except OSError:

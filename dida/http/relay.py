@@ -22,7 +22,7 @@ from dida.wire import durable, grammar, messages, runs
 from dida.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
 from dida.wire.history import DeleteRuns
 from dida.wire.live import LIVE
-from dida.wire.logs import ReadLogs
+from dida.wire.logs import ReadLogs, ReadWorkLog
 from dida.wire.messages import Error, Reply, System, vocabulary
 from dida.wire.whole import whole
 
@@ -33,7 +33,7 @@ VERBS = vocabulary(
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *(runs.FindBlobs, DeleteRuns),
     *durable.DURABLE,
-    *(*LIVE, ReadLogs),
+    *(*LIVE, ReadLogs, ReadWorkLog),
     *(Upload, Install, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105

@@ -11,7 +11,7 @@ import webbrowser
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from msgspec import json
 
@@ -54,12 +54,29 @@ STORAGE_PATIENCE = 8.0
 """Seconds that a server waits for its storage node, which may need other machines, before it counts as started."""
 
 
+class WorkDisplay(Protocol):
+    """Shows what this machine's workers do."""
+
+    def follow(self, state: SystemState, layout: Layout) -> None:
+        """Begin to collect the work. The nodes have just been started, and may take up a backlog at once."""
+
+    def show(self) -> None:
+        """Print the work so far, and all further work."""
+
+
 class Supervisor:
     """Starts this machine's nodes and keeps them running. Raises UserError for an invalid queue or schedule."""
 
     def __init__(
-        self, folder: Path, project: Project, flags: Mapping[str, Any], options: Sequence[str], reporter: Reporter
+        self,
+        folder: Path,
+        project: Project,
+        flags: Mapping[str, Any],
+        options: Sequence[str],
+        reporter: Reporter,
+        work: WorkDisplay | None = None,
     ) -> None:
+        self._work = work
         self._folder = folder
         self._files = StateFolder(folder)
         self._logs = self._files.logs
@@ -122,6 +139,7 @@ class Supervisor:
             interruptible()
             self._start_pcs(pcs, layout)
             pcs.control.start(layout, layout.nodes, self._options)
+            self._follow_work(self._state(layout, certificate), layout)
             pcs.control.await_ready(layout.nodes, app=project.app)
             store_system_name(self._folder, project.data)  # a new data directory exists by now
             self._warnings = pcs.control.check_imports(layout.nodes, project.app)
@@ -164,6 +182,7 @@ class Supervisor:
                 pcs.control.start(layout, first, self._options)
                 await_majority(folder, pcs, first[0].id, each_turn, self._reporter)
             pcs.control.start(layout, [node for node in layout.nodes if node not in first], self._options)
+            self._follow_work(state, layout)
             for node in pcs.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app):
                 self._reporter.say(
                     f"waiting  {node.id} serves once it has the records, and a majority of the servers is running"
@@ -218,6 +237,10 @@ class Supervisor:
         self._reporter.say(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
         pcs.start_pcs()
         self._reporter.say(f"pcs      started at {layout.pcs.address}")
+
+    def _follow_work(self, state: SystemState, layout: Layout) -> None:
+        if self._work is not None:
+            self._work.follow(state, layout)
 
     @contextmanager
     def _until_interrupted(self, stop: Callable[[], list[str]]) -> Iterator[Callable[[], None]]:
@@ -296,6 +319,8 @@ class Supervisor:
         self._print_warnings()
         self._start_backups(state)
         self._record(state)
+        if self._work is not None:
+            self._work.show()
         if browser and state.http:
             webbrowser.open(state.http)
 

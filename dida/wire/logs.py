@@ -1,4 +1,4 @@
-"""The verb by which clients read what a run has printed on one worker."""
+"""The verbs by which clients read what runs have printed and done on one worker."""
 
 from __future__ import annotations
 
@@ -47,4 +47,13 @@ class ReadLogs(Request, frozen=True):
     about: ClassVar[str] = "what a run has printed or logged here: ok {lines, next, missing, more}; {after}"
     permission: ClassVar[Permission] = Permission.VIEWER
     run: Name
+    after: Counter = 0
+
+
+class ReadWorkLog(Request, frozen=True):
+    usage: ClassVar[str] = "worklog"
+    about: ClassVar[str] = "wait for starts, output and ends: ok {recording, next, events}; {recording, after}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    held: ClassVar[bool] = True
+    recording: str = ""
     after: Counter = 0

@@ -44,7 +44,6 @@ from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
-from dida.worker.server.step_events import StepEvents
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
@@ -106,7 +105,7 @@ class StepTask:
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
         self._printed = driver.operators.log.of_request(request)
-        self._events = self._printed if isinstance(self._printed, StepEvents) else None
+        self._prints_work_log = driver.operators.log.show is not None
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
         self._waiting: Deferred[Any] | None = None
@@ -123,7 +122,7 @@ class StepTask:
         try:
             effect = self._work.throw(given) if isinstance(given, BaseException) else self._work.send(given)
             while isinstance(effect, Report):
-                driver.report(effect, self._events is not None and self._events.has_failed)
+                driver.report(effect, self._prints_work_log and self._printed.events.has_failed)
                 effect = next(self._work)
             waiting = self.perform(effect)
         except (StopIteration, CancelledError):
@@ -153,8 +152,7 @@ class StepTask:
         driver = self._driver
         match effect:
             case Attempt():
-                attempt = self._attempt(effect)
-                self._drive(None, attempt if self._events is None else self._events.logging_outcome(attempt))
+                self._drive(None, self._printed.logging_outcome(self._attempt(effect)))
             case Offer() if effect.to.worker != driver.state.id:  # positional patterns are slow
                 driver.pool.send(effect.to.host, effect.to.port, effect.request, HOP_TIMEOUT, self.resume)
             case Offer():
@@ -212,7 +210,7 @@ class StepTask:
                 problem.retry_after = REPAIR_INTERVAL
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
-            elif problem.trace and self in driver.tasks and self._events is None:
+            elif problem.trace and self in driver.tasks and not self._prints_work_log:
                 _log.warn(
                     "run {run}: {operator} at position {position} raised:\n{trace}",
                     run=request.place[0],

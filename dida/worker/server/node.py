@@ -21,6 +21,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from dida.addresses import Address, NodeAddress
 from dida.chains.messages import (
+    HOP_TIMEOUT,
     WORKER,
     CancelStep,
     Execute,
@@ -33,7 +34,7 @@ from dida.chains.worker.run_logs import RunLogs
 from dida.chains.worker.state import WorkerState
 from dida.chains.worker.timing import Timing
 from dida.client.storage_client import StorageClient
-from dida.errors import BadRequest, Unavailable, UserError
+from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.metrics import Metric, gauge
 from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
@@ -46,7 +47,7 @@ from dida.wire.declarations import Declaration
 from dida.wire.deployments import Build, Inspect
 from dida.wire.flows import SEMANTICS, Turn
 from dida.wire.live import LEDGER_FORMAT
-from dida.wire.logs import LogLine, ReadLogs
+from dida.wire.logs import LogLine, ReadLogs, ReadWorkLog
 from dida.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
 from dida.wire.runs import Drain, ListOperators
 from dida.wire.whole import Schedulers, whole
@@ -65,6 +66,7 @@ from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
+from dida.worker.server.work_feed import WorkFeed
 
 MAX_STEPS = 10_000
 """Default for the most unfinished steps of a worker, those that wait for a thread included."""
@@ -115,6 +117,8 @@ class WorkerNode(NodeCommands):
         self.steps, self.counts = self.state.steps, self.state.counts
         self._logs, self._logs_lock = RunLogs(name, time_of_day()), Lock()
         operators.log.keep = self._keep_line
+        operators.log.feed = self._feed = WorkFeed(reactor, name)
+        operators.log.flows.ask_leader = self._ask_leader
         self.shortage = Shortage(reactor, timing.lacking_time)
         self._reactor = reactor
         self._drain = drain
@@ -207,6 +211,7 @@ class WorkerNode(NodeCommands):
         self._driver.cancel()
         self._turns.stop()
         self._held.stop()
+        self._feed.stop()
         self.versions.stop()
         self.storage_client.stop()
         self.operators.stop()
@@ -305,6 +310,14 @@ class WorkerNode(NodeCommands):
         with self._logs_lock:
             return Ok((), asdict(self._logs.read(request.run, request.after)))
 
+    def cmd_worklog(self, request: ReadWorkLog) -> Answer:
+        return self._feed.read(request)
+
+    def _ask_leader(self, request: Request, take: Callable[[Reply | DidaError], None]) -> None:
+        if self.state.leader.url:
+            leader = Address.parse(self.state.leader.url)
+            self._pool.send(leader.host, leader.port, request, request.deadline + HOP_TIMEOUT, take)
+
     def cmd_report(self, request: ReportTo) -> Answer:
         try:
             scheduler = Address.parse(request.url)
@@ -335,7 +348,8 @@ class WorkerNode(NodeCommands):
 
     def leave(self) -> Deferred[Any]:
         """Notify the schedulers and finish the open steps."""
-        return self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
+        drained = self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
+        return drained.addCallback(self._feed.await_last_read)
 
     def cmd_operators(self, request: ListOperators) -> Answer:
         return Deferred.fromCoroutine(self._list(request))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Protocol
 
 from dida.chains.messages import Execute
 from dida.chains.work_events import Kind, WorkEvent
@@ -18,25 +18,26 @@ COMPARED_LINES, COMPARED_WIDTH = 4, 200
 """How much of a traceback, from its innermost frame on, it is recognized by. A long message may have been cut."""
 
 
-class StepEvents(Printed):
-    """A step's output, on a worker that has a work log. `keep` takes the level and the text of each line."""
+class WorkLog(Protocol):
+    """Where the events go."""
 
-    def __init__(self, request: Execute, show: Callable[[WorkEvent], None], keep: Callable[[str, str], object]) -> None:
-        super().__init__(on_line=self._on_line)
-        self.has_failed = False
-        """True if the last event was a failure."""
-        self._request = request
-        self._attempt = request.assignment.attempt
-        self._show = show
-        self._keep_line = keep
-        self._started: float | None = None
-        self._recent: deque[str] = deque(maxlen=RECENT_LINES)
+    @property
+    def is_wanted(self) -> bool:
+        """True while anybody reads the events."""
+
+    def emit(self, event: WorkEvent) -> None:
+        """Pass an event on. Any thread may call it."""
+
+
+class StepOutput(Printed):
+    """What a step prints, together with its events."""
+
+    def __init__(self, log: Callable[[str], None], events: StepEvents) -> None:
+        super().__init__(log, events.on_line)
+        self.events = events
 
     def on_attempt_start(self, attempt: int) -> None:
-        if self._started is None:  # a runner may have declined the same attempt before
-            self._started = monotonic()
-            self._attempt = attempt
-            self._emit("started")
+        self.events.on_attempt_start(attempt)
 
     async def logging_outcome(self, attempt: Awaitable[Outcome], is_speculative: bool = False) -> Outcome:
         """Await an attempt, which may never start, and log its end. A speculative one runs again if it fails."""
@@ -54,24 +55,55 @@ class StepEvents(Printed):
     def _end(self, kind: Kind, text: str = "", trace: str = "") -> None:
         if self._lines is not None:
             self._lines.end()
-        self.has_failed = kind == "failed"
-        seconds = None if self._started is None else round(monotonic() - self._started, 6)
-        if seconds is not None or self.has_failed:
-            self._emit(kind, text=text, seconds=seconds, traceback="" if self._has_printed(trace) else trace)
-        self._started = None
-        self._recent.clear()
+        self.events.on_attempt_end(kind, text, trace)
 
-    def _on_line(self, level: str, text: str) -> None:
+
+class StepEvents:
+    """The events of one step, which are made only while they are wanted. `keep` takes each line's level and text."""
+
+    def __init__(self, request: Execute, log: WorkLog, keep: Callable[[str, str], object]) -> None:
+        self.has_failed = False
+        """True if the last attempt has failed."""
+        self._request = request
+        self._attempt = 0
+        self._log = log
+        self._keep_line = keep
+        self._started: float | None = None
+        self._recent: deque[str] | None = None
+
+    def on_attempt_start(self, attempt: int) -> None:
+        """Note that an attempt has got its thread or process."""
+        if self._started is None:  # a runner may have declined the same attempt before
+            self._started = monotonic()
+            self._attempt = attempt
+            if self._log.is_wanted:
+                self._emit("started")
+
+    def on_attempt_end(self, kind: Kind, text: str, trace: str) -> None:
+        """Note how an attempt has ended."""
+        self.has_failed = kind == "failed"
+        if self._log.is_wanted and (self._started is not None or self.has_failed):
+            seconds = None if self._started is None else round(monotonic() - self._started, 6)
+            if self._has_printed(trace):
+                self._emit(kind, text=text, seconds=seconds, logged_traceback=trace)
+            else:
+                self._emit(kind, text=text, seconds=seconds, traceback=trace)
+        self._started = self._recent = None
+
+    def on_line(self, level: str, text: str) -> None:
+        """Take a line of output."""
         self._keep_line(level, text)
-        self._recent.append(text)
-        self._emit("output", level=level, text=text)
+        if self._log.is_wanted:
+            recent = self._recent = self._recent or deque(maxlen=RECENT_LINES)
+            recent.append(text)
+            self._emit("output", level=level, text=text)
 
     def _has_printed(self, trace: str) -> bool:
         """Return True if the output has the traceback already, as Celery and Django log it."""
         _, frame, rest = trace.rpartition('  File "')
         if not frame:
             return False
-        output = "\n".join(self._recent)
+        output = "\n".join(self._recent or ())
         return all(line.strip()[:COMPARED_WIDTH] in output for line in (frame + rest).splitlines()[:COMPARED_LINES])
 
     def _emit(self, kind: Kind, **details: Any) -> None:
@@ -79,7 +111,8 @@ class StepEvents(Printed):
         run, position = request.place
         root = request.parent.root if request.parent and request.parent.root != run else ""
         operator = request.assignment.operator
-        self._show(WorkEvent(time_of_day(), kind, run, operator, position, self._attempt, root, **details))
+        attempt = self._attempt or request.assignment.attempt
+        self._log.emit(WorkEvent(time_of_day(), kind, run, operator, position, attempt, root, **details))
 
 
 def _describe(problem: Exception) -> tuple[Kind, str, str]:

@@ -13,7 +13,9 @@ from dida.protocols.clock import time_of_day
 from dida.runner.printing import MAX_LOGGED, Printed
 from dida.wire.flows import Turn
 from dida.wire.logs import LogLine
-from dida.worker.server.step_events import StepEvents
+from dida.worker.server.flow_events import FlowEvents
+from dida.worker.server.step_events import StepEvents, StepOutput
+from dida.worker.server.work_feed import WorkFeed
 
 LINES_A_SECOND = 200
 """The most lines of users' code that a worker logs in one second."""
@@ -32,16 +34,35 @@ class LogOfSteps:
         """Keeps a line for `dida logs`. Any thread may call it."""
         self.show: Callable[[WorkEvent], None] | None = None
         """Writes the work log, which then takes the place of the lines about steps in the worker's log."""
+        self.feed: WorkFeed | None = None
+        self.flows = FlowEvents(self.emit)
 
-    def of_request(self, request: Execute) -> Printed:
+    @property
+    def is_wanted(self) -> bool:
+        """True while anybody reads the work log."""
+        return self.show is not None or (self.feed is not None and self.feed.is_followed)
+
+    def emit(self, event: WorkEvent) -> None:
+        """Add an event to the work log. Any thread may call it."""
+        if self.show is not None:
+            self.show(event)
+        if self.feed is not None and self.feed.is_followed:
+            self.feed.add(event)
+
+    def of_request(self, request: Execute) -> StepOutput:
         """Return a new object for what a request's step prints."""
         run, position = request.place
-        printed = self.of(run, request.assignment.operator, position, request.parent.root if request.parent else "")
-        return printed if self.show is None else StepEvents(request, self.show, printed.on_line)
+        root = request.parent.root if request.parent else ""
+        log, keep = self._receivers(run, request.assignment.operator, position, root)
+        return StepOutput(log if self.show is None else lambda line: None, StepEvents(request, self, keep))
 
     def of(self, run: str, operator: str, position: int, root: str = "") -> Printed:
         """Return a new object for what a step prints. `root` is its outermost run, if that is another one."""
+        return Printed(*self._receivers(run, operator, position, root))
 
+    def _receivers(
+        self, run: str, operator: str, position: int, root: str
+    ) -> tuple[Callable[[str], None], Callable[[str, str], None]]:
         def keep(level: str, text: str) -> None:
             self.keep(root or run, LogLine(time_of_day(), level, text, run, operator, position))
 
@@ -50,27 +71,22 @@ class LogOfSteps:
                 text = "run {run}: {operator} at position {position} printed: {line}"
                 _log.info(text, run=run, operator=operator, position=position, line=line)
 
-        return Printed(log, keep)
+        return log, keep
 
-    def of_flow(self, turn: Turn, lines: Iterable[Sequence[Any]]) -> None:
-        """Log and keep what a flow has printed in a turn: the level and text of each line."""
+    def of_turn(self, turn: Turn, lines: Iterable[Sequence[Any]], members: Mapping[str, Any]) -> None:
+        """Log a flow's turn, given the level and text of each line that it has printed, and its reply's members."""
+        if self.is_wanted:
+            self.flows.log_start(turn)
         for level, text in lines:
             self.keep(turn.root or turn.run, LogLine(time_of_day(), level, text, turn.run, turn.flow))
-            if self.show is not None:
-                self.show(
+            if self.is_wanted:
+                self.emit(
                     WorkEvent(time_of_day(), "output", turn.run, turn.flow, root=turn.root, level=level, text=text)
                 )
-            elif self._has_room():
+            if self.show is None and self._has_room():
                 _log.info("run {run}: {flow} printed: {line}", run=turn.run, flow=turn.flow, line=text[:MAX_LOGGED])
-
-    def of_commands(self, turn: Turn, commands: Sequence[Mapping[str, Any]]) -> None:
-        """Add a flow's own exception to the work log. That of a failed call is logged where the call has run."""
-        if self.show is None:
-            return
-        for command in commands:
-            if command.get("kind") == "raise" and not command.get("name"):
-                details = {"root": turn.root, "text": command.get("value", ""), "traceback": command.get("trace", "")}
-                self.show(WorkEvent(time_of_day(), "failed", turn.run, turn.flow, **details))
+        if self.is_wanted:
+            self.flows.log_end(turn, members)
 
     def of_runner(self, name: str, lines: list[bytes]) -> None:
         """Log the lines that a runner has printed outside of any step."""

@@ -26,7 +26,6 @@ from dida.wire.grammar import structure, unstructure
 from dida.wire.messages import Ok, Reply
 from dida.worker.hosts.connection import AttachedTurn
 from dida.worker.server.execution import Operators
-from dida.worker.server.step_events import StepEvents
 from dida.worker.server.versions import Versions
 
 Members = Mapping[str, Any] | None
@@ -153,10 +152,8 @@ class TurnDriver:
         execute = partial(self.operators.execute, *step, buffer=effect.buffer, attached=attached)
         is_in_runner = request.code or self.versions.app is not None
         attempt = self.versions.run(request.code, "", budget, execute) if is_in_runner else execute()
-        if isinstance(printed, StepEvents):
-            attempt = printed.logging_outcome(attempt, is_speculative=True)
         try:
-            outcome = await attempt
+            outcome = await printed.logging_outcome(attempt, is_speculative=True)
         finally:
             text = printed.end()
         return replace(outcome, printed=text)

@@ -105,10 +105,8 @@ class Versions:
         """Return the reply that has a runner's answer, and log what the flow has printed. Raises Unavailable."""
         if members and members.get("needs_upgrade"):  # an older leader would take the problem for the flow's own
             raise Unavailable(f"it {members['problem']}")
-        if members and "printed" in members:
-            self._operators.log.of_flow(turn, members.pop("printed"))
-        if members:
-            self._operators.log.of_commands(turn, members.get("commands", ()))
+        if members is not None:
+            self._operators.log.of_turn(turn, members.pop("printed", ()), members)
         return No() if members is None else Ok((), members)
 
     async def names(self, request: ListOperators) -> OperatorNames:
