@@ -227,6 +227,10 @@ def prepare(place: str) -> str:
     return f"{prepare_directory(place)}@{place}"
 
 
+substitutes: dict[str, FileStore] = {}
+"""The stores that exist only in this process, by their locations."""
+
+
 @lru_cache(maxsize=16)
 def store_at(location: str, timed: bool = False) -> FileStore:
     """Return the store at a location that `prepare` has returned. Raises InvalidValue if that is empty.
@@ -235,6 +239,8 @@ def store_at(location: str, timed: bool = False) -> FileStore:
     """
     if not location:
         raise InvalidValue(NO_STORE)
+    if location in substitutes:
+        return substitutes[location]
     if location.startswith("s3://"):
         return FileStore(_bucket(location))
     id, _, place = location.partition("@")

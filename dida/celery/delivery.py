@@ -42,6 +42,7 @@ from dida.celery.time_limits import TimeLimits
 from dida.celery.worker import worker_of
 from dida.chains.texts import MAX_TRACE, bounded, raised
 from dida.chains.worker.effects import StepFailed
+from dida.client.driver import is_debugging
 from dida.errors import SUPERSEDED, DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
@@ -122,7 +123,8 @@ class Delivery:
         if kind:
             return _loss(description.replace("the step", "the task", 1))
         self._worker.log_received(request)
-        if request.expires and (self._message.expires_before_eta or request.maybe_expire()):
+        may_expire = request.expires and not is_debugging()
+        if may_expire and (self._message.expires_before_eta or request.maybe_expire()):
             state.revoked.discard(request.id)
             return Outcome("expired")
         if signals.task_received.receivers:

@@ -14,10 +14,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from celery import signals, states
+from celery.app import trace
 from celery.app.task import Task
 from celery.app.trace import task_has_custom
 from celery.backends.base import DisabledBackend
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Retry
 from celery.fixups.django import DjangoWorkerFixup
 from msgspec.structs import replace
 
@@ -31,6 +32,7 @@ from dida.celery.time_limits import TimeLimits
 from dida.errors import DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
+from dida.functions.link import on_task_error
 from dida.functions.retry import Unsettled
 from dida.wire.results import MAX_WITH_OUTCOME, PutResult
 from dida.wire.runs import SENT_BY
@@ -105,6 +107,7 @@ class Ending:
             result = self._repeat() if self.is_inherited else body(*args, **kwargs)
         except Exception as problem:
             self._is_in_body = False
+            _keep_for_debugger(problem)
             self._leave_open_if_in_doubt(problem)
             is_ignored = isinstance(problem, Ignore)
             self._decide_or_ignore(Outcome("ignored") if is_ignored else Outcome.of_exception(self.task, problem))
@@ -219,6 +222,15 @@ class Ending:
             self._link.result = request
             return None
         return replace(request, attempt=identity)
+
+
+def _keep_for_debugger(problem: Exception) -> None:
+    """Give the host of tests a task's exception, or the one for which the task retries."""
+    keep = on_task_error.get()
+    if keep is not None:
+        trace.traceback_clear = lambda exc=None: None  # it would delete the frames' variables
+        cause = problem.exc if isinstance(problem, Retry) else None
+        keep(cause if isinstance(cause, BaseException) and cause.__traceback__ else problem)
 
 
 def counts_each_part_once(backend: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -13,6 +14,7 @@ from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
 from dida.celery.checks import warnings_for
+from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
 from dida.celery.outbox import configured_outbox
@@ -82,6 +84,10 @@ class Project(Integration):
         if name == EPILOGUE:
             return {"built_in": True, "queues": list(filter(is_queue_name, queue_names(self.app)))}
         return {"built_in": True} if is_built_in(name) else {}
+
+    def prepare_debugging(self, say: Callable[[str], None]) -> None:
+        """Replace the result backends and the brokers."""
+        isolate(self.app, workers[self.app].hostname, say)
 
     def queues(self) -> list[str]:
         """Return the queues of the configuration, the static routes, `beat_schedule` and the tasks."""

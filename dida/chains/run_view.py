@@ -62,6 +62,14 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """The build that last advanced its flow."""
 
 
+class StepContext(Struct, frozen=True, omit_defaults=True):
+    """What `dida debug` needs, besides the input, to call a failed step as its worker did."""
+
+    form: str = ""
+    defaults: str = ""
+    scheduled: float = 0.0
+
+
 class RunFailure(NamedTuple):
     """Why a run has failed. The `position` is None if no step is to blame."""
 
@@ -106,6 +114,7 @@ class RunView(Struct, frozen=True):
     """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
     summary: str = ""
     """What lists show in place of the input (`CallInfo.summary`)."""
+    step_context: StepContext | None = None
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -113,7 +122,9 @@ class RunView(Struct, frozen=True):
     def of(cls, run: RunRecord) -> RunView:
         """Return the view of a plain run."""
         state, failure = GOING_ON if run.unsaved else run.state, None
+        context = None
         if state == FAILED:
+            context = StepContext(run.call.form if run.call else "", run.defaults.get(run.failed_at or 0, ""))
             printed = "" if run.failed_at is None else run.printed.get(run.failed_at, "")
             failure = RunFailure(run.reason, run.failed_at, printed, run.traceback, run.error, run.failed_attempt)
         return cls(
@@ -134,6 +145,7 @@ class RunView(Struct, frozen=True):
             run.current if state == GOING_ON else None,
             failure,
             tags=run.tags,
+            step_context=context,
             summary=run.call.summary if run.call else "",
         )
 
@@ -225,6 +237,8 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if detail:
         members |= {"start": run.start, "phase": run.phase}
+        if context := to_builtins(run.step_context):
+            members["step_context"] = context
         if run.retry_problem:
             members["retry_problem"] = run.retry_problem
         if run.began:

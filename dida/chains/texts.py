@@ -61,6 +61,8 @@ class Raised:
     @property
     def reason(self) -> str:
         """The exception in one line, to be read after the operator's name."""
+        if self.kind == "BdbQuit":
+            return "raised BdbQuit: a worker has no terminal for breakpoint(): use dida debug RUN"
         if self.coded:
             return f"failed: {self.text}"
         return f"raised {self.kind}: {self.text}" if self.text else f"raised {self.kind}"

@@ -36,6 +36,7 @@ COMMANDS = {
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
     "live": ("logs", "stream", "published", "ask", "upgrade"),
     "retry": ("retry",),
+    "debug": ("debug",),
     "queues": ("queue", "schedule"),
     "outbox": ("outbox",),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
@@ -53,7 +54,7 @@ POSIX_ONLY = ("up", "play", "check", "down", "restart", "service", "server", "wo
 """The commands that work with this machine's nodes, runners or data directories."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
-    "Runs": ("runs", "live", "retry", "queues", "outbox"),
+    "Runs": ("runs", "live", "debug", "retry", "queues", "outbox"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster", "server", "worker"),

@@ -79,6 +79,9 @@ class Driver(ABC):
     If one of `urls` turns out to be a gateway, all requests go through it, with `token` if there is one.
     """
 
+    stand_in: Driver | None = None
+    """`dida debug` sets this on the class, and then answers the requests of all clients in its process."""
+
     def __init__(self, urls: Collection[Address] = (), token: str | None = None) -> None:
         self._urls = urls
         self._token = token
@@ -135,6 +138,8 @@ class Driver(ABC):
         return await in_thread(work)
 
     async def _reply(self, step: Ask) -> Reply:
+        if self.stand_in is not None:
+            return await self.stand_in.ask(step)
         if self._gateway is None and not isinstance(step.address, ProxiedAddress):
             try:
                 return await self.ask(step)
@@ -160,3 +165,8 @@ class Driver(ABC):
     @abstractmethod
     async def pause(self, seconds: float) -> object:
         """Wait."""
+
+
+def is_debugging() -> bool:
+    """Return True in the process of `dida debug`."""
+    return Driver.stand_in is not None

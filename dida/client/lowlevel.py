@@ -6,18 +6,36 @@ They work with the client of the `dida_client` fixture too, and those that ask t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
 from dida.client.conversation import Operator
 from dida.client.sync import Client
-from dida.wire.messages import Request
+from dida.wire.messages import Ok, Request
 from dida.wire.runs import Run
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
 
 
 def ask_leader(client: Client, request: Request) -> Mapping[str, Any]:
     """Send the leading scheduler a request that is safe to repeat, and return the object in its reply."""
-    return client._drive(client._talk.ask_leader(request)).object
+    return leader_reply(client, request).object
+
+
+def leader_reply(client: Client, request: Request) -> Ok:
+    """Do the same, and return the whole reply."""
+    return client._drive(client._talk.ask_leader(request))
+
+
+def bypass_stand_in(client: Client) -> None:
+    """Let a client reach its real system under `dida debug`."""
+    client._drive.stand_in = None
+
+
+def blob_store(client: Client) -> BlobStore:
+    """Return the system's blob store. Raises InvalidValue if there is none."""
+    return client._drive(client._talk.with_blobs(lambda store: store))
 
 
 def run_request(client: Client, input: str, operator: str, key: str | None = None) -> Run:

@@ -69,6 +69,10 @@ class Driver(driver.Driver):
         """Return the result of a call."""
         return finish(self.result(call))
 
+    def is_held_by_caller(self) -> bool:
+        """Return True if the calls of other threads would wait for this one."""
+        return False
+
     def access(self) -> Access:
         return self._access
 
@@ -233,6 +237,11 @@ class Client(BaseClient, driver.Blocking):
 
         at_once = map_concurrency(concurrency, at_once)
         runs = Map(self._talk, operators, application, deadline)
+        if self._drive.is_held_by_caller():
+            for result in runs.submit(inputs, self._drive, 1, deque[Mapped]()):
+                yield from runs.take(result)
+            yield from runs.finish()
+            return
         todo: SimpleQueue[tuple[Future[Mapped], Call[Mapped]] | None] = SimpleQueue()
 
         threads = 0

@@ -13,6 +13,7 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
+from dida.client.driver import is_debugging
 from dida.client.lowlevel import load_value
 from dida.client.results import RunStatus
 from dida.client.shared import test_client
@@ -67,7 +68,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """Store a run of the task, now or at the commit, and return its result as it is before it starts."""
         _refuse_in_flow(task)
-        if test_client() is not None and _in_async_step():
+        if test_client() is not None and not is_debugging() and _in_async_step():
             raise RuntimeError(f"enqueue blocks the event loop of this async step: write await {task.name}.aenqueue()")
         if self._uses_outbox():
             return self._enqueue_in_outbox(task, args, kwargs)

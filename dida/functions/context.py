@@ -63,6 +63,10 @@ class BaseContext:
     @property
     def idempotency_key(self) -> str:
         """A key for outside services that is unique to this step, and the same in every attempt."""
+        return self._seed + self._link.key_suffix
+
+    @property
+    def _seed(self) -> str:
         return f"{self.run}-{self.position}"
 
     @property
@@ -80,12 +84,12 @@ class BaseContext:
     def uuid(self) -> UUID:
         """Return a new UUID. Every attempt gets the same sequence."""
         self._uuids += 1
-        return uuid5(NAMESPACE_URL, f"dida:{self.idempotency_key}/{self._uuids}")
+        return uuid5(NAMESPACE_URL, f"dida:{self._seed}/{self._uuids}")
 
     @cached_property
     def random(self) -> Random:
         """A generator that gives the same sequence in every attempt. It is predictable: do not use it for secrets."""
-        return Random(self.idempotency_key)
+        return Random(self._seed)
 
     @property
     def cancelled(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Callable
+from contextvars import ContextVar
 from enum import IntEnum
 from typing import Any
 
@@ -12,6 +13,11 @@ from dida.wire.results import AttemptId, PutResult
 
 LinkArguments = tuple[int, float, float, str, int, str, str, int]
 """The arguments of `StepLink`, as a worker sends them."""
+
+key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")
+"""`dida debug` adds this to the idempotency key, so that no provider takes its calls for those of the real run."""
+on_task_error: ContextVar[Callable[[BaseException], None] | None] = ContextVar("on_task_error", default=None)
+"""The host of tests sets this to get a task's exception, which the task's framework would otherwise consume."""
 
 
 def separate_decimal_context() -> None:
@@ -59,6 +65,7 @@ class StepLink:
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
         self.operator = ""
+        self.key_suffix = ""
         self.previous_output = ""
         """The output of the step before this one. It is set only for the abort hooks."""
         self.warnings: list[str] = []
@@ -91,5 +98,6 @@ class StepLink:
     def enter(self, operator: str) -> None:
         """Begin the attempt in the current context, which must be a copy that is its own."""
         self.operator = operator
+        self.key_suffix = key_suffix.get()
         collector.set(lambda text: add_warning(self.warnings, f"{operator}: {text}"))
         separate_decimal_context()

@@ -119,6 +119,7 @@ class Run(RunStatus, _RunLabels, _Warned):
     printed: str | None
     traceback: str | None
     retry_problem: str | None
+    step_context: dict[str, str | float] | None
 
 
 class AcceptedRun(_Warned):

@@ -12,7 +12,7 @@ from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import RunRecord
-from dida.chains.run_view import Durable, Lineage, RunFailure, RunView
+from dida.chains.run_view import Durable, Lineage, RunFailure, RunView, StepContext
 from dida.errors import DidaError, Unavailable
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
@@ -89,6 +89,7 @@ class Views:
             tags=job.option("tags"),
             summary=job.call.summary if job.call else "",
             last_error=wait.error if wait else "",
+            step_context=self._step_context(job) if failure or wait else None,
             durable=Durable(
                 phase=phase,
                 queue=job.queue,
@@ -135,6 +136,11 @@ class Views:
                 members = {"worker": execution.chain[0].worker, "waiting_for": self._obstacle(job, execution)}
                 item.update({name: value for name, value in members.items() if value})
         return reply
+
+    def _step_context(self, job: Job) -> StepContext:
+        return StepContext(
+            job.call.form if job.call else "", job.defaults, self._ledger.jobs.families.scheduled_at(job)
+        )
 
     def _retry_problem(self, job: Job) -> str:
         try:

@@ -33,6 +33,27 @@ def pytest_configure(config: pytest.Config) -> None:
             sys.path += [root for root in roots if root not in sys.path]
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Under `--pdb`, keep the exceptions of the test's steps."""
+    uses_dida = "dida.testing" in sys.modules or "dida_client" in getattr(item, "fixturenames", ())
+    if uses_dida and item.config.getoption("usepdb", False):
+        from dida.testing.post_mortem import step_errors
+
+        step_errors.collect()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
+    """Let `--pdb` stop where a step has raised its exception, and not where the client has reported it."""
+    if call.excinfo is None or "dida.testing" not in sys.modules:
+        return
+    from dida.testing.post_mortem import step_errors, user_traceback
+
+    error = step_errors.behind(call.excinfo.value)
+    if error is not None and (frames := user_traceback(error)) is not None:
+        call.excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error.with_traceback(frames), frames))
+
+
 @pytest.fixture
 def dida_client(pytestconfig: pytest.Config) -> Iterator[Client]:
     """A DIDA client whose runs execute in this process, with an empty in-memory storage and virtual time."""

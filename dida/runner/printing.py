@@ -246,7 +246,7 @@ class _Stream(io.TextIOBase):
         return _step.get() is None and bool(self._behind.isatty())
 
     def flush(self) -> None:
-        if _step.get() is None:  # a step's text is not buffered
+        if self.echo or _step.get() is None:  # a step's text is not buffered
             self._behind.flush()
 
     def close(self) -> None:

@@ -53,6 +53,11 @@ class Connection(ABC):
     def after_transaction(self, sql: str) -> None:
         """Have a statement restore a setting of this connection, once the outermost `begin` has ended either way."""
 
+    def check_pending(self) -> None:
+        """Raise the errors that would otherwise only appear at the commit."""
+        if self.vendor == "postgresql":
+            self.execute("SET CONSTRAINTS ALL IMMEDIATE")
+
     def insert(self, table: str, /, **values: Any) -> None:
         """Insert one row."""
         placeholders = ", ".join(f":{column}" for column in values)

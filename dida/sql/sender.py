@@ -117,6 +117,13 @@ def hand_to_test(envelope: Envelope, exists: Callable[[], bool | None]) -> Calla
     return relay
 
 
+def hand_to_debugger(envelope: Envelope) -> None:
+    """Let `dida debug` print a request, for which no row is inserted."""
+    client = test_client()
+    assert client is not None
+    ask_leader(client, envelope.request)
+
+
 def _start(client: Client, request: Run, creates_queue: bool) -> None:
     request = replace(request, input=store_input(client, request.input))
     if creates_queue:

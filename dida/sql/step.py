@@ -11,12 +11,14 @@ import json
 import os
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum, auto
 from hashlib import sha256
 from random import Random
 from threading import Event
 from typing import TYPE_CHECKING, Any, cast
 
+from dida.client.driver import is_debugging
 from dida.errors import NonRetryable
 from dida.functions.context import link_of_context
 from dida.functions.definition import Stop
@@ -49,6 +51,10 @@ COMMITTED_EARLY = (
     "an earlier attempt committed in the middle of the function, so only part of its SQL may have taken effect:"
     " check the data, remove the COMMIT or the schema change, and start a new run"
 )
+
+
+class _RollBack(Exception):
+    """Ends the transaction of a step that has succeeded under `dida debug`."""
 
 
 class Phase(Enum):
@@ -132,14 +138,17 @@ class StepTransaction:
             raise Interrupted("the step was interrupted before its next transaction")
         placeholder = PENDING + os.urandom(8).hex()
         # The margin lets the step's own timeout come first. A test's transaction may be idle in a debugger.
-        idle_seconds = None if self._db.in_transaction else self._idle_seconds + 1
-        with self._db.begin(self._isolation) as connection:
+        idle_seconds = None if self._db.in_transaction or is_debugging() else self._idle_seconds + 1
+        with suppress(_RollBack), self._db.begin(self._isolation) as connection:
             self._receipt.claim(connection, Row(self._digest, placeholder), fence, idle_seconds)
             if self._commit_error is not None:
                 raise self._commit_error
             self._phase = Phase.BODY
             text = self._run_body()
             self._complete(connection, placeholder, text)
+            if is_debugging():
+                connection.check_pending()
+                raise _RollBack
             self._guard.before_commit()
             self._phase = Phase.COMMIT
         return text

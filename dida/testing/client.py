@@ -20,7 +20,7 @@ from dida.client.declared import Declared
 from dida.client.outcomes import Outcome, Started
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
-from dida.functions.warnings import DidaWarning
+from dida.functions.warnings import DidaWarning, collector
 from dida.project.config import Project, project_around
 from dida.runner.code.loading import OperatorFolder
 from dida.runner.code.standard_classes import restore_standard_classes
@@ -129,6 +129,10 @@ class LocalSystem(Driver):
         with self.lock:
             self.outbox.relay(is_waiting=True)
             self.durable.wait(run)
+
+    def is_held_by_caller(self) -> bool:
+        """A step runs while its thread has the lock."""
+        return collector.get(None) is not None
 
     async def pause(self, seconds: float) -> None:
         with self.lock:

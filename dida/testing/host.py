@@ -18,7 +18,9 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
+from dida.client.driver import is_debugging
 from dida.functions.large import may_block
+from dida.functions.link import on_task_error
 from dida.functions.resources import close_resources, open_resources
 from dida.functions.sql_step import after_commit, receipt_suffix
 from dida.runner import messages as m
@@ -27,6 +29,7 @@ from dida.runner.deferreds import run_on_reactor
 from dida.runner.loops import run_in_this_task
 from dida.runner.policy import Operator
 from dida.testing.memory import MemoryClient
+from dida.testing.post_mortem import step_errors
 from dida.worker.hosts.connection import Connection
 
 ENDINGS = (Exception, SystemExit, GeneratorExit, BaseExceptionGroup, asyncio.CancelledError)
@@ -39,6 +42,8 @@ class InTest:
     def __init__(self, operator: Operator, client: MemoryClient) -> None:
         self.error: BaseException | None = None
         """The exception by which the attempt has failed, with its traceback."""
+        self.origin: BaseException | None = None
+        """The same, or the task's own exception if its framework has turned that into another."""
         self.after_call: Callable[[m.Call], BaseException | None] = lambda call: None
         """It is called when a storage call has been made. What it returns is raised by that call and all later ones."""
         self.after_sql_commit: Callable[[], BaseException | None] = lambda: None
@@ -56,6 +61,7 @@ class InTest:
         start = replace(connection.open(0, self._replies.append, "objects"), timeout=inf)
         variables = copy_context()
         variables.run(may_block.set, True)
+        variables.run(on_task_error.set, self._keep_origin)
         variables.run(after_commit.set, self._on_sql_commit)
         variables.run(receipt_suffix.set, self.receipt_suffix)
         self._connection = connection
@@ -78,6 +84,12 @@ class InTest:
 
     def _keep_error(self, error: BaseException) -> None:
         self.error = error
+        if self.origin is None:
+            self._keep_origin(error)
+
+    def _keep_origin(self, error: BaseException) -> None:
+        self.origin = error
+        step_errors.add(error)
 
     # --- the channel ------------------------------------------------------------------------------
 
@@ -114,6 +126,8 @@ class InTest:
         done: m.Done
         if run is not None and asyncio._get_running_loop() is None:
             done = self._attempt.variables.run(run, work)
+        elif is_debugging():  # Ctrl-C only reaches the main thread
+            done = self._attempt.variables.run(asyncio.run, work)
         else:
             with ThreadPoolExecutor(1) as thread:
                 done = thread.submit(self._attempt.variables.run, asyncio.run, work).result()

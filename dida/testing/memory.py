@@ -33,9 +33,11 @@ from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.replication.config import Config
 from dida.replication.gossip import ReplicaState
+from dida.replication.keys import stored_key
 from dida.replication.messages import Member
 from dida.replication.outputs import Answer, Output
 from dida.replication.replica import Replica
+from dida.replication.store import Entry
 from dida.timestamps import Timestamp
 from dida.versions import Version
 from dida.wire import grammar
@@ -101,6 +103,11 @@ class MemoryStorage(Storage):
         """Return the kept versions of a record, newest first."""
         versions: list[tuple[Version, str]] = self.call(Versions(key))
         return versions
+
+    def preload(self, key: str, versions: Iterable[tuple[Version, str]]) -> None:
+        """Add another storage's versions of a record that has not been used here."""
+        for version, value in versions:
+            self.node.state.store.put(stored_key(key), Entry(version.number, version.replica, value, None, None))
 
     def new_run(self) -> Meta:
         """Return the meta record of a new run."""
@@ -176,6 +183,7 @@ class _Node:
 
     def __init__(self, max_versions: int) -> None:
         self.now = 0.0
+        self.before_request: Callable[[Request], None] = lambda request: None
         self.replicas = ReplicaDirectory([ADDRESS])
         self._answer: Answer | None = None
         me = Member(f"{ADDRESS.replica}:memory", ADDRESS.replica, ADDRESS.id, str(ADDRESS.address))
@@ -204,6 +212,7 @@ class _Node:
 
     def answer(self, request: Request) -> Reply:
         """Return the replica's reply, letting time pass until there is one."""
+        self.before_request(request)
         self._answer = None
         self._act(self._replica.on_request(object(), request, self.now))
         while self._answer is None:

@@ -14,8 +14,10 @@ from typing import Any
 from attrs import frozen
 from msgspec.structs import replace
 
+from dida.chains.journal import History
 from dida.chains.messages import Execute
 from dida.chains.worker import effects
+from dida.chains.worker.budget import Budget
 from dida.chains.worker.effects import Outcome, StepFailed, StepLost, StepSuperseded
 from dida.chains.worker.reports import Outcomes
 from dida.chains.worker.state import WorkerState
@@ -119,6 +121,8 @@ class LocalWorkers:
         """How the latest attempt has failed, if it has."""
         self.error: BaseException | None = None
         """The operator's own exception in that attempt."""
+        self.origin: BaseException | None = None
+        """See `InTest.origin`."""
         self.request: Execute | None = None
         """That of the latest attempt, or of the latest step that had no need of one."""
         self._storage = storage
@@ -138,6 +142,11 @@ class LocalWorkers:
                 following = await self._step(following)
             except _Died:
                 following = self._after_crash(accepted)
+
+    async def attempt_once(self, request: Execute) -> Outcome:
+        """Make one attempt at the request's next step, whatever its retries. Raises StepFailed."""
+        attempt = effects.Attempt(request, History(request), Budget(request, self._surroundings.now()))
+        return await self._attempt(attempt, self._surroundings.printed(request))
 
     async def _step(self, request: Execute) -> Execute | None:
         """Run one step's machine, and return the request that it hands on."""
@@ -234,6 +243,7 @@ class LocalWorkers:
             return await connection.execute(host.execute, effect.history)
         finally:
             self.error = host.error
+            self.origin = host.origin
             if deaths:
                 raise deaths[0]
 

@@ -127,6 +127,11 @@ class AppCode:
             if integration.lifecycle is self.lifecycle:
                 self._guarded(setting, partial(self.lifecycle.on_pool_process, index))
 
+    def prepare_debugging(self, say: Callable[[str], None]) -> None:
+        """Tell the frameworks that this is the process of `dida debug`. Raises LoadingError."""
+        for setting, integration in self._integrations.items():
+            self._guarded(setting, partial(integration.prepare_debugging, say))
+
     def before_fork(self, is_pooled: bool) -> None:
         """Let the frameworks prepare for the fork of a runner."""
         if is_pooled:

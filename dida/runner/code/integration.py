@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -71,6 +71,9 @@ class Integration(ABC):
     def pool_defaults(self) -> PoolDefaults | None:
         """Return the framework's settings for the process pool, if it has any. Raises UserError."""
         return None
+
+    def prepare_debugging(self, say: Callable[[str], None]) -> None:  # noqa: B027 - it is optional
+        """Keep the framework from storing or sending anything under `dida debug`. `say` prints what is held back."""
 
     def before_fork(self) -> None:  # noqa: B027 - it is optional
         """Close whatever a forked runner must not share with this process."""

@@ -12,11 +12,12 @@ from typing import Any, TypeVar
 from asgiref.sync import AsyncToSync
 from django.db import connections, transaction
 
+from dida.client.driver import is_debugging
 from dida.client.shared import test_client
 from dida.sql.database import Database
 from dida.sql.envelope import Envelope
 from dida.sql.schema import OUTBOX
-from dida.sql.sender import hand_to_test, row_for
+from dida.sql.sender import hand_to_debugger, hand_to_test, row_for
 
 T = TypeVar("T")
 
@@ -24,6 +25,9 @@ T = TypeVar("T")
 def insert(db: Database, envelope: Envelope, session: Any) -> None:
     """Insert a row in the current transaction. Outside a transaction, it commits at once."""
     statements = db.current(session)
+    if is_debugging():
+        hand_to_debugger(envelope)
+        return
     with transaction.mark_for_rollback_on_error(db.name):  # as for a model's save()
         statements.insert(OUTBOX, **row_for(envelope))
     if test_client() is not None:

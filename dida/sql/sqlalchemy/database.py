@@ -281,6 +281,10 @@ class _Connection(Connection):
     def rows(self, sql: str, /, **parameters: Any) -> list[tuple[Any, ...]]:
         return [tuple(row) for row in self._executed(sql, parameters)]
 
+    def check_pending(self) -> None:
+        self._session.flush()
+        super().check_pending()
+
     def after_transaction(self, sql: str) -> None:
         self._session.connection().info[_RESTORE] = sql
 

@@ -9,9 +9,10 @@ from sqlalchemy import MetaData, event
 from sqlalchemy.orm import Session, SessionTransaction, registry
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
+from dida.client.driver import is_debugging
 from dida.client.shared import test_client
 from dida.sql.envelope import Envelope
-from dida.sql.sender import hand_to_test, row_for
+from dida.sql.sender import hand_to_debugger, hand_to_test, row_for
 from dida.sql.sqlalchemy.metadata import tables
 
 _TABLE, _ = tables(MetaData())
@@ -44,10 +45,15 @@ def insert(session: Session, envelope: Envelope) -> str:
     An async session gets the row as a pending object, because callers such as Celery's `delay()` cannot await.
     """
     run = envelope.run_id
-    if session.get_bind().dialect.is_async and not in_greenlet():
-        session.add(_OutboxRow(row_for(envelope)))
+    is_pending = session.get_bind().dialect.is_async and not in_greenlet()
+    if is_pending:
         run = _AwaitableId(run)
         run.session = session
+    if is_debugging():
+        hand_to_debugger(envelope)
+        return run
+    if is_pending:
+        session.add(_OutboxRow(row_for(envelope)))
     else:
         session.connection().execute(_TABLE.insert(), row_for(envelope))
     if test_client() is not None:

@@ -1,0 +1,91 @@
+"""`dida debug`: execute a failed step again in this terminal."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from dida.cli.connection import system, with_url
+from dida.cli.output import displayed, warn
+from dida.cli.runs import FAILED, run_named
+from dida.errors import UserError
+
+if TYPE_CHECKING:
+    from dida.debugging.execution import Ending
+
+WARNING = """\
+Records change only in memory, tasks are not sent, and an SQL step rolls back.
+All other calls are real, including mail, HTTP, ctx.once and other database writes.
+They get a fresh idempotency key, so a provider will treat them as new."""
+
+
+@click.command()
+@click.argument("run")
+@click.option("--pdb", "post_mortem", is_flag=True, help="start the debugger at the exception")
+@click.option("--yes", is_flag=True, help="do not ask before making real calls")
+@with_url
+def debug(run: str, post_mortem: bool, yes: bool, url: str | None) -> None:
+    """Execute a failed step again in this terminal.
+
+    It runs the code of the working tree on the original input. For a flow, it takes the failed call.
+    """
+    from dida.debugging.execution import execute, load_operator
+    from dida.debugging.failed_step import find_failed_step
+    from dida.debugging.system import DebugSystem
+    from dida.functions.resources import close_resources
+
+    with system(url) as source:
+        step = find_failed_step(source, run_named(source, run))
+        warn(f"debugging {step.operator} of run {step.run}")
+        warn(WARNING, "")
+        if not yes:
+            _confirm()
+        if url:
+            os.environ["DIDA_URL"] = url  # for dida.connect() in the step
+        local = DebugSystem(source, warn)
+        with local.installed():
+            try:
+                ending = execute(step, load_operator(step.operator, warn), local, warn)
+                if ending.failure is not None:
+                    _show_failure(step.operator, ending, post_mortem)
+                    sys.exit(FAILED)
+            finally:
+                close_resources()
+    click.echo(displayed(ending.output))
+    warn(f"{step.operator} succeeded here; the run itself is unchanged")
+
+
+def _confirm() -> None:
+    try:
+        is_confirmed = click.confirm("Execute it?", err=True)
+    except click.Abort:
+        click.echo(err=True)
+        if sys.stdin.isatty():
+            raise
+        is_confirmed = False
+    if not is_confirmed:
+        raise UserError("nothing was executed: answer y, or give --yes")
+
+
+def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
+    import pdb
+    from bdb import BdbQuit
+    from traceback import format_exception
+
+    from dida.testing.post_mortem import user_traceback
+
+    error = ending.error
+    if isinstance(error, BdbQuit):
+        warn(f"{operator} was stopped in the debugger")
+        return
+    frames = None if error is None else user_traceback(error)
+    if error is not None and frames is not None:
+        warn("".join(format_exception(type(error), error, frames)).rstrip(), "")
+    warn(f"{operator} {ending.failure}")
+    if post_mortem and frames is None:
+        warn("the failure is outside the application's code, so there is no frame to debug")
+    elif post_mortem:
+        pdb.post_mortem(frames)

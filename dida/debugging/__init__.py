@@ -1,0 +1,1 @@
+"""`dida debug`: executes a real system's failed step on the host of tests."""

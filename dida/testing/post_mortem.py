@@ -1,0 +1,57 @@
+"""Leads a debugger to the frames in which a step has raised its exception."""
+
+from __future__ import annotations
+
+from collections import deque
+from types import TracebackType
+
+from dida.chains.texts import raised
+from dida.client.outcomes import RunFailed
+from dida.functions.exception_groups import leaves
+from dida.runner.code.packages import PREFIX
+
+MAX_KEPT = 100
+
+
+class StepErrors:
+    """The latest exceptions of steps. They keep their frames alive, so they are only collected on request."""
+
+    def __init__(self) -> None:
+        self._errors: deque[BaseException] = deque(maxlen=0)
+
+    def collect(self) -> None:
+        """Forget the exceptions so far, and keep those that follow."""
+        self._errors = deque(maxlen=MAX_KEPT)
+
+    def add(self, error: BaseException) -> None:
+        """Take the exception that has failed an attempt."""
+        self._errors.append(error)
+
+    def behind(self, reported: BaseException) -> BaseException | None:
+        """Return the exception that a `RunFailed` describes, or of which a result backend has raised a copy."""
+        for error in reversed(self._errors):
+            described = raised(error)
+            if isinstance(reported, RunFailed):
+                if described.text in reported.reason and (described.coded or described.kind in reported.reason):
+                    return error
+            elif raised(reported).reason == described.reason:
+                return error
+        return None
+
+
+step_errors = StepErrors()
+
+
+def user_traceback(error: BaseException) -> TracebackType | None:
+    """Return a traceback without DIDA's own frames. For a group, it is that of the first exception."""
+    entries = []
+    entry = leaves(error)[0].__traceback__
+    while entry is not None:
+        module = str(entry.tb_frame.f_globals.get("__name__"))
+        if not module.startswith("dida.") or module.startswith(PREFIX):
+            entries.append(entry)
+        entry = entry.tb_next
+    result = None
+    for each in reversed(entries):
+        result = TracebackType(result, each.tb_frame, each.tb_lasti, each.tb_lineno)
+    return result
