@@ -35,6 +35,7 @@ COMMANDS = {
     "deploy": ("deploy",),
     "runs": ("run", "map", "runs", "show", "cancel", "signal"),
     "live": ("logs", "stream", "published", "ask", "upgrade"),
+    "failures": ("failures",),
     "retry": ("retry",),
     "debug": ("debug",),
     "queues": ("queue", "schedule"),
@@ -54,7 +55,7 @@ POSIX_ONLY = ("up", "play", "check", "down", "restart", "service", "server", "wo
 """The commands that work with this machine's nodes, runners or data directories."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
-    "Runs": ("runs", "live", "debug", "retry", "queues", "outbox"),
+    "Runs": ("runs", "live", "failures", "debug", "retry", "queues", "outbox"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster", "server", "worker"),

@@ -6,12 +6,12 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from dida.chains.operator_times import TimesPage
 from dida.client.conversation import Call, Conversation
 from dida.errors import BadRequest, UnknownVerb
 from dida.wire.grammar import structure
 from dida.wire.history import ListFailures, OperatorTimes
 from dida.wire.messages import Request
+from dida.wire.operator_times import TimesPage
 from dida.wire.runs import ListRuns
 
 

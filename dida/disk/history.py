@@ -20,7 +20,6 @@ import msgspec
 from dida import decoding
 from dida.blobs.references import PREFIX, digests_in
 from dida.chains.archived import Search, term
-from dida.chains.operator_times import TimesPage
 from dida.chains.records import SHORT
 from dida.chains.trends import Bucket
 from dida.disk import failures
@@ -28,6 +27,7 @@ from dida.disk.trends import load_buckets, save_buckets
 from dida.errors import BadRequest, Unavailable
 from dida.file_modes import prepare_private
 from dida.wire.history import DELETED, Entry
+from dida.wire.operator_times import TimesPage
 
 FILE = "history.sqlite"
 FORMAT = 1

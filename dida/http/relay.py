@@ -20,7 +20,7 @@ from dida.pcs.messages import Output
 from dida.permissions import Permission
 from dida.wire import durable, grammar, messages, runs
 from dida.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
-from dida.wire.history import DeleteRuns
+from dida.wire.history import DeleteRuns, ListFailures, OperatorTimes
 from dida.wire.live import LIVE
 from dida.wire.logs import ReadLogs, ReadWorkLog
 from dida.wire.messages import Error, Reply, System, vocabulary
@@ -31,7 +31,7 @@ VERBS = vocabulary(
     *(messages.Create, messages.Delete, messages.ListRecords, messages.Versions, messages.WatchKey),
     *(runs.Run, runs.Result, runs.ListRuns, runs.Cancel, runs.ListWorkers, runs.ListOperators, runs.Drain),
     *(messages.Commit, messages.Watch, messages.Crash, Output),
-    *(runs.FindBlobs, DeleteRuns),
+    *(runs.FindBlobs, DeleteRuns, ListFailures, OperatorTimes),
     *durable.DURABLE,
     *(*LIVE, ReadLogs, ReadWorkLog),
     *(Upload, Install, Deploy, ListDeployments),

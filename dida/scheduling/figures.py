@@ -12,12 +12,12 @@ from msgspec import to_builtins
 
 from dida.chains.archived import MAX_CAUSES, failure_group
 from dida.chains.causes import Cause, whole_cause
-from dida.chains.operator_times import TimesPage
 from dida.chains.run_index import matches
 from dida.chains.run_record import cut
 from dida.chains.run_view import MAX_REASON
 from dida.scheduling.ended import Ended
 from dida.wire.history import OperatorTimes
+from dida.wire.operator_times import TimesPage
 from dida.wire.runs import DONE, FAILED, ListRuns
 
 Scan = Generator[None, None, dict[str, Any]]

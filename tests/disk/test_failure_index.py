@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from dida.chains import archived
 from dida.chains.causes import Cause
-from dida.chains.operator_times import Times
 from dida.disk import failures, history
 from dida.errors import BadRequest, Unavailable
 from dida.wire.history import DELETED, Entry
+from dida.wire.operator_times import Times
 from dida.wire.runs import ListRuns
 from tools.harness.history import failure, order
 
