@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { count, exceptionFirst, plural, time } from "./format.js";
 import { polled, refresh } from "./poll.js";
 import { canRetry, retryRuns } from "./run-actions.js";
-import { code, note, remember, runLink, runsLink, table } from "./ui.js";
+import { code, note, remember, runLink, runsLink, table, tag } from "./ui.js";
 
 const PERIODS = [["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["all", "any time"]];
 const COLUMNS = ["Cause:text", "Runs:number", "First:number", "Last:number", "Latest example:text", "Actions:actions"];
@@ -23,7 +23,7 @@ async function retryAll(group, seconds, signal) {
 }
 
 const row = (group, seconds, signal) => [
-  [h("strong", {}, h("bdi", {}, group.type)), " in ", code(group.operator), note(code(group.cause), group.function && [" · ", code(group.function)])],
+  [h("strong", {}, h("bdi", {}, group.type)), tag(group.cause), h("div", {}, code(group.operator)), note(code(group.function))],
   runsLink({ cause: group.cause, since: seconds }, count(group.count)),
   time(group.first),
   time(group.last),
