@@ -27,7 +27,7 @@ def run_on_sample(sample, source, program, tmp_path):
     shutil.copytree(sample / "project", tmp_path, dirs_exist_ok=True)
     with tarfile.open(sample / "data.tar.gz") as packed:
         for member in packed:
-            if member.name.startswith(source):
+            if member.name.startswith(source) or "/" not in member.name:  # the latter are the application's files
                 (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (tmp_path / member.name).write_bytes(packed.extractfile(member).read())
     (tmp_path / "open").touch()

@@ -15,11 +15,12 @@ with dida.connect() as d:
     for each in d.runs(operator="app5.charge").runs:
         d.find(each.run).outcome(60)
     print(d.find(key="flow").value(60))
+    print(d.find(d.runs(operator="credit").runs[0].run).value(60))
 """
 
 
 @pytest.mark.parametrize("source", ["data", "backups"])
-def test_a_flow_finishes_and_tasks_keep_their_recorded_outcomes(source, tmp_path):
-    assert run_on_sample(DATA, source, FINISH, tmp_path) == "opened\n"
+def test_a_flow_finishes_and_tasks_and_sql_steps_keep_their_recorded_outcomes(source, tmp_path):
+    assert run_on_sample(DATA, source, FINISH, tmp_path) == "opened\ncredited\n"
     assert (tmp_path / "returned").read_text() == "SUCCESS charged"
     assert (tmp_path / "raised").read_text() == "FAILURE declined"

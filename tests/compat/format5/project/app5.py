@@ -1,14 +1,20 @@
 """The code whose runs are in the data of format 5. They cannot finish until the file `open` exists."""
 
 import time
+from functools import wraps
 from pathlib import Path
 
 from celery import Celery, Task
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
 
 import dida
+import dida.sql
 
 app = Celery("app5", broker="dida://", backend="dida://")
 app.conf.update(broker_transport="dida.celery:Transport", result_expires=None, worker_concurrency=2)
+engine = create_engine("sqlite:///shop.sqlite")
+db = dida.sql.SQLAlchemy(sessionmaker(engine))
 
 
 class Stalling(Task):
@@ -28,6 +34,25 @@ def charge(succeeds):
     if not succeeds:
         raise ValueError("declined")
     return "charged"
+
+
+def stall_after_commit(step):
+    @wraps(step)
+    def wrapper():
+        result = step()
+        Path("committed").touch()
+        while not Path("open").exists():
+            time.sleep(0.1)
+        return result
+
+    return wrapper
+
+
+@dida.operator(timeout=3600)
+@stall_after_commit
+@db.transaction
+def credit() -> str:
+    return "credited again" if Path("open").exists() else "credited"
 
 
 @dida.operator
