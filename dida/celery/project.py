@@ -14,6 +14,7 @@ from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
 from dida.celery.checks import warnings_for
+from dida.celery.client import SCHEME
 from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
@@ -65,6 +66,16 @@ class Project(Integration):
     def definition_of(task: Any) -> Definition:
         """Return the operator of a task, or of a proxy for one."""
         return definition_of_task(task)
+
+    def destinations(self) -> list[tuple[str, list[str], str]]:
+        """Return the broker, and the result backend if that is DIDA."""
+        advice = f'set it to "{SCHEME}", and check the CELERY_ variables of the environment'
+        broker = self.app.conf.broker_write_url or []
+        backend = str(self.app.conf.result_backend)
+        return [
+            ("Celery's broker_url", [broker] if isinstance(broker, str) else list(broker), advice),
+            ("Celery's result_backend", [backend] if backend.startswith(SCHEME) else [], advice),
+        ]
 
     def set_up(self) -> list[ModuleType]:
         """Import the modules that Celery's worker would, and return those that the settings name."""

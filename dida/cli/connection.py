@@ -13,6 +13,7 @@ import click
 from dida.cli.output import FORMS, warn
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.project.config import CONFIG, Project, load
+from dida.project.files import StateFolder
 from dida.project.locate import (
     PROFILE,
     Location,
@@ -52,6 +53,10 @@ def urls_of(given: str | None) -> list[str]:
     if found.tls:
         os.environ["DIDA_TLS"] = found.tls
     if (root := found.root) is not None:
+        if found.is_local:
+            _announce_local(root)
+        elif found.source == "given" and os.path.exists(StateFolder.of_project(root).local_system):
+            warn(f"using {found.urls[0]} from --url or DIDA_URL, although this project has a local system")
         if found.source == "supervisor":
             return _own_nodes_first(found, root)
         if found.source == "profile" and load(root / CONFIG, Project).cluster is None:
@@ -59,6 +64,14 @@ def urls_of(given: str | None) -> list[str]:
         if found.source == "nowhere":
             _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
     return found.urls or [DEFAULT]
+
+
+def _announce_local(root: Path) -> None:
+    """Say that a command uses the local system. If that was killed, the command must not turn to the cluster."""
+    if running_pid(root / FOLDER) is None:
+        advice = "start it with dida up --local; dida down then returns this project to its cluster"
+        raise Unavailable(f"the local system of {root} was not stopped, but is not running: {advice}")
+    warn("using the local system (dida up --local)")
 
 
 def _own_nodes_first(found: Location, root: Path) -> list[str]:

@@ -48,6 +48,9 @@ detach = click.option("--detach", is_flag=True, help="run in the background; sto
     "--restart", type=click.Choice(("on-failure", "never")), help="restart nodes that die (default: on-failure)"
 )
 @host
+@click.option(
+    "--local", is_flag=True, help="run the project apart from its cluster, with its own data, for development"
+)
 @click.option("--open", "browser", is_flag=True, help="open the dashboard in a browser")
 @click.option("--quiet", "-q", is_flag=True, help="do not show the start, output and end of each run")
 @detach
@@ -93,14 +96,8 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
     terminal = Terminal(CONSOLE)
     shows_work = not (quiet or detach or script) and None not in (sys.stdout, sys.stderr)
-    running = Supervisor(
-        folder,
-        project,
-        flags,
-        options_of(project, folder.parent, in_cluster, member.listen if member else ""),
-        terminal,
-        terminal if shows_work else None,
-    )
+    options = options_of(project, folder.parent, in_cluster, member.listen if member else "", "local" in flags)
+    running = Supervisor(folder, project, flags, options, terminal, terminal if shows_work else None)
     own_data = Path(project.data) if project.data and not in_cluster else None
     factor = replication_factor(project)
     is_clean = stopped_cleanly(folder)
@@ -117,6 +114,10 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     layout = member.with_free_ports() if member else on_one_machine(project, free)
     if script is not None:
         check_after_nodes(script, read_input(str(script), MAX_SIZE), layout)
+    if "local" in flags:
+        from dida.supervisor.local_system import kept_apart
+
+        click.get_current_context().with_resource(kept_apart(folder, project, layout, CONSOLE))
     if own_data:
         shrinking.shrink(own_data, project.storage_nodes, factor, is_clean, lambda text: report(f"data     {text}"))
     if detach:

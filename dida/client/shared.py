@@ -66,6 +66,8 @@ class _Call:
 _call: ContextVar[_Call] = ContextVar("call")
 _systems: dict[Destination, tuple[Conversation, Driver]] = {}
 """Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
+_were_local: set[Destination] = set()
+"""A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
 
 
 class _TimedDriver(Driver):
@@ -174,6 +176,10 @@ def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[
 def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     project = project_near(destination.directory)
     found = locate(destination.url, destination.tls, project, own_certificate=True, token=destination.token)
+    if found.is_local:
+        _were_local.add(destination)
+    elif found.source == "profile" and destination in _were_local:
+        raise Unavailable("the system of dida up --local has stopped")
     urls = found.urls or [DEFAULT_URL]
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
     drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(found.tls, destination.token), talk.nodes.servers))

@@ -9,19 +9,23 @@ why each is needed.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 from typing import Literal
 
 from attrs import frozen
 from msgspec import Struct
 
+from dida.addresses import entry_address
 from dida.errors import DidaError, Forbidden, UserError
 from dida.wire.backups import Generation
 from dida.wire.cluster import Role, Roster
 from dida.wire.servers import FOUNDING, ServerList
 
 REMOVED = "has been removed from the cluster: join again with a new invitation"
+NOT_LOCAL = "which is not the system of dida up --local"
+_CREDENTIALS = ("DIDA_TOKEN", "DIDA_TOKEN_FILE", "DIDA_TOKENS", "DIDA_TLS")
 _INVITE_AGAIN = "set DIDA_JOIN_TOKEN to a token from dida invite --role server"
 
 
@@ -51,6 +55,7 @@ class Action(Enum):
     """What a command or the supervisor is about to do."""
 
     UP = auto()
+    UP_LOCAL = auto()
     KEEP_RUNNING = auto()
     JOIN = auto()
     JOIN_WITHOUT_TOKEN = auto()
@@ -79,7 +84,7 @@ class Facts:
     has_own_system: bool = False
     """True if the project has records from outside the cluster, or the user asks for a temporary system."""
     listed: tuple[str, ...] = ()
-    """The names in DIDA_SERVERS. Only `dida server` sets this fact and the following ones."""
+    """The names in DIDA_SERVERS. Only `dida server` sets this fact and the next two."""
     founding: str = ""
     has_records: bool = False
     has_cluster_data: bool = False
@@ -91,6 +96,7 @@ IN_CLUSTER = frozenset({Standing.MEMBER, Standing.BEHIND})
 _WITH_MEMBERSHIP = IN_CLUSTER | {Standing.REMOVED, Standing.SUPERSEDED}
 _ALLOWED = {
     Action.UP: IN_CLUSTER | {Standing.ALONE},
+    Action.UP_LOCAL: frozenset({Standing.ALONE, Standing.LEFT}),
     Action.KEEP_RUNNING: IN_CLUSTER | {Standing.ALONE},
     Action.JOIN: frozenset(Standing) - {Standing.RECOVERING},
     Action.JOIN_WITHOUT_TOKEN: IN_CLUSTER,
@@ -124,6 +130,8 @@ def is_allowed(facts: Facts, action: Action) -> bool:
     standing = standing_of(facts)
     if action in (Action.INVITE, Action.RECOVER_FROM_SURVIVOR) and (facts.role != "server" or facts.is_revoked):
         return False
+    if action is Action.UP_LOCAL and facts.has_cluster_data:
+        return False
     if action is Action.KEEP_RUNNING and standing is Standing.REMOVED:
         return not facts.is_revoked  # a server that leaves is unlisted first, and then finishes its steps
     return standing in _ALLOWED[action]
@@ -135,6 +143,32 @@ def require(facts: Facts, action: Action) -> Standing:
     if not is_allowed(facts, action):
         raise _refusal(facts, standing, action)
     return standing
+
+
+def require_local_variables(variables: Mapping[str, str], nodes: Collection[str], place: str = "") -> None:
+    """Raise UserError if environment variables would keep clients from the local system with these nodes."""
+    require_local_urls(f"DIDA_URL{place}", [variables.get("DIDA_URL", "")], nodes, "unset it")
+    for name in _CREDENTIALS:
+        if variables.get(name):
+            raise UserError(f"{name}{place} is for a protected system, {NOT_LOCAL}: unset it")
+
+
+def require_local_urls(setting: str, urls: Iterable[str], nodes: Collection[str], advice: str) -> None:
+    """Raise UserError if a setting names anything but these nodes. Another local port may be a tunnel to a cluster."""
+    ports = {entry_address(node).port for node in nodes}
+    for url in urls:
+        hosts = [each.strip().removeprefix("dida://").strip("/") for each in re.split("[,;]", url)]
+        if not all(_is_local_node(host, ports) for host in hosts if host):
+            without_secrets = re.sub(r"(?s)^([\w+]+://)?.*@", r"\1", url).partition("?")[0]
+            raise UserError(f"{setting} points to {without_secrets!r}, {NOT_LOCAL}: {advice}")
+
+
+def _is_local_node(url: str, ports: Collection[int]) -> bool:
+    try:
+        address = entry_address(url)
+    except UserError:
+        return False
+    return address.host in ("localhost", "127.0.0.1") and address.port in ports
 
 
 def instead_of_survivor(standing: Standing) -> str:
@@ -150,6 +184,11 @@ def _refusal(facts: Facts, standing: Standing, action: Action) -> DidaError:
         return UserError(f"this directory is not a server of a cluster: {instead_of_survivor(standing)}")
     if standing is Standing.RECOVERING:
         return UserError("a recovery was interrupted here: run the same dida recover command again")
+    if action is Action.UP_LOCAL and facts.role is not None:
+        what = f"this directory is the {facts.role} {facts.name} of a cluster"
+        return UserError(f"{what}: run dida up --local in a checkout on your own machine")
+    if action is Action.UP_LOCAL and facts.has_cluster_data:
+        return UserError("--data names a cluster's data, which dida up --local must not use: leave --data out")
     if standing is Standing.SUPERSEDED:
         server = facts.recovered_on
         return Forbidden(

@@ -44,6 +44,15 @@ class Project(Integration):
         """Raise UserError, since a Django task is only run by name."""
         raise UserError(f'{task.name} is a Django task: give its name, "{task.name}", or call its enqueue method')
 
+    def destinations(self) -> list[tuple[str, list[str], str]]:
+        """Return the `url` of each backend in `TASKS`."""
+        return [
+            (f"the url of TASKS[{alias!r}]", [value] if isinstance(value, str) else list(value), "leave it empty")
+            for alias, given in getattr(settings, "TASKS", {}).items()
+            for option, value in (given.get("OPTIONS") or {}).items()
+            if str(option).lower() == "url" and value
+        ]
+
     def deployment_problem(self, directory: str) -> str:
         """Return why a deployment in that directory would lose data; empty if it would not."""
         temporary = Path(directory).resolve().parent

@@ -59,6 +59,9 @@ class LedgerEnvironment:
         """Return True if a `dida worker` may come at any time, with other queues and operators."""
         return bool(self.catalog.declarations) or self.has_worker_token()
 
+    is_local: bool = False
+    """True for the system of `dida up --local`."""
+
     def supports(self, format: int) -> bool:
         """Return True if every scheduler and every known worker understands a format, from 5 on."""
         return self.scheduler_format >= format and all(each >= format for each in self.catalog.older_formats.values())

@@ -11,6 +11,8 @@ from dida.ledger.rows import Identity
 from dida.ledger.table import Table
 
 ROW = "system"
+LOCAL = "local-"
+"""The beginning of the name of a system of `dida up --local`."""
 
 
 def name_of(table: Table) -> str:
@@ -44,8 +46,18 @@ def succeeds(system: str, owner: str) -> bool:
     return system not in (owner, _origin(system)) and _origin(system) == _origin(owner)
 
 
+def may_adopt(system: str, owner: str) -> bool:
+    """Return False if a local system would take an outbox from a real one. It cannot tell a copy from the original."""
+    return not (owner and system.startswith(LOCAL)) or owner.startswith(LOCAL)
+
+
 def foreign_owner(database: str, system: str, owner: str) -> str:
     """Return the message for an outbox that belongs to another system."""
+    if not may_adopt(system, owner):
+        return (
+            f"the outbox {database} belongs to another system ({owner}), and dida up --local never takes it over:"
+            " use a database of your own; in a copy, first empty the tables dida_outbox and dida_receipts"
+        )
     if succeeds(system, owner):
         return (
             f"the outbox {database} sends nothing since the recovery: unless this is a drill, run dida outbox resend"

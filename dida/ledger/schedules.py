@@ -79,7 +79,8 @@ class Schedules:
         calendar.zone(spec.timezone)
         first = calendar.following(spec, now)
         if old is None:
-            return Schedule(spec.name, spec, first, manual=not request.declared)
+            starts_paused = request.declared and self._jobs.environment.is_local
+            return Schedule(spec.name, spec, None if starts_paused else first, manual=not request.declared)
         if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
             old.next = first
         old.spec, old.manual = spec, old.manual and not request.declared

@@ -26,6 +26,10 @@ class StateFolder:
     """Locked by the running supervisor, and contains its pid."""
     system = _Entry("system.json")
     """The addresses of the running system."""
+    local_system = _Entry("local.json")
+    """The addresses of `dida up --local`, from before its nodes start until they have stopped."""
+    local_data = _Entry("local")
+    """The data directory of `dida up --local`."""
     stop_errors = _Entry("stop-errors")
     """A line for each node that failed during the last shutdown."""
     last_data = _Entry("last-data")

@@ -57,18 +57,22 @@ class Location(Struct, frozen=True):
     """The project in which the search began."""
     owner: str = ""
     """The project's directory as its supervisor has recorded it, which its nodes report too."""
+    is_local: bool = False
+    """True for the system of `dida up --local`."""
 
 
 def read_state(folder: Path) -> SystemState | None:
     """Return the recorded system, if any. Raises UserError if the file is damaged."""
+    return _state_in(StateFolder(folder).system)
+
+
+def _state_in(file: Path) -> SystemState | None:
     try:
-        return decoding.decode(StateFolder(folder).system.read_bytes(), type=SystemState)
+        return decoding.decode(file.read_bytes(), type=SystemState)
     except FileNotFoundError:
         return None
     except ValueError:
-        raise UserError(
-            f"{StateFolder(folder).system} is damaged: give --url, or end the system with dida down"
-        ) from None
+        raise UserError(f"{file} is damaged: give --url, or end the system with dida down") from None
 
 
 def project_root(start: Path) -> Path | None:
@@ -183,9 +187,12 @@ def locate(
 
 
 def _of_supervisor(root: Path | None) -> Location | None:
-    if root is None or (state := read_state(root / FOLDER)) is None:
+    if root is None:
         return None
-    return Location(state.urls, state.tls, "supervisor", owner=state.project)
+    state = read_state(root / FOLDER) or _state_in(StateFolder.of_project(root).local_system)
+    if state is None:
+        return None
+    return Location(state.urls, state.tls, "supervisor", owner=state.project, is_local="local" in state.flags)
 
 
 def _own_certificate(root: Path) -> str:

@@ -110,9 +110,10 @@ class OutboxControl:
         return Ok((), to_builtins(Instructions(system, commands)))
 
     def _new_name(self) -> str:
+        prefix = identity.LOCAL if self._election.environment.is_local else ""
         if self._home is not None:
-            return token_hex(6)
-        return sha256(ascii((socket.gethostname(), self._place)).encode()).hexdigest()[:12]
+            return prefix + token_hex(6)
+        return prefix + sha256(ascii((socket.gethostname(), self._place)).encode()).hexdigest()[:12]
 
     async def _everywhere(self, command: Command, seconds: float) -> dict[str, CommandResult]:
         """Execute a command on every outbox, even if one of them fails. Raises the first failure."""

@@ -56,7 +56,10 @@ class Options(NodeOptions):
 
     command = "dida-scheduler"
     synopsis = "--id sc1 --url http://localhost:2000 [options]"
-    optFlags = [["failover", None, "elect a leader among the schedulers at once, not at the first durable run"]]
+    optFlags = [
+        ["local", None, "for dida up --local: declared schedules start paused, and no other outbox is adopted"],
+        ["failover", None, "elect a leader among the schedulers at once, not at the first durable run"],
+    ]
     optParameters = [
         ["policy", None, "least-active", f"policy that chooses the next worker: {_CHOICE}", _policy_name],
         [
@@ -136,6 +139,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         data=options["data"],
         project=options["project"],
     )
+    node.election.environment.is_local = bool(options["local"])
     if (tokens := tls.tokens()) is not None:
         node.election.environment.has_worker_token = tokens.has_worker_token
     if options["blobs"] and options["data"]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from secrets import token_hex
 
-from dida.ledger.identity import foreign_owner, succeeds
+from dida.ledger.identity import foreign_owner, may_adopt, succeeds
 from dida.sql.database import Connection, Database
 from dida.sql.errors import Failure
 from dida.sql.schema import IDENTITY_KEY, OUTBOX, OWNER_KEY, RECEIPTS
@@ -69,7 +69,7 @@ def execute(db: Database, system: str, command: Command) -> CommandResult:
         is_adoption = command.action in ("adopt-send", "adopt-discard")
         if owner == system:  # A repeated adoption must not discard this system's own rows.
             return CommandResult(0 if is_adoption else _apply(connection, command))
-        if is_adoption or (command.action == "resend" and succeeds(system, owner)):
+        if (is_adoption and may_adopt(system, owner)) or (command.action == "resend" and succeeds(system, owner)):
             connection.execute(f"UPDATE {RECEIPTS} SET result = :new WHERE step_key = :key", new=system, key=OWNER_KEY)
             return CommandResult(_apply(connection, command), adopted=True)
         if command.runs and not connection.rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs)):

@@ -59,6 +59,10 @@ def facts_for(folder: Path, action: Action) -> Facts:
 
 def require_startable(folder: Path, flags: Mapping[str, Any], has_script: bool) -> None:
     """Raise DidaError unless `dida up` may start with these flags in the project whose `.dida` is `folder`."""
+    if flags.get("local"):
+        is_marked = "data" in flags and Path(flags["data"], founding.MARKER).expanduser().exists()
+        standing.require(evolve(facts_for(folder, Action.UP_LOCAL), has_cluster_data=is_marked), Action.UP_LOCAL)
+        return
     facts = facts_for(folder, Action.UP)
     if standing.standing_of(facts) is Standing.LEFT:
         facts = evolve(facts, has_own_system=has_script or "memory" in flags or _has_own_records(flags))

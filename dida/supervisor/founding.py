@@ -113,7 +113,7 @@ def check_ports(layout: Layout, address: str) -> None:
 def check_founder(name: str, settings: ClusterSettings, data: Path, folder: Path, reporter: Reporter) -> None:
     """Raise UserError unless this machine may found a new cluster. `folder` is the project's `.dida`."""
     if name not in settings.servers:
-        how = "give --host one of them, or join as a worker (dida invite --role worker)"
+        how = "to develop on this machine, run dida up --local; on a server, give --host its name"
         raise UserError(f"{name} is not one of the servers ({', '.join(settings.servers)}): {how}")
     listening_address(name, settings.servers)
     others = [Address(each, settings.ports.pcs) for each in settings.servers if each != name]

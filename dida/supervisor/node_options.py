@@ -27,6 +27,7 @@ MANAGED = {
     "tls",
     "app",
     "blobs",
+    "local",
     "stands-in-for",
 }
 """Node options that `dida up` sets itself."""

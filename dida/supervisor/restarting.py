@@ -77,7 +77,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             running["pcs"] = Address.parse(state.pcs)
             free = FreePorts(project.ports, [each.port for each in running.values()])
             layout, listen = on_one_machine(project, free, running), ""
-        options = options_of(project, folder.parent, in_cluster, listen)
+        options = options_of(project, folder.parent, in_cluster, listen, "local" in state.flags)
         chosen = _chosen(what, layout, entries, project, state)
         if in_cluster:
             member.certify()

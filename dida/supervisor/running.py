@@ -311,7 +311,8 @@ class Supervisor:
 
     def _announce(self, state: SystemState, browser: bool, absent: Sequence[str] | None = None) -> None:
         """Say what to do next, and record the system. `absent` are the servers of a cluster that have not joined."""
-        _report_data(self._project.data, self._folder, self._reporter)
+        if "local" not in self._flags or not self._project.data:
+            _report_data(self._project.data, self._folder, self._reporter)
         if LISTED in self._flags:
             self._reporter.say(f"started  the dashboard is at {state.http}")
         else:
@@ -340,6 +341,8 @@ class Supervisor:
     def _start_backups(self, state: SystemState) -> None:
         from dida.supervisor.backups import Schedule
 
+        if "local" in self._flags:
+            return
         table = self._project.backup
         if table and not state.pcs:
             self._reporter.warn("[backup] has no effect on the system of a script: use dida backup create")

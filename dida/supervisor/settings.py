@@ -24,21 +24,32 @@ REMEMBERED = ("worker_nodes", "operators", "data", "restart", "label")
 """The flags that a cluster's machine keeps, so that plain `dida up` starts it the same way."""
 LISTED = "servers"
 """The entry of the flags that has DIDA_SERVERS. Only `dida server` sets it."""
+NOT_FOR_LOCAL = frozenset(
+    {"listen", "host", "insecure-network", "metrics", "tokens", "files"}
+    | {"public-name", "public-certificate", "public-key"}
+    | {"scheduler", "engine", "failover", "membership", "write-concern", "replication-factor"}
+)
+"""The node options that describe the cluster's machines and network, which `--local` leaves out."""
 
 
 def given_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Return the flags that the command line has."""
-    return {name: value for name, value in flags.items() if value not in (None, ()) and (name != "memory" or value)}
+    given = {name: value for name, value in flags.items() if value not in (None, ())}
+    return {name: value for name, value in given.items() if value or name not in ("memory", "local")}
 
 
 def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults: Mapping[str, Any] = {}) -> Project:
     """Return the settings that hold. `defaults` are those of a cluster that is being joined. Raises UserError."""
     if flags.get("memory") and flags.get("data"):
         raise UserError("--memory and --data are mutually exclusive")
+    if flags.get("local") and "host" in flags:
+        raise UserError("--local and --host are mutually exclusive")
     if machine is not None:
         flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
     inherited = {key: value for key, value in defaults.items() if key not in (*ROLES, "backup")}
     project = load(Path(CONFIG), Project, inherited)
+    if flags.get("local"):
+        project = _for_local(project)
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
     if LISTED in flags:
@@ -64,6 +75,17 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     if "host" in flags:
         raise UserError(f"--host is for clusters: add [cluster] to {CONFIG}")
     return project
+
+
+def _for_local(project: Project) -> Project:
+    """Return the settings for `--local`: the project's code, queues and limits, but none of the places that it uses."""
+    tables = {
+        role: {name: value for name, value in _kebab(getattr(project, role)).items() if name not in NOT_FOR_LOCAL}
+        for role in ROLES
+    }
+    project = structs.replace(project, cluster=None, backup=None, blobs=None, tls=None, http=None, **tables)
+    data = str(StateFolder(Path(FOLDER)).local_data)
+    return structs.replace(project, data=data, storage_nodes=1, scheduler_nodes=1)
 
 
 def _without_application(project: Project) -> Project:
@@ -102,10 +124,11 @@ def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) 
     return structs.replace(project, data=project.data or CLUSTER_DATA, tls=True)
 
 
-def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "") -> list[str]:
+def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "", is_local: bool = False) -> list[str]:
     """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError."""
     options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
     options += [f"storage.drain={HAND_OVER}"] * in_cluster
+    options += ["scheduler.local"] * is_local
     if "workers-per-machine" not in project.worker:
         options.append(f"worker.workers-per-machine={max(1, project.worker_nodes)}")
     options += node_options(project, CONFIG, standby=in_cluster)

@@ -50,6 +50,12 @@ def test_another_system_changes_nothing_until_it_adopts(db):
     assert (runs(db), claim(db, "live")) == ([], "staging")
 
 
+def test_a_local_system_cannot_adopt_the_outbox_of_a_real_one(db):
+    for action in ("adopt-send", "adopt-discard"):
+        assert "never takes it over" in execute(db, "local-1", Command(action)).refusal
+    assert (runs(db), claim(db, "local-1")) == (list(ROWS), "live")
+
+
 def test_a_recovered_system_takes_over_by_resending(db):
     assert claim(db, "live.recovered") == "live"
     assert execute(db, "live.recovered", Command("resend", since=20.0)) == CommandResult(1, adopted=True)

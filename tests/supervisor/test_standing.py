@@ -22,24 +22,24 @@ from tests.support.memory_cluster import MemoryCluster
 
 STATE = Path(".dida")
 TABLE = """
-files              standing    up      keep    join    rejoin  invite  leave   backup  survivor
-none               ALONE       yes     yes     yes     token   alone   alone   yes     backup
-joining            JOINING     again   again   yes     token   again   again   yes     backup
-left,joining       JOINING     again   again   yes     token   again   again   yes     backup
-left               LEFT        left    left    yes     token   alone   alone   yes     backup
-server             MEMBER      yes     yes     yes     yes     yes     yes     yes     yes
-server,joining     MEMBER      yes     yes     yes     yes     yes     yes     yes     yes
-server,left        MEMBER      yes     yes     yes     yes     yes     yes     yes     yes
-worker             MEMBER      yes     yes     yes     yes     server  yes     yes     backup
-server,revoked     REMOVED     gone    gone    yes     token   gone    yes     yes     backup
-server,unlisted    REMOVED     gone    yes     yes     token   gone    yes     yes     yes
-worker,revoked     REMOVED     gone    gone    yes     token   gone    yes     yes     backup
-worker,old,revoked REMOVED     gone    gone    yes     token   gone    yes     yes     backup
-server,old         SUPERSEDED  newer   newer   yes     newer   newer   yes     yes     yes
-server,old,revoked SUPERSEDED  newer   newer   yes     newer   newer   yes     yes     backup
-worker,old         BEHIND      yes     yes     yes     yes     server  yes     yes     backup
-recovering         RECOVERING  repeat  repeat  repeat  repeat  repeat  repeat  yes     rename
-server,recovering  RECOVERING  repeat  repeat  repeat  repeat  repeat  repeat  yes     yes
+files              standing    up      local   keep    join    rejoin  invite  leave   backup  survivor
+none               ALONE       yes     yes     yes     yes     token   alone   alone   yes     backup
+joining            JOINING     again   again   again   yes     token   again   again   yes     backup
+left,joining       JOINING     again   again   again   yes     token   again   again   yes     backup
+left               LEFT        left    yes     left    yes     token   alone   alone   yes     backup
+server             MEMBER      yes     laptop  yes     yes     yes     yes     yes     yes     yes
+server,joining     MEMBER      yes     laptop  yes     yes     yes     yes     yes     yes     yes
+server,left        MEMBER      yes     laptop  yes     yes     yes     yes     yes     yes     yes
+worker             MEMBER      yes     laptop  yes     yes     yes     server  yes     yes     backup
+server,revoked     REMOVED     gone    laptop  gone    yes     token   gone    yes     yes     backup
+server,unlisted    REMOVED     gone    laptop  yes     yes     token   gone    yes     yes     yes
+worker,revoked     REMOVED     gone    laptop  gone    yes     token   gone    yes     yes     backup
+worker,old,revoked REMOVED     gone    laptop  gone    yes     token   gone    yes     yes     backup
+server,old         SUPERSEDED  newer   laptop  newer   yes     newer   newer   yes     yes     yes
+server,old,revoked SUPERSEDED  newer   laptop  newer   yes     newer   newer   yes     yes     backup
+worker,old         BEHIND      yes     laptop  yes     yes     yes     server  yes     yes     backup
+recovering         RECOVERING  repeat  repeat  repeat  repeat  repeat  repeat  repeat  yes     rename
+server,recovering  RECOVERING  repeat  repeat  repeat  repeat  repeat  repeat  repeat  yes     yes
 """
 ROWS = {files: rest for files, *rest in map(str.split, TABLE.strip().splitlines()[1:])}
 REFUSALS = {
@@ -47,6 +47,7 @@ REFUSALS = {
     "alone": "is in no cluster",
     "backup": "give the place of a backup",
     "gone": "has been removed",
+    "laptop": "in a checkout on your own machine",
     "left": "has left its cluster",
     "newer": "was recovered on a",
     "rename": "rename back",
@@ -107,6 +108,7 @@ def test_each_command_does_what_the_standing_allows(cluster, prepare, monkeypatc
     token = Registrar(cluster.folder("a")).invite("server", utc() + timedelta(hours=1))
     lines = {
         Action.UP: (local.up, ["--host=not a name"]),
+        Action.UP_LOCAL: (local.up, ["--local", "--host=not a name"]),
         Action.JOIN: (commands.join, ["localhost:1", token]),
         Action.JOIN_WITHOUT_TOKEN: (commands.join, ["localhost:1"]),
         Action.INVITE: (commands.invite, ["--role=worker"]),

@@ -176,6 +176,8 @@ class AppCode:
         integration: Integration = guarded(lambda: kind(value, self._worker, is_forking(self.app), self._testing))
         if self._deployed and (problem := guarded(lambda: integration.deployment_problem(self.path))):
             raise BrokenFile(self._shown(problem))
+        if problem := guarded(integration.local_problem):
+            raise BrokenFile(problem)
         self._integrations[adapter.setting] = integration
         self.pool_defaults = guarded(integration.pool_defaults) or self.pool_defaults
         for module in guarded(integration.set_up):

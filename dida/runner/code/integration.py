@@ -8,10 +8,14 @@ from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any
 
+from dida.errors import UserError
 from dida.functions.definition import Definition, Target
 from dida.runner.code.lifecycle import Lifecycle
 from dida.runner.policy import Hooks
 from dida.wire.deployments import PoolDefaults
+
+LOCAL_NODES = "_DIDA_LOCAL_NODES"
+"""The environment variable in which `dida up --local` lists the URLs of its nodes."""
 
 
 class Integration(ABC):
@@ -28,9 +32,9 @@ class Integration(ABC):
         """What to tell somebody who runs a task under a wrong name, by that name."""
         self.lifecycle: Lifecycle | None = None
         """The receiver of the worker's events. At most one adapter has it."""
-        _, address = worker
-        if address:
-            os.environ.setdefault("DIDA_URL", address)  # a task that sends another means this system
+        _, self._worker_url = worker
+        if self._worker_url:
+            os.environ.setdefault("DIDA_URL", self._worker_url)  # a task that sends another means this system
 
     @staticmethod
     @abstractmethod
@@ -51,6 +55,26 @@ class Integration(ABC):
     @abstractmethod
     def warnings(self) -> list[str]:
         """Return the framework's settings that are unsupported, or work differently."""
+
+    def destinations(self) -> list[tuple[str, list[str], str]]:
+        """Return the settings that say where tasks go: each one's name, its URLs, and advice on making it local."""
+        return []
+
+    def local_problem(self) -> str:
+        """Return why the application must not run under `dida up --local`; empty if it may, or runs elsewhere."""
+        if not os.environ.get(LOCAL_NODES):
+            return ""
+        from dida.cluster.standing import require_local_urls  # other runners do not need it
+
+        nodes = os.environ[LOCAL_NODES].split(",") + ([self._worker_url] if self._worker_url else [])
+        destinations = self.destinations()  # it loads the settings, which may set the variable
+        destinations.append(("DIDA_URL", [os.environ.get("DIDA_URL", "")], "do not set it in the application"))
+        try:
+            for setting, urls, advice in destinations:
+                require_local_urls(setting, urls, nodes, advice)
+        except UserError as problem:
+            return str(problem)
+        return ""
 
     def deployment_problem(self, directory: str) -> str:
         """Return why the application must not run as a deployment in that directory; empty if it may."""

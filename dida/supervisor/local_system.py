@@ -1,0 +1,64 @@
+"""Keeps the system of `dida up --local` apart from the project's cluster. `dida.cluster.standing` has the rules."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from msgspec import json
+
+from dida.cluster import standing
+from dida.errors import UserError
+from dida.project.config import CONFIG, Project, resolved
+from dida.project.files import StateFolder
+from dida.project.locate import SystemState
+from dida.runner.code.integration import LOCAL_NODES
+from dida.runner.code.source import CodeSource, file_variables, search_path
+from dida.runner.process.inspection import Check, check_code
+from dida.security.files import write
+from dida.supervisor.control import start_timeout
+from dida.supervisor.layout import Layout
+from dida.supervisor.progress import showing_progress
+from dida.supervisor.reporter import Reporter
+
+
+@contextmanager
+def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporter) -> Iterator[None]:
+    """Direct the project's clients to a local system. Raises UserError if a setting points elsewhere.
+
+    The block must cover the nodes' start and stop, when steps run although there is no `system.json`. Their clients
+    would otherwise find the cluster in the user's profile.
+    """
+    nodes = [str(node.address) for node in (layout.pcs, *layout.nodes)]
+    standing.require_local_variables(os.environ, nodes)
+    if project.app is not None:
+        variables = file_variables(project.app, str(folder.parent))
+        standing.require_local_variables(variables, nodes, f" in {project.app.env_file}")
+    urls = [str(node.address) for node in layout.schedulers]
+    marker = StateFolder(folder).local_system
+    write(marker, json.encode(SystemState(urls, project=str(folder.parent), flags={"local": True})))
+    try:
+        os.environ[LOCAL_NODES] = ",".join(nodes)
+        _check_frameworks(folder.parent, project, reporter)
+        if not project.tls:  # with a URL, clients do not look for the project's certificate
+            os.environ["DIDA_URL"] = ",".join(urls)
+        reporter.say("local    this system has its own data and blobs, and makes no backups")
+        if project.schedules:
+            reporter.say("local    its schedules start paused: dida schedule resume NAME starts one")
+        yield
+    finally:
+        marker.unlink(missing_ok=True)
+
+
+def _check_frameworks(root: Path, project: Project, reporter: Reporter) -> None:
+    """Import the application to see where it sends tasks. Workers repeat the check, and report any other error."""
+    if project.app is None or not project.app.adapters():
+        return
+    app = resolved(project.app, root, CONFIG)
+    source = CodeSource(str(root), app, search_path=search_path(app))
+    with showing_progress(app, lambda: "the import of the application", reporter):
+        found = check_code(source, Check(only_import=True), start_timeout(app), str(root))
+    if isinstance(found, str) and standing.NOT_LOCAL in found:
+        raise UserError(found)

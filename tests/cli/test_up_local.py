@@ -1,0 +1,119 @@
+"""`dida up --local`."""
+
+import os
+import select
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from dida import connect
+from dida.cli.output import CONSOLE
+from dida.cluster.standing import require_local_urls, require_local_variables
+from dida.errors import UserError
+from dida.project.locate import locate
+from dida.supervisor.layout import FreePorts, on_one_machine
+from dida.supervisor.local_system import kept_apart
+from dida.supervisor.settings import settings
+from tools.harness.nodes import free_port
+
+NODES = ["http://localhost:2001"]
+PROJECT = """
+data = "production/data"
+blobs = "{root}/production/blobs"
+worker-nodes = 1
+[cluster]
+servers = ["localhost"]
+[backup]
+to = "{root}/production/backups"
+[storage]
+write-concern = 2
+[gateway]
+public-certificate = "production/fullchain.pem"
+[app]
+modules = ["shop"]
+[schedules.often]
+every = 0.1
+input = "o2"
+operators = ["charge"]
+"""
+SHOP = """
+import dida
+
+def alert(failure):
+    return f"{failure.type_name} for {failure.input}"
+
+@dida.operator(on_failure=alert)
+def charge(order: str):
+    raise ConnectionError
+"""
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """A project whose user has joined its cluster as a client. Nothing may connect to that cluster."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", {**os.environ, "HOME": str(tmp_path)})
+    (tmp_path / "dida.toml").write_text(PROJECT.format(root=tmp_path))
+    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / ".dida").mkdir()
+    (tmp_path / ".config/dida").mkdir(parents=True)
+    with socket.create_server(("127.0.0.1", 0)) as cluster:
+        (tmp_path / ".config/dida/profile.toml").write_text(f'url = "127.0.0.1:{cluster.getsockname()[1]}"')
+        yield tmp_path
+        assert select.select([cluster], [], [], 0)[0] == []
+    assert not (tmp_path / "production").exists()
+
+
+def local_system(root):
+    project = settings({"local": True})
+    return kept_apart(root / ".dida", project, on_one_machine(project, FreePorts(free_port(), [])), CONSOLE)
+
+
+@pytest.mark.parametrize("url", ["dida://a,b", "localhost:2002", "dida://;dida://a:2001", "redis://:s3cret@a/0"])
+def test_a_url_that_points_elsewhere_is_refused(url):
+    require_local_urls("broker_url", ["", "dida://", "dida://localhost:2001//"], NODES, "change it")
+    with pytest.raises(UserError, match="broker_url points to") as raised:
+        require_local_urls("broker_url", [url], NODES, "change it")
+    assert "s3cret" not in str(raised.value)
+
+
+@pytest.mark.parametrize("name", ["DIDA_URL", "DIDA_TOKEN"])
+def test_the_variables_of_a_cluster_are_refused(name):
+    with pytest.raises(UserError, match=f"{name} .* unset it"):
+        require_local_variables({name: "a"}, NODES)
+
+
+def test_clients_do_not_find_the_cluster_while_the_nodes_start_or_stop(project):
+    with local_system(project):
+        assert locate([], None, url_variable=False).is_local
+    assert locate([], None, url_variable=False).source == "profile"
+
+
+@pytest.mark.system
+def test_a_broker_elsewhere_is_refused_before_any_node_starts(project):
+    (project / "dida.toml").write_text('[app]\ncelery = "shop:app"')
+    (project / "shop.py").write_text("import celery\napp = celery.Celery(broker='memory://')")
+    with pytest.raises(UserError, match="broker_url points to 'memory://'"), local_system(project):
+        pass
+
+
+@pytest.mark.system
+def test_a_clusters_project_runs_by_itself(project):
+    def dida(*words):
+        line = [sys.executable, "-m", "dida.cli.main", *words]
+        return subprocess.run(line, capture_output=True, text=True, env=os.environ, timeout=100, check=False)
+
+    started = dida("up", "--local", "--detach", f"--ports={free_port()}")
+    try:
+        assert started.returncode == 0, started.stderr
+        assert "using the local system" in dida("run", "o1", "charge").stderr
+        with connect() as d:
+            assert [each.paused for each in d.schedules()] == [True]
+            hook, _ = d.runs().runs
+            assert d.find(hook.run).value() == "ConnectionError for o1"
+    finally:
+        dida("down")
+    assert (project / ".dida/local/blobs").is_dir()
+    assert locate([], None).source == "profile"
