@@ -1,0 +1,64 @@
+"""Finding and retrying failures by cause, with and without an archive."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+from click.testing import CliRunner
+
+import dida
+from dida.cli.main import main
+from tools.harness.clusters import StorageCluster
+from tools.harness.nodes import NodeProcess, free_port, until
+
+OPERATORS = """
+import dida
+
+@dida.operator
+def pay(ctx: dida.Context, text: str) -> None:
+    if not ctx.state.get("fixed", bool, default=False):
+        raise (KeyError if text == "key" else ValueError)(text)
+"""
+
+
+@pytest.fixture(params=[("--data", "sc1"), ()], ids=["archive", "memory"])
+def url(request, tmp_path):
+    (tmp_path / "operators").mkdir()
+    (tmp_path / "operators/mine.py").write_text(OPERATORS)
+    with ExitStack() as stack:
+
+        def start(*words):
+            port = free_port()
+            node = NodeProcess(*words, "--url", f"127.0.0.1:{port}", folder=tmp_path, port=port)
+            stack.callback(node.end)
+            node.wait_ready()
+            return f"127.0.0.1:{port}"
+
+        storage = StorageCluster(tmp_path, 1, "--membership", "majority", disks=True)
+        stack.callback(storage.end)
+        scheduler = start("dida-scheduler", "--id", "sc1", *request.param, *storage.members)
+        start("dida-worker", "--id", "w1", "--scheduler", scheduler)
+        yield scheduler
+
+
+def test_only_the_runs_of_one_cause_are_retried(url):
+    def command(*words):
+        done = CliRunner().invoke(main.get_command(None, words[0]), [*words[1:], "--url", url], catch_exceptions=False)
+        return done.stdout
+
+    def listed(name):
+        return json.loads(command(name, "--since", "1h", "-o", "json"))[name]
+
+    with dida.connect(url, deadline=60) as d:
+        until("the worker has registered", d.workers)
+        for text, durable in (("key", True), ("plain", False), ("\x1b[2J", True)):
+            d.options(durable=durable).submit("pay", text).outcome()
+        common, rare = listed("failures")
+        assert (common["type"], common["function"], common["count"]) == ("ValueError", "mine.py:pay", 2)
+        assert "ValueError: \\x1b[2J" in command("failures")
+
+        d.state.set("fixed", True)
+        command("retry", "--failed", "--cause", common["cause"][:4])
+        assert listed("failures") == [rare]
+        assert [(it["operator"], it["runs"], it["failures"]) for it in listed("operators")] == [("pay", 3, 1)]
+        assert command("operators", "--since", "1h").splitlines()[1].split()[:3] == ["pay", "3", "1"]
