@@ -16,9 +16,12 @@ _LEVELS = {"STDOUT": "info", "STDERR": "info", "GAP": "warn", "WARNING": "warn"}
 _LEVELS_OF_EVENTS = {"failed": "error", "interrupted": "warn"}
 
 
-def event_as_text(event: WorkEvent) -> str:
-    """Return the lines for an event, each with its newline."""
-    prefix = f"{_timestamp(event.time)} {event.run} {event.operator} "
+def event_as_text(event: WorkEvent, is_narrow: bool = False) -> str:
+    """Return the lines for an event, each with its newline. Narrow ones name the operator only at the start and end."""
+    prefix = f"{_timestamp(event.time, is_narrow)} {event.run} "
+    heading = f"{prefix}{event.operator} "
+    if not is_narrow:
+        prefix = heading
     if event.event == "output":
         level = "" if event.level in ("STDOUT", "STDERR") else f"{event.level} "
         return _lines(f"{prefix}| {level}", event.text)
@@ -31,7 +34,7 @@ def event_as_text(event: WorkEvent) -> str:
     if reason:
         summary += f": {reason}"
     details = [_lines(f"{prefix}| ", text) for text in (rest, event.traceback) if text]
-    return "".join([_lines(prefix, summary), *details])
+    return "".join([_lines(heading, summary), *details])
 
 
 def event_as_json(event: WorkEvent, node: str) -> str:
@@ -44,9 +47,10 @@ def event_as_json(event: WorkEvent, node: str) -> str:
     return _json_line(members)
 
 
-def notice_as_text(time: float, level: str, text: str) -> str:
+def notice_as_text(time: float, level: str, text: str, is_narrow: bool = False) -> str:
     """Return the lines for a message of the worker itself."""
-    return _lines(f"{_timestamp(time)} " if level == "info" else f"{_timestamp(time)} {level}: ", text)
+    when = _timestamp(time, is_narrow)
+    return _lines(f"{when} " if level == "info" else f"{when} {level}: ", text)
 
 
 def notice_as_json(time: float, level: str, text: str, node: str) -> str:
@@ -54,8 +58,11 @@ def notice_as_json(time: float, level: str, text: str, node: str) -> str:
     return _json_line({"time": _timestamp(time), "event": "notice", "text": text, "level": level, "node": node})
 
 
-def _timestamp(time: float) -> str:
-    return (_EPOCH + timedelta(seconds=time)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+def _timestamp(time: float, is_narrow: bool = False) -> str:
+    when = _EPOCH + timedelta(seconds=time)
+    if is_narrow:
+        return f"{when.astimezone():%H:%M:%S}"
+    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _lines(prefix: str, text: str) -> str:

@@ -48,5 +48,7 @@ def test_the_text_of_users_stays_within_the_lines_of_its_run():
     prefix = "1970-01-01T00:00:00.000Z r1 send "
     lines = [r"failed after 1.500 s (attempt 2): a\x1b[2J\r", "| b", "| c", "| d"]
     assert event_as_text(event).splitlines() == [prefix + line for line in lines]
+    narrow = [line.partition(" r1 ")[2] for line in event_as_text(event, is_narrow=True).splitlines()]
+    assert narrow == [f"send {lines[0]}", *lines[1:]]
     (line,) = event_as_json(event, "w1").splitlines()
     assert json.loads(line).items() >= {"run": "r1", "level": "error", "text": event.text, "traceback": "c\nd"}.items()
