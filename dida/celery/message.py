@@ -12,9 +12,11 @@ from attrs import frozen
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json
 
+from dida.celery.reprs import arguments_of
 from dida.errors import InvalidValue
 from dida.protocols.clock import time_of_day
 from dida.records import is_operator_name
+from dida.wire.arguments import shortened
 from dida.wire.options import MAX_DELAY
 from dida.wire.runs import MAX_SUMMARY
 
@@ -62,8 +64,12 @@ class TaskMessage:
         """The arguments as Celery logs them, which hides what the sender wants hidden."""
         texts = (self.headers.get(name) for name in ("argsrepr", "kwargsrepr"))
         text = " ".join(str(each) for each in texts if each not in (None, "()", "[]", "{}")) or "()"
-        text = text.encode(errors="replace").decode()
-        return text if len(text) <= MAX_SUMMARY else f"{text[: MAX_SUMMARY - 1]}…"
+        return shortened(text, MAX_SUMMARY)
+
+    @property
+    def arguments(self) -> str:
+        """The arguments as in a call. They hide what the `summary` hides."""
+        return arguments_of(self.headers.get("argsrepr"), self.headers.get("kwargsrepr"))
 
     def delay(self) -> float:
         """Return the seconds until the task is due, or until it has expired if that is sooner."""

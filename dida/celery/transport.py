@@ -28,6 +28,7 @@ from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
 from dida.functions.definition import on_direct_call
+from dida.functions.origin import with_origin
 from dida.functions.warnings import collector
 from dida.sql.sender import envelope_for
 from dida.wire.runs import TASK_ID, CallInfo
@@ -170,13 +171,14 @@ class Channel(virtual.Channel):
 
 def _members(task: TaskMessage, queue: str) -> dict[str, Any]:
     """Return what a task adds to the request for its run."""
+    call = CallInfo(summary=task.summary, arguments=task.arguments, awaits_operator=True, epilogue=EPILOGUE)
     return {
         "durable": True,
         "queue": queue,
         "priority": task.priority,
         "delay": task.delay(),
         "tags": {TASK_ID: task.id[:MAX_TAG]},
-        "call": CallInfo(summary=task.summary, awaits_operator=True, epilogue=EPILOGUE),
+        "call": with_origin(call),
     }
 
 

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dida.chains.causes import Cause, cause_of
-from dida.chains.run_view import RunView, result, summary
+from dida.chains.run_view import RunView, result, summary, summary_as_arguments
 from dida.errors import NO_SUCH_RUN, DidaError
 from dida.wire.durable import Retry, Tree
 from dida.wire.history import ENDINGS, Entry
 from dida.wire.messages import Ok, Request
-from dida.wire.runs import DONE, FAILED, Cancel, ListRuns, Result
+from dida.wire.runs import DONE, FAILED, TASK_ID, Cancel, ListRuns, Result
 
 MAX_VALUE = 4096
 """The most characters of a value in an entry."""
@@ -76,6 +76,7 @@ def _place_from(time: float) -> int:
 def search(request: ListRuns, first: Position | None) -> Search:
     """Return what to ask an archive for a listing that continues at `first`."""
     pairs = [(name, getattr(request, name)) for name in ("operator", "queue", "application", "key", "record")]
+    pairs.append(("sent_by", request.sent_by))
     endings = [
         number
         for number, phase in enumerate(ENDINGS)
@@ -137,6 +138,7 @@ def entry_of(
     pairs = [
         ("parent", parent) if parent else _TOP,
         ("application", run.application),
+        ("sent_by", run.call.sent_by or None),
         ("queue", run.durable.queue if run.durable else None),
         ("key", run.client_id if keyed and run.client_id else None),
         *(("operator", step.operator) for step in run.chain),
@@ -166,6 +168,8 @@ def failure_group(cause: Cause, count: int, first_ms: int, last_ms: int, example
 def listed(entry: Entry, record: str | None) -> dict[str, Any]:
     """Return an entry as `runs` lists it. With a `record`, the entry must have its detail."""
     members: dict[str, Any] = msgspec.json.decode(entry.summary)
+    if TASK_ID in members.get("tags", ()) and members["input"].startswith("("):  # as release 0.4 has archived tasks
+        members.setdefault("arguments", members["input"])
     if record is not None:
         steps = msgspec.json.decode(entry.detail)["outcome"]["steps"]
         touches = (touch for step in steps for touch in step["records"])
@@ -179,6 +183,9 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
     match request:
         case Result():
             members = detail["outcome"] | {"archived": True} | ({"cut": True} if detail.get("cut") else {})
+            shown = msgspec.json.decode(entry.summary)["input"]
+            if not members["input"].startswith(shown.removesuffix("…")):  # release 0.4 kept them only for lists
+                members.setdefault("arguments", summary_as_arguments(shown))
             if now > entry.ended / 1000 + RECENT:
                 members["after"] = {}
             if phase == DONE and detail.get("cut_text"):  # a program must never take it for the result

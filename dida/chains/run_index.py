@@ -31,6 +31,7 @@ def matches(run: RunView, request: ListRuns) -> bool:
         request.state in (None, run.state)
         and request.phase in (None, run.phase)
         and request.queue in (None, run.durable and run.durable.queue)
+        and request.sent_by in (None, run.call.sent_by)
         and request.application in (None, run.application)
         and (request.since is None or run.start >= request.since)
         and (request.until is None or run.start < request.until)

@@ -16,13 +16,17 @@ from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
 from dida.timestamps import Timestamp
 from dida.versions import Version
+from dida.wire.arguments import arguments_in
 from dida.wire.messages import Ok
-from dida.wire.runs import DONE, FAILED, GOING_ON
+from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
 MAX_OPERATORS_SHOWN = 10
 """The most operators of a chain in a list of runs."""
+MAX_NAME = 200
+"""The most characters of the first operator's name there, which is enough for any task."""
 MAX_REASON = 500
 """The most characters of the reason for a failure there."""
+NO_CALL = CallInfo()
 
 
 class Lineage(NamedTuple):
@@ -112,8 +116,7 @@ class RunView(Struct, frozen=True):
     """Why even a fresh retry of a failed durable run would be refused now."""
     last_error: str = ""
     """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
-    summary: str = ""
-    """What lists show in place of the input (`CallInfo.summary`)."""
+    call: CallInfo = NO_CALL
     step_context: StepContext | None = None
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
@@ -146,7 +149,7 @@ class RunView(Struct, frozen=True):
             failure,
             tags=run.tags,
             step_context=context,
-            summary=run.call.summary if run.call else "",
+            call=run.call or NO_CALL,
         )
 
     @property
@@ -186,6 +189,7 @@ def _optional(run: RunView) -> Mapping[str, object]:
     """Return the members that only some runs have."""
     names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
     names["last_error"] = run.last_error
+    names["sent_by"] = run.call.sent_by
     if cause := run.cause:
         names["cause"] = cause.id
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
@@ -194,14 +198,27 @@ def _optional(run: RunView) -> Mapping[str, object]:
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
 
+def summary_as_arguments(text: str) -> str:
+    """Return a `CallInfo.summary` in parentheses. Senders of release 0.4 give no other form of the arguments."""
+    return text if not text or text.startswith("(") else f"({text})"
+
+
+def _task_arguments(run: RunView) -> str:
+    """Return what to show in place of an input that is a framework's message; empty for any other input."""
+    return run.call.arguments or summary_as_arguments(run.call.summary)
+
+
 def summary(run: RunView) -> dict[str, object]:
     """Return a run as `runs` lists it: short, however long its input and chain are."""
+    arguments = _task_arguments(run) or arguments_in(run.input, run.call.form)
+    steps = run.chain[:MAX_OPERATORS_SHOWN]
     return {
         "run": run.id,
         "state": run.state,
         "phase": run.phase,
-        "input": cut(run.summary or run.input, MAX_SHOWN),
-        "operators": [cut(each.operator, MAX_SHOWN) for each in run.chain[:MAX_OPERATORS_SHOWN]],
+        "input": cut(run.call.summary or run.input, MAX_SHOWN),
+        **({"arguments": cut(arguments, MAX_SHOWN)} if arguments else {}),
+        "operators": [cut(each.operator, MAX_SHOWN if each.position else MAX_NAME) for each in steps],
         "size": len(run.chain),
         "start": run.start,
         "ms": run.ms,
@@ -230,6 +247,8 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         "rounds": plain.round if plain else 0,
         **_optional(run),
     }
+    if arguments := _task_arguments(run):
+        members["arguments"] = arguments
     if warnings := [
         *(run.durable.warnings if run.durable else ()),
         *(it for step in run.steps for it in step.warnings),

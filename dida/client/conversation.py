@@ -52,6 +52,7 @@ from dida.errors import (
     UserError,
 )
 from dida.functions.encoding import encode
+from dida.functions.origin import with_origin
 from dida.functions.state import AnyDeleted
 from dida.functions.transactions import Backoff
 from dida.permissions import Permission
@@ -528,7 +529,7 @@ class Conversation:
             retry=key is not None,
             wait=wait,
             traceparent=current_traceparent(),
-            call=_call_info(operators, form),
+            call=with_origin(_call_info(operators, form)),
             client=self._ids.session if self.seen.after and not self._shared else "",
             **options,
         )
@@ -746,7 +747,7 @@ class Conversation:
             found = (yield from self.ask_leader(part)).object
             if "age" in found.get("ignored", ()):
                 raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
-            if ignored := {"cause", "tags", "until", "min_age"}.intersection(found.get("ignored", ())):
+            if ignored := {"cause", "tags", "until", "min_age", "sent_by"}.intersection(found.get("ignored", ())):
                 raise BadRequest(f"the scheduler is too old to filter by {min(ignored)}: upgrade it")
             if request.cause and any(
                 not run.get("cause", "").startswith(request.cause) for run in found.get("runs", ())

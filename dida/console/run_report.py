@@ -30,6 +30,8 @@ class Outcome:
 
     run: str = ""
     input: str = ""
+    arguments: str = ""
+    sent_by: str = ""
     steps: tuple[Step, ...] = ()
     ms: float = 0.0
     rounds: int = 0
@@ -72,7 +74,7 @@ def run_report(
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
     lines = [f"run      {short_id(outcome.run)}  {outcome.stage or label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
-    lines += _paragraph("input", outcome.input, width)
+    lines += _paragraph("arguments" if outcome.arguments else "input", outcome.arguments or outcome.input, width)
     if submitted is not None:
         lines += _paragraph("submitted", minute(submitted), width)
     if outcome.queue:
@@ -87,6 +89,8 @@ def run_report(
         lines += _paragraph("archived", "long values are cut" if outcome.cut else "yes", width)
     if outcome.build:
         lines += _paragraph("build", outcome.build, width)
+    if outcome.sent_by:
+        lines += _paragraph("sent by", outcome.sent_by, width)
     if outcome.parent:
         lines += _paragraph("parent", outcome.parent, width)
     if outcome.reason not in outcome.waiting_for:

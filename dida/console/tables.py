@@ -28,6 +28,8 @@ NARROW = 24
 """Width below which the last cell of a status row moves to separate lines."""
 SHORT_NAME = 6
 """Minimum width of an application's name."""
+SHORT_INPUT = 8
+"""Minimum width of the input or the arguments in a list of runs."""
 NEWEST = " *"
 """The mark behind the newest version of a record."""
 
@@ -40,11 +42,15 @@ def printable(text: str) -> str:
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
-def _aligned(rows: Iterable[Sequence[str]], right: Collection[int], width: int | None) -> tuple[list[str], list[str]]:
+def _aligned(
+    rows: Iterable[Sequence[str]], right: Collection[int], width: int | None, whole: Collection[int] = ()
+) -> tuple[list[str], list[str]]:
     """Return the aligned columns of each row but the last one, and the last columns. The first row is the head."""
     cells = [[printable(cell) for cell in row] for row in rows]
     most = None if width is None else MAX_CELL
-    cells = [[*(cut(cell, most) for cell in row[:-1]), row[-1]] for row in cells]
+    cells = [
+        [*(cell if at in whole else cut(cell, most) for at, cell in enumerate(row[:-1])), row[-1]] for row in cells
+    ]
     widths = [max(columns(row[place]) for row in cells) for place in range(len(cells[0]) - 1)]
     starts = [
         "".join(padded(row[place], width, place in right) + "  " for place, width in enumerate(widths)) for row in cells
@@ -204,28 +210,71 @@ def tags_text(tags: Mapping[str, str] | None) -> str:
 def runs_table(
     runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, palette: Style = PLAIN, dated: bool = False
 ) -> list[str]:
-    """A row per run, in the order given. If `dated`, it says when each was submitted."""
-    rows = [["run", "state", "ms", "input", "operators"]]
-    for run in runs:
-        ms = "" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}"
-        state = run["state"].replace("going on", "running")
-        if run.get("durable") or run.get("phase") == "cancelled":
-            state = run["phase"]
-        rows.append([short_id(run["run"]), state, ms, run["input"], " ".join(run["operators"])])
-    for member in ("queue", "waiting_for"):
-        cells = [run.get(member, "") for run in runs]
-        if set(cells) - {"", "default"}:
-            rows = [[*row, cell] for row, cell in zip(rows, [member.replace("_", " "), *cells], strict=True)]
-    if any(tags := [tags_text(run.get("tags")) for run in runs]):
-        rows = [[*row, cell] for row, cell in zip(rows, ["tags", *tags], strict=True)]
-    reasons = [exception_first(run.get("reason", "")) if run.get("phase") == "failed" else "" for run in runs]
-    if any(reasons):
-        rows = [[*row, cell] for row, cell in zip(rows, ["reason", *reasons], strict=True)]
+    """A row per run, in the order given. If `dated`, it says when each was submitted.
+
+    Names and queues are never cut. Where they leave no room for a run's details, those get a line of their own.
+    """
+    cells = {
+        "run": [short_id(run["run"]) for run in runs],
+        "state": [_run_state(run) for run in runs],
+        "ms": ["" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}" for run in runs],
+    }
     if dated:
-        times = ["submitted", *(minute(run["start"]) for run in runs)]
-        rows = [[*row[:3], cell, *row[3:]] for row, cell in zip(rows, times, strict=True)]
-    tones = {"failed": BAD, "going on": ODD}
-    return table(rows, width, palette, {at: tones.get(run["state"], "") for at, run in enumerate(runs, 1)}, right=(2,))
+        cells["submitted"] = [minute(run["start"]) for run in runs]
+    if any(queues := [run.get("queue", "") for run in runs]):
+        cells["queue"] = queues
+    cells |= _call_cells(runs, None if width is None else width - _table_width(cells))
+    details = _detail_cells(runs, with_task_ids=width is None)
+    has_room = width is None or width - _table_width(cells) >= (MAX_CELL + 2) * len(details)
+    shown = cells | details if has_room else cells
+    rows = [list(shown), *zip(*shown.values(), strict=True)]
+    starts, ends = _aligned(rows, (2,), width, whole=range(len(cells)))
+    head, *body = (f"{start}{end}".rstrip() for start, end in zip(starts, ends, strict=True))
+    room = None if width is None else width - 2
+    lines = ["  " + palette(FAINT, cut(head, room))]
+    for at, (run, line) in enumerate(zip(runs, body, strict=True)):
+        tone = {"failed": BAD, "going on": ODD}.get(run["state"], "")
+        lines.append("  " + palette(tone, cut(line, room) if details and has_room else line))
+        if not has_room:
+            below = (f"    {name} {printable(texts[at])}" for name, texts in details.items() if texts[at])
+            lines += ["  " + palette(FAINT, cut(text, room)) for text in below]
+    return lines
+
+
+def _run_state(run: Mapping[str, Any]) -> str:
+    if run.get("durable") or run.get("stage") or run.get("phase") == "cancelled":
+        return str(run.get("stage") or run["phase"])
+    return str(run["state"]).replace("going on", "running")
+
+
+def _table_width(cells: Mapping[str, Sequence[str]]) -> int:
+    """Return where a further column would begin."""
+    return 2 + sum(2 + max(map(columns, [name, *texts])) for name, texts in cells.items())
+
+
+def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str, list[str]]:
+    """Return the columns with the runs' names and arguments. Only the arguments are cut to fit the `room`."""
+    names = [printable(" ".join(run["operators"])) for run in runs]
+    if not any("arguments" in run for run in runs):
+        longest = max(map(columns, names), default=0)
+        most = None if room is None else max(SHORT_INPUT, min(MAX_CELL, room - longest - 2))
+        return {"input": [cut(printable(run["input"]), most) for run in runs], "operators": names}
+    calls = []
+    for name, run in zip(names, runs, strict=True):
+        arguments = printable(run.get("arguments") or f"({run['input']})")
+        calls.append(name + cut(arguments, None if room is None else max(SHORT_INPUT, room - columns(name))))
+    return {"call": calls}
+
+
+def _detail_cells(runs: Sequence[Mapping[str, Any]], with_task_ids: bool) -> dict[str, list[str]]:
+    """Return those of the optional columns in which some run has a value."""
+    tags = [{key: it for key, it in run.get("tags", {}).items() if with_task_ids or key != "task_id"} for run in runs]
+    cells = {
+        "waiting for": [run.get("waiting_for", "") for run in runs],
+        "tags": [tags_text(each) for each in tags],
+        "reason": [exception_first(run.get("reason", "")) if run.get("phase") == "failed" else "" for run in runs],
+    }
+    return {name: texts for name, texts in cells.items() if any(texts)}
 
 
 def progress_bar(name: str, done: int, failed: int, size: int, width: int) -> str:

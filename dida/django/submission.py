@@ -20,7 +20,10 @@ from dida.django.client import Options, connected
 from dida.django.registry import operator_name
 from dida.django.results import new_result
 from dida.errors import NoSuchOperator
+from dida.functions.origin import with_origin
 from dida.sql.sender import envelope_for
+from dida.wire.arguments import format_arguments, shortened
+from dida.wire.runs import MAX_SUMMARY, CallInfo
 
 _numbers = count(1)
 
@@ -44,13 +47,19 @@ def _run_options(call: TaskCall) -> dict[str, Any]:
     return {"durable": True, "queue": call.queue_name, "priority": call.priority, "delay": delay}
 
 
+def _call_info(call: TaskCall) -> CallInfo | None:
+    arguments = format_arguments(call.args, call.kwargs)
+    return with_origin(CallInfo(summary=shortened(arguments, MAX_SUMMARY), arguments=arguments))
+
+
 class OutboxSubmission:
     """A call that goes through a database's outbox. Creating it validates the arguments."""
 
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, outbox: Any) -> None:
         call = _call_of(task, args, kwargs, backend)
         self._outbox = outbox
-        self._envelope = envelope_for(call.encode(), operator_name(task), _run_options(call), creates_queue=True)
+        members = {**_run_options(call), "call": _call_info(call)}
+        self._envelope = envelope_for(call.encode(), operator_name(task), members, creates_queue=True)
         self.result = new_result(task, call, self._envelope.run_id, [])
 
     def send(self) -> None:
@@ -71,6 +80,7 @@ class Submission:
         self._action = f"enqueue {task.module_path}"
         self._call = _call_of(task, args, kwargs, backend)
         self._input = self._call.encode()
+        self._info = _call_info(self._call)
         if size_on_line(self._input) > MAX_ON_LINE:
             with connected(options, began + options.timeout, self._action) as client:
                 self._input = store_input(client, self._input)
@@ -84,7 +94,7 @@ class Submission:
 
     def _start(self, client: Client) -> None:
         queued = client.options(**_run_options(self._call))
-        request = replace(run_request(queued, self._input, self._operator), id=self._request_id)
+        request = replace(run_request(queued, self._input, self._operator), id=self._request_id, call=self._info)
         try:
             submit(client, request)
         except NoSuchOperator as problem:

@@ -20,6 +20,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from dida import errors
 from dida.addresses import is_transient
 from dida.blobs.references import value_reference
+from dida.chains.frames import application_frames
 from dida.client import figures
 from dida.client.calls import with_options
 from dida.client.conversation import Call
@@ -104,6 +105,8 @@ class RunFilterQuery(Query):
     """The run that was started with this `Idempotency-Key`."""
     cause: CauseId | None = None
     """Failed runs with this cause."""
+    sent_by: Name | None = None
+    """Runs that were sent by the run with this whole id."""
 
 
 class RunsQuery(RunFilterQuery):
@@ -190,7 +193,11 @@ def start_run(request: Exchange) -> Call[Response]:
 def read_run(request: Exchange) -> Call[Response]:
     (run,) = request.words
     fetch = "return=minimal" not in request.headers.get("prefer", "").lower()
-    return Response(200, (yield from request.talk.progress(run, request.query.wait, fetch)))
+    members = dict((yield from request.talk.progress(run, request.query.wait, fetch)))
+    if traceback := members.get("traceback"):
+        frames = application_frames(traceback, members.get("operator", ""))
+        members["application_frames"] = [frame.line for frame in frames]
+    return Response(200, members)
 
 
 def follow_run(request: Exchange) -> Call[Response]:

@@ -55,6 +55,8 @@ class AwaitedSignal:
 
 
 class _RunLabels:
+    arguments: str | None
+    sent_by: str | None
     tags: dict[str, str] | None
     archived: bool | None
     id: str | None
@@ -118,6 +120,8 @@ class Run(RunStatus, _RunLabels, _Warned):
     attempt: int | None
     printed: str | None
     traceback: str | None
+    application_frames: list[int] | None
+    """The lines of the traceback, counted from 0, at which the application's own frames begin."""
     retry_problem: str | None
     step_context: dict[str, str | float] | None
 

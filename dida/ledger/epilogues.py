@@ -43,7 +43,7 @@ def epilogue_of(
         (operator,),
         priority=PRIORITY,
         traceparent=job.traceparent,
-        call=CallInfo(form, summary=f"for run {job.id}", awaits_operator=True, ending=ending),
+        call=CallInfo(form, summary=f"for run {job.id}", awaits_operator=True, ending=ending, sent_by=job.id),
     )
 
 

@@ -12,7 +12,7 @@ from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment
 from dida.chains.run_index import RunIndex
 from dida.chains.run_record import RunRecord
-from dida.chains.run_view import Durable, Lineage, RunFailure, RunView, StepContext
+from dida.chains.run_view import NO_CALL, Durable, Lineage, RunFailure, RunView, StepContext
 from dida.errors import DidaError, Unavailable
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
@@ -53,6 +53,7 @@ class Views:
         return (
             phase in ((wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES))
             and wanted.queue in (None, job.queue)
+            and wanted.sent_by in (None, job.call and job.call.sent_by)
             and (wanted.operator is None or wanted.operator in job.operators)
             and (not wanted.tags or wanted.tags.items() <= job.option("tags").items())
             and (not job.parent or phase in (WAITING, PARKED) or wanted.lists_calls)
@@ -87,7 +88,7 @@ class Views:
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
             tags=job.option("tags"),
-            summary=job.call.summary if job.call else "",
+            call=job.call or NO_CALL,
             last_error=wait.error if wait else "",
             step_context=self._step_context(job) if failure or wait else None,
             durable=Durable(

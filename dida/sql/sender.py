@@ -15,6 +15,7 @@ from dida.client.shared import submit, test_client
 from dida.client.sync import Client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
 from dida.functions.definition import call_info, encode_call, name_of, on_direct_call
+from dida.functions.origin import with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.records import is_operator_name
@@ -87,7 +88,7 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
     key = OUTBOX_KEY + os.urandom(16).hex()
     request = build(Run, input=whole, operator=(operator,), id=key, traceparent=current_traceparent(), **members)
     start_at = time_of_day() + members["delay"] if members.get("delay") else 0.0
-    return Envelope(replace(request, durable=True, delay=0.0), start_at, creates_queue)
+    return Envelope(replace(request, durable=True, delay=0.0, call=with_origin(request.call)), start_at, creates_queue)
 
 
 def row_for(envelope: Envelope) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from msgspec.structs import force_setattr, replace
 
 from dida.permissions import Permission
 from dida.records import MAX_OPERATORS, is_operator_name
+from dida.wire.arguments import MAX_ARGUMENTS
 from dida.wire.messages import Name, Request, Seconds, Timestamp
 from dida.wire.options import MAX_DEADLINE as MAX_DEADLINE
 from dida.wire.options import MAX_DELAY as MAX_DELAY
@@ -69,6 +70,10 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """An operator that gets the input if the run ends behind its step's back (`dida.ledger.epilogues`)."""
     ending: tuple[str, str] | None = None
     """For an epilogue, and for a step that is being settled, the kind of ending and its description."""
+    arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS)] = ""
+    """A task's arguments as in a call, without the values that its sender has hidden."""
+    sent_by: ClientId = ""
+    """The run whose step has sent this one."""
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -172,6 +177,8 @@ class ListRuns(Request, frozen=True):
     """Runs that have all of these."""
     cause: CauseId | None = None
     """Failed runs with this cause (`dida.chains.causes`)."""
+    sent_by: Name | None = None
+    """Runs that were sent by the run with this whole id."""
 
     @property
     def lists_calls(self) -> bool:

@@ -108,6 +108,38 @@ def test_a_traceback_and_an_open_network_are_shown(system: System, page: Page) -
     page.get_by_text("--insecure-network").wait_for()
 
 
+def test_a_task_has_its_arguments_and_one_traceback(page: Page) -> None:
+    """The logged copy has an outer frame more. The traceback of another exception stays."""
+    header = "Traceback (most recent call last):\n"
+    frame = '  File "shop.py", line 7, in pay\n    charge()\n'
+    run = {
+        "run": "r0",
+        "state": "failed",
+        "remaining": ["shop.pay"],
+        "input": "s3cret",
+        "arguments": "(<hidden>)",
+        "traceback": f"{header}{frame}KeyError: 1",
+        "application_frames": [1],
+        "printed": f'{header}{frame}OSError\n{header}  File "outer.py", line 1, in call\n{frame}KeyError: 1\nbye',
+    }
+    page.route("**/v1/runs/r0", lambda route: route.fulfill(json=run))
+    page.goto("/runs/r0")
+    page.get_by_role("heading", name="shop.").wait_for()
+    assert page.locator("mark").text_content() == frame
+    text = page.locator("main").inner_text()
+    assert [text.count(each) for each in ("(<hidden>)", "KeyError", "OSError", "bye", "s3cret")] == [1, 1, 1, 1, 0]
+
+
+def test_the_search_finds_a_run_that_is_not_loaded(system: System, page: Page) -> None:
+    run = system.client.options(tags={"task_id": "5f0c-77"}).run("absent", ["ReaderOperator"])
+    run.outcome(20)
+    page.route(lambda url: url.endswith("runs?limit=1000"), lambda route: route.fulfill(json={"runs": []}))
+    page.route("**/v1/events", lambda route: route.fulfill(body="", content_type="text/event-stream"))
+    for text in (run.id, "5f0c-77", "readerop"):
+        page.goto(f"/runs?text={text}")
+        page.get_by_role("link", name=run.id).wait_for()
+
+
 def test_a_run_shows_what_it_did(system: System, page: Page) -> None:
     """The step with its worker, and the record with its value before and after."""
     system.client.storage.write("seven", "7")

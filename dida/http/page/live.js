@@ -2,6 +2,7 @@
 import { get, now as clock } from "./api.js";
 import { inProgress, schedulerNotes } from "./attention.js";
 import charts from "./charts.js";
+import { callOf } from "./calls.js";
 import { h, render } from "./dom.js";
 import { count, exceptionFirst, phaseOf, time, took, shortId } from "./format.js";
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
@@ -90,7 +91,7 @@ function lastActive(run) {
 }
 
 const failureTable = (runs) => [
-  table(["run", "input:text code", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.input, exceptionFirst(run.reason), time(run.start)]), "None."),
+  table(["run", "queue", "call:text code call", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.queue, callOf(run), exceptionFirst(run.reason), time(run.start)]), "None."),
   runs.length > 0 && h("p", { className: "small" }, runsLink({ state: "failed" }, "All failures")),
 ];
 

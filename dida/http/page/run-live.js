@@ -3,6 +3,7 @@ import { Refusal, exactly, get, path, request, search } from "./api.js";
 import { h, render } from "./dom.js";
 import { count, plural, time } from "./format.js";
 import { events } from "./stream.js";
+import { withoutTraceback } from "./traceback.js";
 import { code, note, problem, section, table, value } from "./ui.js";
 
 const MAX_ROWS = 1000;
@@ -118,12 +119,16 @@ export function streamView(name, signal) {
 
 export function logView(name, signal) {
   const tones = { GAP: "waiting", WARNING: "waiting", ERROR: "failed", CRITICAL: "failed" };
-  const list = tail("Log", "line", `dida logs ${name}`, (lines) => lines.map((line) => row(line.number,
+  let traceback = "";
+  const list = tail("Log", "line", `dida logs ${name}`, (lines) => withoutTraceback(lines, traceback).map((line) => row(line.number,
     `${time(line.time)} ${visible(line.level)} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])));
   let [cursor, number, busy, stage] = ["", 0, false, null];
   return {
     element: list.element,
     async update(run) {
+      const latest = visible(run.traceback ?? "");
+      if (latest !== traceback) list.redraw();
+      traceback = latest;
       const now = `${run.state} ${run.began} ${run.ms}`;
       if (busy || run.archived || now === stage) return;
       busy = true;

@@ -1,9 +1,14 @@
 // A virtual list of runs. Only the visible rows are elements, so ten thousand scroll like ten.
 import { may } from "./actions.js";
+import { argumentsOf, callOf, nameOf } from "./calls.js";
 import { h, render } from "./dom.js";
 import { age, cause, phaseOf, time, took } from "./format.js";
 import { canCancel, canRetry } from "./run-actions.js";
 import { runLink, runPath, state } from "./ui.js";
+
+const LINE = 20; // pixels, as in style.css
+const CHARACTER = 8; // the width of one in a call
+const MIN_ARGUMENTS = 12; // characters that fit after the longest name
 
 export const selectable = (run) => may("runner") && (canCancel(run) || canRetry(run));
 
@@ -11,15 +16,25 @@ export const selectable = (run) => may("runner") && (canCancel(run) || canRetry(
 export function runRows(shown, chosen, choose) {
   const all = h("input", { type: "checkbox", "aria-label": "Choose all listed runs", disabled: !may("runner"), onchange: () => choose(shown, all.checked) });
   const head = h("div", { className: "head", role: "row" },
-    [all, "state", "run", "operators", "input", "details", "duration", "submitted"].map((name) => h("span", { role: "columnheader" }, name)));
+    [all, "state", "run", "call", "queue", "details", "duration", "submitted"].map((name) => h("span", { role: "columnheader" }, name)));
   const body = h("div", { role: "rowgroup" });
   const element = h("div", { className: "rows sheet", role: "table", "aria-label": "Runs", tabIndex: 0, onscroll: () => requestAnimationFrame(draw) }, head, body);
   const lines = [];
+  let longestName = 0;
+
+  /** Make room for the names and details of the listed runs. All rows have one height, so this may move them. */
+  function fit() {
+    longestName = shown.reduce((most, run) => Math.max(most, run.operators[0]?.length ?? 0), 0);
+    element.classList.toggle("detailed", shown.some((run) => run.reason || run.last_error || run.waiting_for));
+  }
 
   /** Returns the visible runs. */
   function draw() {
-    const height = parseInt(getComputedStyle(element).getPropertyValue("--row"));
-    if (!height) return []; // the user has left the page
+    const callWidth = head.children[3].clientWidth;
+    if (!callWidth) return []; // the user has left the page
+    const callLines = Math.ceil((longestName + MIN_ARGUMENTS) * CHARACTER / callWidth);
+    const height = parseInt(getComputedStyle(element).getPropertyValue("--rest")) + LINE * callLines;
+    element.style.cssText = `--row: ${height}px; --call-lines: ${callLines}`;
     body.style.height = `${height * shown.length}px`;
     all.checked &&= chosen.size > 0;
     const first = Math.max(0, Math.floor(element.scrollTop / height) - 5);
@@ -42,8 +57,10 @@ export function runRows(shown, chosen, choose) {
     const box = h("input", { type: "checkbox", onchange: () => choose([run], box.checked) });
     const link = runLink(" ");
     const cell = (child) => h("span", { role: "cell" }, child);
-    const [mark, ...texts] = Array.from({ length: 6 }, () => cell(" "));
-    const made = h("div", { className: "row", role: "row" }, cell(box), mark, cell(link), texts);
+    const [mark, ...texts] = Array.from({ length: 5 }, () => cell(" "));
+    const [name, args] = [h("b", {}, " "), h("span", {}, " ")];
+    const call = cell([name, args]);
+    const made = h("div", { className: "row", role: "row" }, cell(box), mark, cell(link), call, texts);
     const show = (next, top) => {
       if (!run || phaseOf(run) !== phaseOf(next)) render(mark, state(phaseOf(next)));
       run = next;
@@ -51,11 +68,14 @@ export function runRows(shown, chosen, choose) {
       made.style.top = `${top}px`;
       Object.assign(box, { checked: chosen.has(run.run), disabled: !selectable(run), ariaLabel: `Choose ${run.run}` });
       link.href = runPath(run.run);
-      const values = [run.operators.join(" → "), run.input, cause(run), run.state === "going on" ? age(run.start) : took(run.ms), time(run.start)];
+      name.firstChild.data = nameOf(run);
+      args.firstChild.data = argumentsOf(run);
+      call.title = callOf(run);
+      const values = [run.queue ?? "", cause(run), run.state === "going on" ? age(run.start) : took(run.ms), time(run.start)];
       texts.forEach((each, at) => { each.title = each.firstChild.data = values[at]; });
     };
     return { made, show };
   }
 
-  return { element, draw };
+  return { element, draw, fit };
 }

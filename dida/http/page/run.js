@@ -1,30 +1,42 @@
 // One run: where it is, what it is waiting for or why it failed, and what can be done about it.
 import { button, performing } from "./actions.js";
 import { get, path, search } from "./api.js";
+import { messageArguments, nameOf } from "./calls.js";
 import { h, render } from "./dom.js";
 import { age, awaited, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
 import { signalForms, toolbar } from "./run-actions.js";
 import { logView, publishedValues, streamView } from "./run-live.js";
 import runRecords from "./run-records.js";
+import sentRuns from "./run-sent.js";
 import steps from "./steps.js";
+import { tracebackView, withoutTraceback } from "./traceback.js";
 import flowTree from "./tree.js";
-import { block, code, facts, link, runLink, section, state, value } from "./ui.js";
+import { block, code, facts, link, runLink, runsLink, section, state, value } from "./ui.js";
 
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
   const views = [streamView(name, signal), logView(name, signal)];
   const details = h("div");
+  const sent = sentRuns(signal);
   let records = {};
   main.append(polled(signal, 1000, async () => {
     const run = await get(path`v1/runs/${name}`, signal);
+    if (!signal.aborted) setTitle(main, run);
     for (const view of views) view.update(run);
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
     const [published, calls] = run.flow ? await Promise.all([publishedValues(run, signal), tree(run)]) : [];
-    render(details, run.traceback && section("Traceback", block(run.traceback)), records.draw(), printed(run), command(`dida show ${run.run}`));
-    return [toolbar(run), explanation(run), summary(run), published, steps(run), calls];
+    render(details, records.draw(), printed(run), command(`dida show ${run.run}`));
+    return [toolbar(run), explanation(run), summary(run), tracebackView(run), published, steps(run), calls, await sent(run)];
   }), ...views.map((view) => view.element), details);
+}
+
+/** The browser's tab begins with a task's name, but with a plain run's id, since its chain may be long. */
+function setTitle(main, run) {
+  const name = nameOf(run).replace(/^((?:\S+ → ){5}).*/s, "$1…") || "Run";
+  render(main.querySelector("h1"), h("bdi", {}, name.split(/(?<=\.)/).map((part) => [part, h("wbr")])), " ", h("span", { className: "quiet code" }, run.run));
+  document.title = [...(run.durable ? [name, run.run] : [run.run, name]), "DIDA"].join(" · ");
 }
 
 function explanation(run) {
@@ -44,6 +56,8 @@ function explanation(run) {
 
 function summary(run) {
   const open = run.state === "going on";
+  const args = run.arguments ?? messageArguments(run.input);
+  const given = args ? { arguments: value(args) } : { input: run.input ? value(run.input) : "–" };
   return h("div", { className: "sheet", "data-key": "summary" }, facts("facts", {
     state: state(phaseOf(run)),
     flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
@@ -59,11 +73,15 @@ function summary(run) {
     schedule: run.schedule && link("schedules", run.schedule),
     application: !run.schedule && run.application,
     parent: run.parent && runLink(run.parent),
-  }), facts("facts long", { input: run.input ? value(run.input) : "–", output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
+    "sent by": run.sent_by && runLink(run.sent_by),
+    cause: run.cause && runsLink({ cause: run.cause, operator: run.parent && run.operator }, code(run.cause)),
+  }), facts("facts long", { ...given, output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
 }
 
 function printed(run) {
-  const found = [...(run.steps ?? []).map((step, at) => [`${at} ${step.operator}`, step.printed]), [run.operator, run.printed]].filter(([, text]) => text);
+  const rows = (run.printed ?? "").split("\n").map((text) => ({ text }));
+  const ofFailure = withoutTraceback(rows, run.traceback).map((row) => row.text).join("\n");
+  const found = [...(run.steps ?? []).map((step, at) => [`${at} ${step.operator}`, step.printed]), [run.operator, ofFailure]].filter(([, text]) => text);
   return found.length > 0 && section("Printed", found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), block(text))));
 }
 

@@ -2,10 +2,11 @@
 import { action, button } from "./actions.js";
 import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
-import { cause, count, phaseOf } from "./format.js";
+import { count, phaseOf } from "./format.js";
 import { polled } from "./poll.js";
 import { canCancel, canRetry, cancelSelection, retryRuns } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
+import { containsText, runSearch, tryListing } from "./run-search.js";
 import { watch } from "./stream.js";
 import { problem, remember } from "./ui.js";
 
@@ -22,16 +23,18 @@ const SORTS = {
 };
 
 function filterForm(query, oninput) {
-  const text = (name) => h("input", { name, size: 13, type: "search", value: query.get(name) });
+  const text = (name) => h("input", { name, size: 10, type: "search", value: query.get(name) });
   const choice = (name, ...values) => h("select", { name }, values.map(([value, label = value]) => h("option", { value, selected: value === query.get(name) }, label)));
   return h("form", { onsubmit: (event) => event.preventDefault(), oninput }, Object.entries({
+    "Search by id, name or text": h("input", { name: "text", size: 38, type: "search", placeholder: "run id, task id or name", value: query.get("text") }),
     State: choice("state", ["", "all"], ["going on", "in progress"], ...PHASES.map((phase) => [phase])),
     Operator: text("operator"),
     Queue: text("queue"),
     ...(query.has("application") && { Application: text("application") }),
-    Tags: h("input", { name: "tag", size: 16, type: "search", placeholder: "customer=7", value: query.get("tag") }),
+    ...(query.has("cause") && { Cause: text("cause") }),
+    ...(query.has("sent_by") && { "Sent by": text("sent_by") }),
+    Tags: h("input", { name: "tag", size: 12, type: "search", placeholder: "customer=7", value: query.get("tag") }),
     Key: text("key"),
-    Text: text("text"),
     Since: choice("since", ["", "any time"], ["300", "5 minutes"], ["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["2592000", "30 days"]),
     Order: choice("sort", ["", "newest first"], ["oldest", "oldest first"], ["slowest", "slowest first"], ["state", "by state"]),
   }).map((each) => h("label", {}, each)));
@@ -40,32 +43,36 @@ function filterForm(query, oninput) {
 /** The complete tags in a text such as "customer=7, city=New York". */
 const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
 
-function matcher({ state, operator, queue, application, text, since, tag, key }) {
+function matcher({ state, operator, queue, application, text, since, tag, key, cause, sent_by }) {
   const tags = tagsIn(tag);
-  const [from, part] = [since ? now() - since : 0, text.toLowerCase()];
-  return (run) => (!state || state === (state === "going on" ? run.state : phaseOf(run))) && run.start >= from
+  const [from, part] = [since ? now() - since : 0, text.trim().toLowerCase()];
+  return (run) => (!state || [run.state === "going on" && run.state, run.phase, phaseOf(run)].includes(state)) && run.start >= from
     && (!queue || run.queue === queue) && (!application || run.application === application)
     && tags.every((each) => Object.entries(run.tags ?? {}).some((pair) => pair.join("=") === each))
+    && (!cause || run.cause?.startsWith(cause)) && (!sent_by || run.sent_by === sent_by)
     && (!key || run.id === key || run.key === key)
     && (!operator || run.operators.some((name) => name.includes(operator)))
-    && (!part || [run.run, run.id, run.input, run.application, run.queue_key, cause(run)].join(" ").toLowerCase().includes(part));
+    && (!part || containsText(run, part));
 }
 
-/** The listings to load. The server finds older runs and the calls of flows, but matches whole operator names only. */
-function listings({ state, operator, queue, application, since, tag, key }) {
-  const filter = { [state === "going on" ? "state" : "phase"]: state, queue, application, key, tag: tagsIn(tag), since: since && now() - since };
-  return /^[A-Za-z_]\w*$/.test(operator) ? [{ ...filter, operator }, filter] : [filter];
+/** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
+async function* pages({ state, operator, queue, application, since, tag, key, cause, sent_by, text }, find, signal) {
+  const filter = { [state === "going on" ? "state" : "phase"]: state, queue, application, key, cause, sent_by, tag: tagsIn(tag), since: since && now() - since };
+  if (text.trim() && !key) yield* find(text.trim(), filter, signal);
+  if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
+  yield* listRuns(filter, KEPT, signal);
 }
 
 export default function runs(main, { query, signal }) {
   const [known, chosen, shown] = [new Map(), new Set(), []];
   let [renewal, reloading, loading, following] = [null, null, null, false];
+  const find = runSearch();
   let held = 0; // runs that have arrived while the list must not move
   const filter = filterForm(query, ({ target }) => {
     remember(settings());
     chosen.clear(); // never act on runs that the filter hides
     arrange();
-    if (!["text", "sort"].includes(target.name)) loadIn(250, arrange);
+    if (target.name !== "sort") loadIn(250, arrange);
   });
   const settings = () => Object.fromEntries(new FormData(filter));
   const total = h("p", { className: "quiet", role: "status" });
@@ -101,6 +108,7 @@ export default function runs(main, { query, signal }) {
     shown.length = held = 0;
     for (const run of known.values()) if (matches(run)) shown.push(run);
     shown.sort(SORTS[settings().sort]);
+    rows.fit();
     render(total, `${count(shown.length)} of ${count(known.size)} runs`);
     draw();
   }
@@ -134,9 +142,9 @@ export default function runs(main, { query, signal }) {
       const [ending, asOf, wanted] = [AbortSignal.any([signal, loading.signal]), performance.now(), settings()];
       let warning = "";
       try {
-        for (const each of listings(wanted)) for await (const page of listRuns(each, KEPT, ending)) {
+        for await (const page of pages(wanted, find, ending)) {
           warning ||= page.warning;
-          learn(page.runs.map((run) => ({ ...run, key: each.key })), asOf); // a gateway with roles stores keys under the caller's name
+          learn(page.runs.map((run) => ({ ...run, key: wanted.key })), asOf); // a gateway with roles stores keys under the caller's name
           show();
         }
         const matches = matcher(wanted); // a run that is no longer listed has moved on during a gap in the stream
@@ -154,10 +162,10 @@ export default function runs(main, { query, signal }) {
 
   /** The stream reports neither the calls of flows nor why a run is still queued. */
   async function refreshVisible() {
-    for (const run of rows.draw().filter((each) => (each.parent && each.state === "going on") || each.phase === "queued")) {
+    for (const run of rows.draw().filter((each) => (each.parent && each.state === "going on") || each.phase === "queued" || each.stage)) {
       const asOf = performance.now();
-      const { state, phase, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
-      learn([{ ...run, state, phase, ms, reason, waiting_for, last_error }], asOf);
+      const { state, phase, stage, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
+      learn([{ ...run, state, phase, stage, ms, reason, waiting_for, last_error }], asOf);
     }
     if (shown.length) renew();
   }
