@@ -9,7 +9,7 @@ from typing import Any
 
 from celery import Celery, signals, states
 from celery.backends.base import DisabledBackend
-from kombu import Producer
+from kombu.messaging import Producer
 
 from dida.celery.backend import Backend
 
@@ -64,4 +64,4 @@ def _print_tasks_of_other_brokers(say: Callable[[str], None]) -> None:
         say(f"not sent: {headers['task']} {headers.get('argsrepr')} {headers.get('kwargsrepr')}")
         return None
 
-    Producer.publish = publish
+    Producer.publish = publish  # type: ignore[method-assign,assignment]

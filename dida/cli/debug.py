@@ -75,7 +75,7 @@ def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
     from bdb import BdbQuit
     from traceback import format_exception
 
-    from dida.testing.post_mortem import user_traceback
+    from dida.testing.post_mortem import library_depth, user_traceback
 
     error = ending.error
     if isinstance(error, BdbQuit):
@@ -88,4 +88,8 @@ def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
     if post_mortem and frames is None:
         warn("the failure is outside the application's code, so there is no frame to debug")
     elif post_mortem:
-        pdb.post_mortem(frames)
+        debugger = pdb.Pdb()
+        debugger.reset()
+        if depth := library_depth(frames):
+            debugger.cmdqueue.append(f"up {depth}")
+        debugger.interaction(None, frames)

@@ -8,6 +8,7 @@ from typing import BinaryIO
 from dida.blobs.files import Files
 from dida.blobs.references import Reference
 from dida.blobs.store import BlobStore, FileStore
+from dida.client.operations import route_of
 from dida.client.sync import Client
 from dida.errors import NoSuchRecord
 from dida.testing.memory import MemoryStorage
@@ -39,7 +40,7 @@ class RecordOverlay:
         if isinstance(request, ListRecords):
             page = self._source.storage.call(request)
             return [*page.records, *filter(None, [page.next])]
-        return [request.key] if isinstance(request, Read | Versions | Update) else []
+        return [route_of(request)] if isinstance(request, Read | Versions | Update) else []
 
 
 class BlobOverlay(FileStore):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -121,6 +122,11 @@ class Project(Integration):
         }
         replaced = {id(each.replaces) for each in tasks}
         return [each for each in found if id(each) not in replaced] + list[Definition](tasks)
+
+    def prepare_debugging(self, say: Callable[[str], None]) -> None:
+        """Leave the traceback of a failed task to the command."""
+        for name in ("django.tasks", "django_tasks"):
+            logging.getLogger(name).disabled = True
 
     def before_fork(self) -> None:
         """Close the connections and connection pools that a child would otherwise share with this process."""

@@ -47,10 +47,13 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
     """Let `--pdb` stop where a step has raised its exception, and not where the client has reported it."""
     if call.excinfo is None or "dida.testing" not in sys.modules:
         return
-    from dida.testing.post_mortem import step_errors, user_traceback
+    from dida.testing.post_mortem import library_depth, step_errors, user_traceback
 
     error = step_errors.behind(call.excinfo.value)
-    if error is not None and (frames := user_traceback(error)) is not None:
+    if error is None:
+        return
+    frames = user_traceback(error, skip_last=library_depth(user_traceback(error)))
+    if frames is not None:
         call.excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error.with_traceback(frames), frames))
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sysconfig
 from collections import deque
+from traceback import walk_tb
 from types import TracebackType
 
 from dida.chains.texts import raised
@@ -42,7 +44,14 @@ class StepErrors:
 step_errors = StepErrors()
 
 
-def user_traceback(error: BaseException) -> TracebackType | None:
+def library_depth(frames: TracebackType | None) -> int:
+    """Return how many frames of libraries follow the application's last one, or 0 if it has none."""
+    libraries = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+    files = [frame.f_code.co_filename for frame, _ in walk_tb(frames)]
+    return next((depth for depth, file in enumerate(reversed(files)) if not file.startswith(libraries)), 0)
+
+
+def user_traceback(error: BaseException, skip_last: int = 0) -> TracebackType | None:
     """Return a traceback without DIDA's own frames. For a group, it is that of the first exception."""
     entries = []
     entry = leaves(error)[0].__traceback__
@@ -52,6 +61,6 @@ def user_traceback(error: BaseException) -> TracebackType | None:
             entries.append(entry)
         entry = entry.tb_next
     result = None
-    for each in reversed(entries):
+    for each in reversed(entries[: len(entries) - skip_last]):
         result = TracebackType(result, each.tb_frame, each.tb_lasti, each.tb_lineno)
     return result

@@ -63,11 +63,12 @@ def test_an_archived_run_is_refused_only_if_its_input_was_cut():
 
 
 FAILING_TEST = """
+import fractions
 import dida
 
 @dida.operator
 def divide(number: int) -> float:
-    return number / 0
+    return float(fractions.Fraction(number, 0))
 
 def test_it(dida_client):
     dida_client.call(divide, 111)
