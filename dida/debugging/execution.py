@@ -21,7 +21,6 @@ from dida.functions.definition import is_sql_step
 from dida.functions.large import loaded
 from dida.functions.link import key_suffix
 from dida.project.config import config_around, project_around
-from dida.protocols.clock import time_of_day
 from dida.runner.log_levels import own_logs
 from dida.runner.policy import Operator
 from dida.testing.app import app_for
@@ -112,7 +111,7 @@ class _Terminal(Surroundings):
     """The surroundings of a step whose output is not captured, and which reports to nobody."""
 
     def __init__(self, step: FailedStep, operator: Operator, system: DebugSystem, say: Say) -> None:
-        super().__init__(system.durable.now, time_of_day)
+        super().__init__(system.durable.now, system.durable.wall)
         self._step = step
         self._operator = operator
         self._say = say
