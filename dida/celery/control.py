@@ -6,10 +6,9 @@ import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
 from typing import Any
 
-from celery import VERSION, current_app, platforms, states
+from celery import VERSION, current_app, states
 from celery.backends.base import DisabledBackend
 from click import ClickException
 from kombu.exceptions import KombuError
@@ -26,6 +25,9 @@ from dida.wire.durable import MAX_REVOKED_AT_ONCE, ListTasks, Revoke, Stage
 from dida.wire.messages import Status
 from dida.wire.runs import ListWorkers
 
+KILL = (9, "KILL", "SIGKILL")
+ENDING_SIGNALS = (*KILL, 2, "INT", "SIGINT", 3, "QUIT", "SIGQUIT", 15, "TERM", "SIGTERM")
+"""The workers' signals in Celery's spellings. A client on Windows has no constants for some of them."""
 MAX_TAG = 200
 MAX_RESERVED = 10_000
 """The most tasks that `reserved` lists. Celery also shows only the head of a queue there."""
@@ -106,12 +108,12 @@ def _is_addressed(node: str, command: Mapping[str, Any]) -> bool:
 
 
 def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, applications: Sequence[Any]) -> str:
-    signal = arguments.get("signal") or SIGTERM
-    if terminate and platforms.signals.signum(signal) not in (SIGTERM, SIGKILL, SIGINT, SIGQUIT):
+    signal = arguments.get("signal") or "SIGTERM"
+    if terminate and signal not in ENDING_SIGNALS:
         raise Unsupported(f"DIDA cannot send {signal} to a task: leave out the signal, or use soft_time_limit")
     ids = tuple(str(id)[:MAX_TAG] for id in maybe_list(arguments.get("task_id")) or () if id)
     senders = [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
-    kill = terminate and platforms.signals.signum(signal) == SIGKILL
+    kill = terminate and signal in KILL
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
         request = Revoke(ids[start : start + MAX_REVOKED_AT_ONCE], terminate, spare_native=True, kill=kill)

@@ -8,6 +8,8 @@ import socket
 import sys
 import time
 
+import billiard.compat  # noqa: F401 - the same holds for this dependency of Celery
+
 for module, names in (
     (os, "fork register_at_fork setsid killpg fchmod fdatasync statvfs sysconf pread pwrite waitid posix_spawn"),
     (os, "O_CLOEXEC O_DIRECTORY O_NOFOLLOW WNOHANG"),
