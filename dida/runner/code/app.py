@@ -321,7 +321,7 @@ class AppCode:
 
         `path` is the end of the path of the caller's copy. One that matches no file is taken for a stub.
         """
-        parts, own = path.lstrip("/").split("/"), f"/{self.files.get(name, '')}"
+        parts, own = path.lstrip("/").split("/"), "/" + self.files.get(name, "").replace(os.sep, "/")
         for tail in ("/".join(parts[first:]) for first in range(len(parts))) if path.endswith(".py") else ():
             if own.endswith(f"/{tail}"):
                 return
