@@ -22,7 +22,8 @@ from dida.runner.process import seccomp
 
 SUPPORT = Path(__file__).parent / "support"
 USERS_TEST = """
-import dida, dida.aio, dida.celery.backend, dida.sql, dida.django.caches, dida.supervisor.joining, dida.supervisor.leaving
+import dida, dida.aio, dida.celery.backend, dida.sql, dida.django.caches
+import dida.supervisor.joining, dida.supervisor.leaving
 
 @dida.operator
 def double(text: str) -> str:
