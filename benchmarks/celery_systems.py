@@ -91,7 +91,9 @@ def on_dida(setup: Setup, *options: str) -> Iterator[System]:
     with ExitStack() as stack:
         folder = _project(stack)
         _output([*DIDA, "init", "--celery", "celery_load:app"], folder, environment())
-        process = _start(stack, [*DIDA, "up", "--ports", str(free_port()), *options], folder, setup.variables())
+        process = _start(
+            stack, [*DIDA, "up", "--quiet", "--ports", str(free_port()), *options], folder, setup.variables()
+        )
         until("dida up is ready", ready, peers.TIMEOUT)
         address = json.loads((folder / ".dida/system.json").read_text())["urls"][0]
         system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,))
