@@ -18,6 +18,7 @@ from dida.debugging.overlays import BlobOverlay, RecordOverlay
 from dida.errors import BadRequest
 from dida.testing.client import LocalClient, LocalSystem
 from dida.wire.durable import Signal, Tree
+from dida.wire.history import DeleteRuns
 from dida.wire.live import ReadPublished
 from dida.wire.messages import Ok, Reply, Request
 from dida.wire.results import GetResults
@@ -64,6 +65,9 @@ class DebugSystem(LocalSystem):
             case Cancel():
                 self._say(f"not sent: the cancellation of run {request.run}")
                 return Ok(("cancelled",))
+            case DeleteRuns():  # it is a ListRuns too, and those go to the source
+                self._say("not sent: the deletion of runs")
+                return Ok((), {"deleted": 0})
             case Result() if request.run in self._unsent:
                 name = self._unsent[request.run]
                 raise BadRequest(f"dida debug has not sent {name}, so it has no result: test both with dida_client")

@@ -47,11 +47,8 @@ class DeleteRuns(ListRuns, frozen=True):
     def has_filter(self) -> bool:
         """False if it would match nearly every run, as the empty name of an application does."""
         names = (self.state, self.phase, self.queue, self.operator, self.application, self.key, self.record)
-        return any((*names, self.sent_by, self.cause, self.tags, self.since)) or {
-            self.age,
-            self.until,
-            self.min_age,
-        } != {None}
+        has_period = {self.age, self.until, self.min_age} != {None}
+        return has_period or any((*names, self.sent_by, self.cause, self.tags, self.since))
 
     @property
     def is_everything(self) -> bool:

@@ -3,14 +3,18 @@
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 import dida
 from dida.chains.archived import answer, entry_of
 from dida.debugging.failed_step import find_failed_step
+from dida.debugging.overlays import BlobOverlay
+from dida.debugging.system import DebugSystem
 from dida.errors import UserError
 from dida.testing import local_client
+from dida.testing.client import LocalClient
 from dida.wire.runs import Result
 
 
@@ -60,6 +64,40 @@ def test_an_archived_run_is_refused_only_if_its_input_was_cut():
         assert archived_step("bad" * 1360).status["input"] == "bad" * 1360
         with pytest.raises(UserError, match="only part of the input"):
             archived_step("bad" * 2000)
+
+
+@pytest.mark.parametrize("action", ["deletion", "cancellation"])
+def test_a_debugged_step_cannot_change_the_real_runs(action):
+    said = []
+    with local_client() as real:
+        real.call(shout, "now")
+        waiting = real.options(delay=60).submit(shout, "later")
+        with LocalClient(DebugSystem(real, said.append)) as client:
+            if action == "deletion":
+                client.delete_runs(all=True)
+            else:
+                client.find(waiting.id).cancel()
+        assert {run.phase for run in real.runs().runs} == {"done", "queued"}
+    assert said[0].startswith(f"not sent: the {action}")
+
+
+def test_a_blob_is_released_only_in_memory():
+    real = Mock()
+    overlay = BlobOverlay(Mock(), lambda: real)
+    overlay.release("invoice")
+    assert real.mock_calls == []
+    assert not overlay.is_kept("invoice")
+
+
+def test_a_task_for_another_broker_is_printed_without_its_hidden_arguments(monkeypatch):
+    from dida.celery import debugging
+
+    said, publish = [], Mock()
+    monkeypatch.setattr(debugging.Producer, "publish", publish)
+    debugging._print_tasks_of_other_brokers(said.append)
+    debugging.Producer.publish(Mock(), "s3cret", headers={"task": "mail", "argsrepr": "(***)", "kwargsrepr": "{}"})
+    publish.assert_not_called()
+    assert said == ["not sent: mail (***) {}"]
 
 
 FAILING_TEST = """
