@@ -10,8 +10,9 @@ import pytest
 
 from dida import connect
 from dida.cli.output import CONSOLE
+from dida.client import shared
 from dida.cluster.standing import require_local_urls, require_local_variables
-from dida.errors import UserError
+from dida.errors import Unavailable, UserError
 from dida.project.locate import locate
 from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.local_system import kept_apart
@@ -89,6 +90,31 @@ def test_clients_do_not_find_the_cluster_while_the_nodes_start_or_stop(project):
     with local_system(project):
         assert locate([], None, url_variable=False).is_local
     assert locate([], None, url_variable=False).source == "profile"
+
+
+def test_the_settings_name_no_place_of_the_cluster(project):
+    assert "production/" not in repr(settings({"local": True}))
+
+
+def test_a_url_in_the_env_file_is_refused(project):
+    (project / "dida.toml").write_text('[app]\nmodules = ["shop"]\nenv-file = ".env"')
+    (project / ".env").write_text("DIDA_URL=dida://a")
+    with pytest.raises(UserError, match=r"DIDA_URL in \S*env points to"), local_system(project):
+        pass
+
+
+def test_a_web_server_that_outlives_the_local_system_does_not_turn_to_the_cluster(project, monkeypatch):
+    def find_nothing(*arguments):
+        raise Unavailable("no node answers")
+
+    monkeypatch.setattr(shared, "_find_nodes", find_nothing)
+    destination = shared.Destination((), 1.0, "", "", "broker_url", str(project))
+    with local_system(project):
+        del os.environ["DIDA_URL"]  # the web server is not a child of dida up
+        with pytest.raises(Unavailable, match="no node answers"):
+            shared._connect(destination)
+    with pytest.raises(Unavailable, match="--local has stopped"):
+        shared._connect(destination)
 
 
 @pytest.mark.system
