@@ -83,7 +83,7 @@ class DebugSystem(LocalSystem):
 
     def _print_run(self, request: Run) -> Ok:
         name = " ".join(request.operator)
-        arguments = (request.call and request.call.summary) or request.input
+        arguments = (request.call and (request.call.arguments or request.call.summary)) or request.input
         self._say(f"not sent: {name} {bounded(arguments, MAX_SHOWN)}")
         run = computed(request.id or "", request.input, request.operator, request.application or "")
         self._unsent[run] = name

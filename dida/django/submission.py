@@ -22,8 +22,8 @@ from dida.django.results import new_result
 from dida.errors import NoSuchOperator
 from dida.functions.origin import with_origin
 from dida.sql.sender import envelope_for
-from dida.wire.arguments import format_arguments, shortened
-from dida.wire.runs import MAX_SUMMARY, CallInfo
+from dida.wire.arguments import format_arguments
+from dida.wire.runs import CallInfo
 
 _numbers = count(1)
 
@@ -48,8 +48,7 @@ def _run_options(call: TaskCall) -> dict[str, Any]:
 
 
 def _call_info(call: TaskCall) -> CallInfo | None:
-    arguments = format_arguments(call.args, call.kwargs)
-    return with_origin(CallInfo(summary=shortened(arguments, MAX_SUMMARY), arguments=arguments))
+    return with_origin(CallInfo(arguments=format_arguments(call.args, call.kwargs)))
 
 
 class OutboxSubmission:
