@@ -132,11 +132,13 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
 def submit(client: Client, request: Run) -> None:
     """Store a durable run under the request's id. Its queue is created if the system lacks it. Raises DidaError."""
     queue = options_of(request)["queue"]
+    started = None
     try:
         started = client._drive(client._talk.start(request, keep_id=True))
     except BadRequest as problem:
         if problem.words != (NO_QUEUE.format(queue),):
             raise
+    if started is None:  # in a test the task runs at once, and the refusal must not become part of its traceback
         create_queue(client, queue)
         started = client._drive(client._talk.start(request, keep_id=True))
     if started.warning == QUEUE_IS_UNDECLARED.format(queue):

@@ -13,6 +13,7 @@ from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
 from dida.console.style import columns, cut, wrapped
 from dida.console.tables import WIDTH, minute, printable, table, tags_text
+from dida.console.tracebacks import without_traceback
 from dida.records import Access
 
 MAX_KEY = 40
@@ -105,7 +106,7 @@ def run_report(
         lines += _paragraph("output" if state == "done" else "reason", text, width)
     lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]
     if outcome.printed:
-        lines += _printed(outcome.printed, width)
+        lines += _printed(without_traceback(outcome.printed, outcome.traceback), width)
     for warning in outcome.warnings:
         lines += _paragraph("warning", warning, width)
     if outcome.rounds:

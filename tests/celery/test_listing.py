@@ -88,3 +88,14 @@ def test_an_archived_task_hides_its_arguments(runs, dida_client, is_from_0_4):
 
 def entry_of(client, run):
     return archived.entry_of(client.system.durable.runs.shown(run.run), 0, 0.0, keyed=False)
+
+
+def test_a_report_has_the_traceback_once_and_keeps_other_output(runs, dida_client):
+    trace = dida_client.find(runs[0].run).status().traceback
+    assert "there is no queue" not in trace
+    logged = trace.replace("\n", '\n  File "trace.py", line 1, in trace_task\n    fun()\n', 1)
+    other = trace.replace("ConnectionError", "KeyError")
+    outcome = Outcome(traceback=trace, printed=f"before\n{other}\nERROR\n{logged}\nafter")
+    text = "\n".join(run_report("failed", "", outcome, None))
+    for part in ("before", "KeyError: mail", "ConnectionError: mail", "after"):
+        assert text.count(part) == 1
