@@ -16,6 +16,7 @@ from dida.chains.run_view import NO_CALL, Durable, Lineage, RunFailure, RunView,
 from dida.errors import DidaError, Unavailable
 from dida.ledger import calendar
 from dida.ledger.ledger import Ledger
+from dida.ledger.queue_load import is_waiting
 from dida.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, DONE, ENDED, FAILED, PARKED, QUEUED, RUNNING, WAITING, Job
 from dida.ledger.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
 from dida.wire.durable import Tree
@@ -107,6 +108,7 @@ class Views:
                 warnings=job.warnings,
                 unique=job.option("unique"),
                 compensated=phase in ENDED and job.compensated and not unpaid,
+                stage=self._stage(job, child),
                 in_backoff=jobs.postponed.is_in_backoff(job),
             ),
         )
@@ -149,6 +151,11 @@ class Views:
         except DidaError as problem:
             return "" if isinstance(problem, Unavailable) else problem.words[-1]
         return ""
+
+    def _stage(self, job: Job, child: RunRecord | None) -> str:
+        if job.phase == QUEUED and job in self._ledger.jobs.backlogs[job.queue].delayed:
+            return "scheduled"
+        return WAITING if job.phase == RUNNING and (is_waiting(child) or job in self._ledger.turns.stalled) else ""
 
     def _obstacle(self, job: Job, child: RunRecord | None) -> str:
         if self._ledger.jobs.halted and child is None and job.phase in (QUEUED, RUNNING):

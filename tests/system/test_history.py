@@ -16,8 +16,10 @@ from msgspec.structs import replace
 import dida
 from dida.chains.archived import term
 from dida.chains.records import short_id
+from dida.chains.trends import Trends
 from dida.cli.main import main
 from dida.disk.history import MAX_CALLS, Archive
+from dida.disk.trends import load_buckets
 from dida.errors import NoSuchRun, Unavailable
 from dida.protocols.clock import time_of_day
 from dida.wire.history import DELETED
@@ -183,6 +185,37 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     assert not [each for each in d.runs(operator="pay").runs if "parent" in each]
     assert d.delete_runs(all=True) == 41
     assert ids(d) == [waiting]
+
+
+def test_the_charts_survive_a_failover_and_a_restart(tmp_path, stack):
+    system = System(tmp_path, stack)
+    d = system.connect()
+    d.set_queue("slow")
+    d.pause_queue("slow")
+    d.options(queue="slow").submit("pay", "x")
+    assert d.options(queue="slow", delay="1h").submit("pay", "x").status().stage == "scheduled"
+    d.call("pay", "x")
+    d.options(durable=True).submit("pay", "bad").outcome()
+    (worker,) = d.workers()
+    assert worker.threads == {"used": 0, "free": 32}
+    assert worker.memory > 2**20
+
+    def is_complete(trend):
+        finished, failed = (sum(filter(None, trend[name])) for name in ("finished", "failed"))
+        return (finished, failed, {*trend["queues"].get("slow", ())}) == (2, 1, {None, 1})
+
+    def is_saved():
+        with suppress(sqlite3.Error), closing(sqlite3.connect(tmp_path / "sc2/history.sqlite")) as db:
+            trends = Trends("test")
+            trends.merge(load_buckets(db), time_of_day())
+            return is_complete(trends.report("week", time_of_day()))
+
+    until("the standby has a copy", lambda: system.has_copied("sc2", "sc1") and is_saved())
+    for id in ("sc1", "sc2"):
+        system.nodes[id].kill()
+    system.start("sc2")
+    until("the standby leads", lambda: system.nodes["sc2"].status().get("leading"), 40)
+    assert is_complete(system.over_http("/v1/stats?range=week")["trend"])
 
 
 def test_runs_go_on_with_a_damaged_archive_and_are_archived_later(tmp_path, stack):

@@ -65,6 +65,7 @@ from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
 from dida.worker.server.turn_driver import TurnDriver
+from dida.worker.server.usage import Usage
 from dida.worker.server.versions import Versions
 from dida.worker.server.work_feed import WorkFeed
 
@@ -109,6 +110,7 @@ class WorkerNode(NodeCommands):
         self._pool_group = pool_group
         self.me = me
         self.operators = operators
+        self._usage = Usage(reactor, operators)
         self.max_line = max_line
         self.max_steps = max_steps
         self.storage_client = StorageClient(reactor, max_line=max_line)
@@ -215,6 +217,7 @@ class WorkerNode(NodeCommands):
         self.versions.stop()
         self.storage_client.stop()
         self.operators.stop()
+        self._usage.stop()
         self._pool.stop()
         if self._streams is not None:
             self._streams.stop()
@@ -427,6 +430,11 @@ class WorkerNode(NodeCommands):
         return Ok()
 
     def cmd_status(self, request: Status) -> Answer:
+        if request.detail:
+            return Deferred.fromCoroutine(self._usage.report()).addCallback(self._status)
+        return self._status({})
+
+    def _status(self, usage: dict[str, Any]) -> Reply:
         replicas = self.storage_client.replicas
         runners = [
             {"pid": pid, "code": each.source.deployment} for each in self.versions.all_runners for pid in each.pids
@@ -445,6 +453,7 @@ class WorkerNode(NodeCommands):
             schedulers=self.registration.states,
             active=self.steps.in_hand,
             waiting=self.operators.threads.waiting + self.operators.processes.waiting,
+            **usage,
             stuck_threads=self.operators.threads.stuck,
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),
@@ -472,4 +481,5 @@ class WorkerNode(NodeCommands):
         yield Metric("step_retries_total", "Executions beyond the first one.", again, counter=True)
         runners = sum(len(each.pids) for each in self.versions.all_runners)
         yield gauge("runners", "Processes that run an application or deployed code.", runners)
+        yield from self._usage.metrics()
         yield gauge("stuck_threads", "Threads whose operators timed out.", self.operators.threads.stuck)
