@@ -103,7 +103,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     is_clean = stopped_cleanly(folder)
     if own_data and not is_clean:  # a refusal must leave the evidence for the next attempt
         shrinking.check(own_data, project.storage_nodes, factor, is_clean)
-    lock = claim(folder)
+    lock = claim(folder, is_local="local" in flags)
     end_leftovers(files.logs)
     if machine is not None:
         refuse_copy(machine, MachineFolder(files.membership))

@@ -14,6 +14,7 @@ from dida.client import shared
 from dida.cluster.standing import require_local_urls, require_local_variables
 from dida.errors import Unavailable, UserError
 from dida.project.locate import locate
+from dida.project.state import claim
 from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.local_system import kept_apart
 from dida.supervisor.settings import settings
@@ -143,3 +144,11 @@ def test_a_clusters_project_runs_by_itself(project):
         dida("down")
     assert (project / ".dida/local/blobs").is_dir()
     assert locate([], None).source == "profile"
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_a_killed_local_system_is_remembered_until_another_kind_starts(tmp_path, is_local):
+    marker = tmp_path / "local.json"
+    marker.touch()
+    claim(tmp_path, is_local=is_local).close()
+    assert marker.exists() == is_local
