@@ -38,6 +38,7 @@ def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporte
         standing.require_local_variables(variables, nodes, f" in {project.app.env_file}")
     urls = [str(node.address) for node in layout.schedulers]
     marker = StateFolder(folder).local_system
+    must_remain = marker.exists()  # the clients of a killed system stay local if this start is refused
     write(marker, json.encode(SystemState(urls, project=str(folder.parent), flags={"local": True})))
     try:
         os.environ[LOCAL_NODES] = ",".join(nodes)
@@ -47,9 +48,11 @@ def kept_apart(folder: Path, project: Project, layout: Layout, reporter: Reporte
         reporter.say("local    this system has its own data and blobs, and makes no backups")
         if project.schedules:
             reporter.say("local    its schedules start paused: dida schedule resume NAME starts one")
+        must_remain = False
         yield
     finally:
-        marker.unlink(missing_ok=True)
+        if not must_remain:
+            marker.unlink(missing_ok=True)
 
 
 def _check_frameworks(root: Path, project: Project, reporter: Reporter) -> None:

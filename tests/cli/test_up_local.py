@@ -152,3 +152,20 @@ def test_a_killed_local_system_is_remembered_until_another_kind_starts(tmp_path,
     marker.touch()
     claim(tmp_path, is_local=is_local).close()
     assert marker.exists() == is_local
+
+
+def test_a_refused_restart_keeps_clients_from_the_cluster(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise UserError("the broker points elsewhere")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr("dida.supervisor.local_system._check_frameworks", refuse)
+    marker = tmp_path / ".dida/local.json"
+    marker.parent.mkdir()
+    marker.touch()
+    project = settings({"local": True}, None)
+    layout = on_one_machine(project, FreePorts(project.ports, []))
+    with pytest.raises(UserError, match="elsewhere"), kept_apart(marker.parent, project, layout, CONSOLE):
+        pass
+    assert marker.exists()
