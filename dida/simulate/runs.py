@@ -306,7 +306,7 @@ class SimulatedRuns:
         process.alive = process.paused = False
         process.backlog.clear()
         for scheduler in self.schedulers.values() if process.name in self.workers else ():
-            scheduler.broken_at[process.name] = self.cluster.now
+            scheduler.on_worker_death(process.name)
         self.cluster.at(self.rng.choice(dead_for), lambda: self._restart(process))
 
     def _restart(self, process: Process) -> None:

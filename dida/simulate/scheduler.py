@@ -149,6 +149,10 @@ class Scheduler(Process):
     def all_reported(self) -> bool:
         return self.now() >= self._reported_by
 
+    def on_worker_death(self, id: str) -> None:
+        """Notice a broken connection. A paused scheduler does so when it resumes, as it reads the last reports."""
+        self.do(self.life, lambda: self.broken_at.update({id: self.now()}))
+
     def _introduce(self) -> None:
         def answered(incarnation: str, reply: Reply | DidaError) -> None:
             if not isinstance(reply, Ok):

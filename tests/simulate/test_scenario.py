@@ -149,3 +149,7 @@ def test_a_node_that_survives_a_blackout_keeps_its_disk():
 def test_a_change_of_the_view_does_not_wait_for_an_heir_that_has_restarted():
     """In this seed all members are leaving, and a node that was to succeed them joins again in a new process."""
     assert Simulation(1311353).run() == []
+
+
+def test_a_paused_scheduler_notices_a_death_after_the_last_report():
+    assert Simulation(1440911).run() == []
