@@ -35,6 +35,7 @@ def debug(run: str, post_mortem: bool, yes: bool, url: str | None) -> None:
     from dida.debugging.execution import execute, load_operator
     from dida.debugging.failed_step import find_failed_step
     from dida.debugging.system import DebugSystem
+    from dida.debugging.terminal import escaped_output
     from dida.functions.resources import close_resources
 
     with system(url) as source:
@@ -46,7 +47,7 @@ def debug(run: str, post_mortem: bool, yes: bool, url: str | None) -> None:
         if url:
             os.environ["DIDA_URL"] = url  # for dida.connect() in the step
         local = DebugSystem(source, warn)
-        with local.installed():
+        with local.installed(), escaped_output():
             try:
                 ending = execute(step, load_operator(step.operator, warn), local, warn)
                 if ending.failure is not None:
