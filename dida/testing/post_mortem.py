@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sysconfig
 from collections import deque
+from pathlib import PurePath
 from traceback import walk_tb
 from types import TracebackType
 
@@ -46,9 +47,13 @@ step_errors = StepErrors()
 
 def library_depth(frames: TracebackType | None) -> int:
     """Return how many frames of libraries follow the application's last one, or 0 if it has none."""
-    libraries = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
     files = [frame.f_code.co_filename for frame, _ in walk_tb(frames)]
-    return next((depth for depth, file in enumerate(reversed(files)) if not file.startswith(libraries)), 0)
+    return next((depth for depth, file in enumerate(reversed(files)) if not _is_library(file)), 0)
+
+
+def _is_library(file: str) -> bool:
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
+    return is_installed or file.startswith(("<", sysconfig.get_path("stdlib")))
 
 
 def user_traceback(error: BaseException, skip_last: int = 0) -> TracebackType | None:

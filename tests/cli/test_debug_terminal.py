@@ -1,4 +1,4 @@
-"""What a step prints under `dida debug`."""
+"""What the terminal shows under `dida debug`."""
 
 import io
 import pdb
@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from dida.debugging.terminal import escaped_output
+from dida.testing.post_mortem import library_depth
 
 
 class Terminal(io.StringIO):
@@ -28,3 +29,9 @@ def test_a_debugger_keeps_its_colours(monkeypatch):
     with escaped_output():
         pdb.Pdb(readrc=False).message("\x1b[31m")
     assert sys.stdout.getvalue() == "\x1b[31m\n"
+
+
+def test_the_debugger_skips_libraries_outside_the_virtual_environment():
+    with pytest.raises(ZeroDivisionError) as caught:
+        exec(compile("1 / 0", "/opt/shared/site-packages/orm.py", "exec"))
+    assert library_depth(caught.tb) == 1
