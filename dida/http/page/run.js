@@ -27,7 +27,7 @@ export default function runPage(main, { name, query, signal }) {
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
     const [published, calls] = run.flow ? await Promise.all([publishedValues(run, signal), tree(run)]) : [];
-    render(details, records.draw(), printed(run), command(`dida show ${run.run}`));
+    render(details, records.draw(), printed(run), commands(run));
     return [toolbar(run), explanation(run), summary(run), tracebackView(run), published, steps(run), calls, await sent(run)];
   }), ...views.map((view) => view.element), details);
 }
@@ -85,7 +85,12 @@ function printed(run) {
   return found.length > 0 && section("Printed", found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), block(text))));
 }
 
+function commands(run) {
+  const verbs = run.state === "failed" ? ["show", "debug"] : ["show"];
+  return section("Command line", verbs.map((verb) => command(`dida ${verb} ${run.run}`)));
+}
+
 function command(text) {
   const copy = performing(() => navigator.clipboard.writeText(text).then(() => "Copied."));
-  return section("Command line", h("p", {}, h("code", {}, text), " ", navigator.clipboard && button("Copy", copy)));
+  return h("p", {}, h("code", {}, text), " ", navigator.clipboard && button("Copy", copy));
 }
