@@ -61,7 +61,7 @@ BY_NAME = {name.lower(): kind for kind in COMMANDS for name in (kind.name(), *ki
 _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
     *("drain", "top", "backup", "recover", "restore", "data", "init", "completion", "ca", "token", "shell"),
-    *("logs", "stream", "published", "ask", "upgrade", "debug", "failures"),
+    *("logs", "stream", "published", "ask", "upgrade", "debug", "failures", "outbox"),
     *("service", "invite", "join", "remove", "leave", "server", "secrets"),
 )
 """The commands of `dida` that the console lacks."""
