@@ -15,7 +15,8 @@ def test_the_background_process_gets_the_same_arguments(line, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     (tmp_path / "-script").touch()
     given = up.make_context("up", line.split()).params
-    flags = given_flags({name: value for name, value in given.items() if name not in ("script", "browser", "detach")})
+    not_settings = ("script", "browser", "detach", "quiet")
+    flags = given_flags({name: value for name, value in given.items() if name not in not_settings})
     assert up.make_context("up", up_arguments(flags, given["script"])).params == given
 
 
