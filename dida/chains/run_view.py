@@ -8,6 +8,7 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct, to_builtins
 
 from dida import errors
+from dida.chains.arguments import arguments_in
 from dida.chains.causes import Cause, cause_of
 from dida.chains.pools import NO_FREE_PROCESS
 from dida.chains.records import Assignment, Step
@@ -16,7 +17,6 @@ from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
 from dida.timestamps import Timestamp
 from dida.versions import Version
-from dida.wire.arguments import arguments_in
 from dida.wire.messages import Ok
 from dida.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 
