@@ -103,7 +103,9 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     is_clean = stopped_cleanly(folder)
     if own_data and not is_clean:  # a refusal must leave the evidence for the next attempt
         shrinking.check(own_data, project.storage_nodes, factor, is_clean)
-    lock = claim(folder, is_local="local" in flags)
+    lock = claim(folder)
+    if "local" not in flags:  # a local start may yet be refused, which must not turn clients to the cluster
+        files.local_system.unlink(missing_ok=True)
     end_leftovers(files.logs)
     if machine is not None:
         refuse_copy(machine, MachineFolder(files.membership))

@@ -72,7 +72,7 @@ def stopped_cleanly(folder: Path) -> bool:
     return not files.system.exists() and not files.stop_errors.exists()
 
 
-def claim(folder: Path, is_local: bool = False) -> IO[str]:
+def claim(folder: Path) -> IO[str]:
     """Lock the directory for one system, until the returned file is closed."""
     folder.mkdir(exist_ok=True)
     lock = StateFolder(folder).lock.open("a")
@@ -82,8 +82,6 @@ def claim(folder: Path, is_local: bool = False) -> IO[str]:
         raise UserError(RUNNING) from None
     lock.truncate(0)
     files = StateFolder(folder)
-    if not is_local:  # a local start may yet be refused, which must not turn clients to the cluster
-        files.local_system.unlink(missing_ok=True)
     for stale in (files.system, files.stop_errors, files.workers):
         stale.unlink(missing_ok=True)
     return lock

@@ -7,8 +7,10 @@ import subprocess
 import sys
 
 import pytest
+from click.testing import CliRunner
 
 from dida import connect
+from dida.cli.local import up
 from dida.cli.output import CONSOLE
 from dida.client import shared
 from dida.cluster.standing import require_local_urls, require_local_variables
@@ -120,6 +122,7 @@ def test_a_web_server_that_outlives_the_local_system_does_not_turn_to_the_cluste
 
 @pytest.mark.system
 def test_a_broker_elsewhere_is_refused_before_any_node_starts(project):
+    pytest.importorskip("celery", reason="make lowest has no Celery")
     (project / "dida.toml").write_text('[app]\ncelery = "shop:app"')
     (project / "shop.py").write_text("import celery\napp = celery.Celery(broker='memory://')")
     with pytest.raises(UserError, match="broker_url points to 'memory://'"), local_system(project):
@@ -147,10 +150,15 @@ def test_a_clusters_project_runs_by_itself(project):
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_a_killed_local_system_is_remembered_until_another_kind_starts(tmp_path, is_local):
-    marker = tmp_path / "local.json"
+def test_a_killed_local_system_is_remembered_until_another_kind_starts(tmp_path, monkeypatch, is_local):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("dida.cli.local.claim", lambda folder: claim(folder).close())
+    monkeypatch.setattr("dida.supervisor.pcs_process.end_leftovers", lambda logs: sys.exit(42))
+    (tmp_path / "dida.toml").touch()
+    marker = tmp_path / ".dida/local.json"
+    marker.parent.mkdir()
     marker.touch()
-    claim(tmp_path, is_local=is_local).close()
+    assert CliRunner().invoke(up, ["--local"] if is_local else []).exit_code == 42
     assert marker.exists() == is_local
 
 
