@@ -14,9 +14,9 @@ LONG = pytest.mark.long
     [
         ("an SQL step is not settled", 0, "has committed"),
         pytest.param("a waiting SQL step is not settled", 4, "has committed", marks=LONG),
-        ("an SQL fence stops nobody", 0, "has committed"),
+        ("an SQL fence stops nobody", 12, "has committed"),
         pytest.param("a cut SQL commit counts as a rollback", 4, "has committed", marks=LONG),
-        ("a retry cannot pass an SQL fence", 0, "has not ended"),
+        ("a retry cannot pass an SQL fence", 8, "has not ended"),
     ],
 )
 def test_the_removal_of_a_rule_is_found(name, seed, complaint):
@@ -27,6 +27,6 @@ def test_the_removal_of_a_rule_is_found(name, seed, complaint):
 
 
 @LONG
-@pytest.mark.parametrize("seed", [0, 4])
+@pytest.mark.parametrize("seed", [0, 4, 8, 12])
 def test_the_same_seeds_pass_with_all_rules(seed):
     assert Simulation(seed, plan=plan_of(seed, SQL)).run() == []
