@@ -41,13 +41,9 @@ class Printed:
     has_redirected = False
     """True once the step has assigned to `sys.stdout` or `sys.stderr`."""
 
-    def __init__(
-        self, log: Callable[[str], None] = lambda line: None, on_line: Callable[[str, str], object] | None = None
-    ) -> None:
-        """`on_line` gets the level and the text of each line, beyond MAX_PRINTED too."""
-        self.on_line = on_line or (lambda level, text: None)
+    def __init__(self, on_line: Callable[[str, str], object] | None = None) -> None:
+        self._on_line = on_line
         self._lines: LineCutter | None = None
-        self._log = log
         self._kept = bytearray()
         self._logged = 0
         """How many bytes of the kept text have been logged."""
@@ -79,6 +75,7 @@ class Printed:
             return ""
         if self._lines:
             self._lines.end()
+            self._lines = None  # the cutter refers back to this object
         self._log_until(len(self._kept))
         return self.text
 
@@ -87,6 +84,14 @@ class Printed:
         """What was printed so far."""
         text = bytes(self._kept).decode(errors="replace")
         return f"{text}… {self._more:,} bytes more" if self._more else text
+
+    def on_line(self, level: str, text: str) -> None:
+        """Take each line of output, beyond MAX_PRINTED too."""
+        if self._on_line is not None:
+            self._on_line(level, text)
+
+    def on_kept_line(self, line: str) -> None:
+        """Take each line within MAX_PRINTED, shortened for a log."""
 
     def on_attempt_start(self, attempt: int) -> None:
         """Note that the attempt with that number has got its thread or process."""
@@ -99,7 +104,7 @@ class Printed:
     def _log_until(self, end: int) -> None:
         begin, self._logged = self._logged, end
         for line in bytes(self._kept[begin:end]).decode(errors="replace").splitlines():
-            self._log(line[:MAX_LOGGED])
+            self.on_kept_line(line[:MAX_LOGGED])
 
     def enter(self) -> Token[Printed | None]:
         """Assign what is printed in this context from now on to the step."""

@@ -13,9 +13,12 @@ from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublish
 from zope.interface import provider
 
 from dida.chains.messages import Ended, Failed
+from dida.chains.records import Meta
 from dida.runner.printing import MAX_PRINTED, Printed, Streams
+from dida.worker.server.step_events import StepOutput
 from dida.worker.server.step_log import LINES_A_SECOND, LogOfSteps
 from tests.support.fakes import until
+from tests.support.runs import step_request
 from tests.worker.test_node import ASYNC, PLAIN, Stage, no_pipes
 
 ISOLATED = PLAIN.replace("class {name}:\n", 'class {name}:\n    isolation = "process"\n')
@@ -170,7 +173,7 @@ def test_the_log_is_not_flooded(log: list[str]) -> None:
     clock = Clock()
     clock.advance(1)
     logs = LogOfSteps(clock.seconds)
-    steps = [logs.of(f"r{number}", "Op", 0) for number in range(10)]
+    steps = [StepOutput(step_request(Meta(f"r{number}", "localhost:1")), logs) for number in range(10)]
     for step in steps:
         step.write(b"line\n" * 100)
     assert len(log) == LINES_A_SECOND
@@ -178,4 +181,4 @@ def test_the_log_is_not_flooded(log: list[str]) -> None:
     steps[0].write(b"y" * 5000 + b"\n")
     more, last = log[LINES_A_SECOND:]
     assert more == "800 more lines that operators printed are not in this log"
-    assert last == f"run r0: Op at position 0 printed: {'y' * 1000}"
+    assert last == f"run r0: AnyOperator at position 0 printed: {'y' * 1000}"

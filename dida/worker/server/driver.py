@@ -44,6 +44,7 @@ from dida.worker.server.execution import Operators, WrongWorker
 from dida.worker.server.live import LiveChannel
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.step_events import StepOutput
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
@@ -104,7 +105,7 @@ class StepTask:
 
     def __init__(self, driver: StepDriver, request: Execute) -> None:
         self._driver = driver
-        self._printed = driver.operators.log.of_request(request)
+        self._printed = StepOutput(request, driver.operators.log)
         self._prints_work_log = driver.operators.log.show is not None
         self._machine = StepMachine(driver.state, request, time_of_day(), self._printed.end)
         self._work = self._machine.run()
@@ -122,7 +123,7 @@ class StepTask:
         try:
             effect = self._work.throw(given) if isinstance(given, BaseException) else self._work.send(given)
             while isinstance(effect, Report):
-                driver.report(effect, self._prints_work_log and self._printed.events.has_failed)
+                driver.report(effect, self._prints_work_log and self._printed.has_failed)
                 effect = next(self._work)
             waiting = self.perform(effect)
         except (StopIteration, CancelledError):

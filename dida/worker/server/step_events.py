@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any, Protocol
 
 from dida.chains.messages import Execute
@@ -19,7 +19,7 @@ COMPARED_LINES, COMPARED_WIDTH = 4, 200
 
 
 class WorkLog(Protocol):
-    """Where the events go."""
+    """Where the events and the output go."""
 
     @property
     def is_wanted(self) -> bool:
@@ -28,16 +28,25 @@ class WorkLog(Protocol):
     def emit(self, event: WorkEvent) -> None:
         """Pass an event on. Any thread may call it."""
 
+    def keep_line(self, request: Execute, level: str, text: str) -> None:
+        """Keep a line of a step's output for `dida logs`."""
+
+    def log_line(self, request: Execute, line: str) -> None:
+        """Write a line of a step's output to the worker's own log."""
+
 
 class StepOutput(Printed):
-    """What a step prints, together with its events."""
+    """What one step prints, and its events, which are made only while they are wanted."""
 
-    def __init__(self, log: Callable[[str], None], events: StepEvents) -> None:
-        super().__init__(log, events.on_line)
-        self.events = events
-
-    def on_attempt_start(self, attempt: int) -> None:
-        self.events.on_attempt_start(attempt)
+    def __init__(self, request: Execute, log: WorkLog) -> None:
+        super().__init__()
+        self.has_failed = False
+        """True if the last attempt has failed."""
+        self._request = request
+        self._attempt = 0
+        self._log = log
+        self._started: float | None = None
+        self._recent: deque[str] | None = None
 
     async def logging_outcome(self, attempt: Awaitable[Outcome], is_speculative: bool = False) -> Outcome:
         """Await an attempt, which may never start, and log its end. A speculative one runs again if it fails."""
@@ -52,35 +61,16 @@ class StepOutput(Printed):
         self._end("succeeded")
         return outcome
 
-    def _end(self, kind: Kind, text: str = "", trace: str = "") -> None:
-        if self._lines is not None:
-            self._lines.end()
-        self.events.on_attempt_end(kind, text, trace)
-
-
-class StepEvents:
-    """The events of one step, which are made only while they are wanted. `keep` takes each line's level and text."""
-
-    def __init__(self, request: Execute, log: WorkLog, keep: Callable[[str, str], object]) -> None:
-        self.has_failed = False
-        """True if the last attempt has failed."""
-        self._request = request
-        self._attempt = 0
-        self._log = log
-        self._keep_line = keep
-        self._started: float | None = None
-        self._recent: deque[str] | None = None
-
     def on_attempt_start(self, attempt: int) -> None:
-        """Note that an attempt has got its thread or process."""
         if self._started is None:  # a runner may have declined the same attempt before
             self._started = monotonic()
             self._attempt = attempt
             if self._log.is_wanted:
                 self._emit("started")
 
-    def on_attempt_end(self, kind: Kind, text: str, trace: str) -> None:
-        """Note how an attempt has ended."""
+    def _end(self, kind: Kind, text: str = "", trace: str = "") -> None:
+        if self._lines is not None:
+            self._lines.end()
         self.has_failed = kind == "failed"
         if self._log.is_wanted and (self._started is not None or self.has_failed):
             seconds = None if self._started is None else round(monotonic() - self._started, 6)
@@ -90,9 +80,11 @@ class StepEvents:
                 self._emit(kind, text=text, seconds=seconds, traceback=trace)
         self._started = self._recent = None
 
+    def on_kept_line(self, line: str) -> None:
+        self._log.log_line(self._request, line)
+
     def on_line(self, level: str, text: str) -> None:
-        """Take a line of output."""
-        self._keep_line(level, text)
+        self._log.keep_line(self._request, level, text)
         if self._log.is_wanted:
             recent = self._recent = self._recent or deque(maxlen=RECENT_LINES)
             recent.append(text)

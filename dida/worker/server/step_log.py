@@ -10,11 +10,10 @@ from twisted.logger import Logger
 from dida.chains.messages import Execute
 from dida.chains.work_events import WorkEvent
 from dida.protocols.clock import time_of_day
-from dida.runner.printing import MAX_LOGGED, Printed
+from dida.runner.printing import MAX_LOGGED
 from dida.wire.flows import Turn
 from dida.wire.logs import LogLine
 from dida.worker.server.flow_events import FlowEvents
-from dida.worker.server.step_events import StepEvents, StepOutput
 from dida.worker.server.work_feed import WorkFeed
 
 LINES_A_SECOND = 200
@@ -49,29 +48,18 @@ class LogOfSteps:
         if self.feed is not None and self.feed.is_followed:
             self.feed.add(event)
 
-    def of_request(self, request: Execute) -> StepOutput:
-        """Return a new object for what a request's step prints."""
+    def keep_line(self, request: Execute, level: str, text: str) -> None:
+        """Keep a line of a step's output under its outermost run."""
         run, position = request.place
         root = request.parent.root if request.parent else ""
-        log, keep = self._receivers(run, request.assignment.operator, position, root)
-        return StepOutput(log if self.show is None else lambda line: None, StepEvents(request, self, keep))
+        self.keep(root or run, LogLine(time_of_day(), level, text, run, request.assignment.operator, position))
 
-    def of(self, run: str, operator: str, position: int, root: str = "") -> Printed:
-        """Return a new object for what a step prints. `root` is its outermost run, if that is another one."""
-        return Printed(*self._receivers(run, operator, position, root))
-
-    def _receivers(
-        self, run: str, operator: str, position: int, root: str
-    ) -> tuple[Callable[[str], None], Callable[[str, str], None]]:
-        def keep(level: str, text: str) -> None:
-            self.keep(root or run, LogLine(time_of_day(), level, text, run, operator, position))
-
-        def log(line: str) -> None:
-            if self._has_room():
-                text = "run {run}: {operator} at position {position} printed: {line}"
-                _log.info(text, run=run, operator=operator, position=position, line=line)
-
-        return log, keep
+    def log_line(self, request: Execute, line: str) -> None:
+        """Write a line of a step's output to the worker's log, unless that shows the work log."""
+        if self.show is None and self._has_room():
+            run, position = request.place
+            text = "run {run}: {operator} at position {position} printed: {line}"
+            _log.info(text, run=run, operator=request.assignment.operator, position=position, line=line)
 
     def of_turn(self, turn: Turn, lines: Iterable[Sequence[Any]], members: Mapping[str, Any]) -> None:
         """Log a flow's turn, given the level and text of each line that it has printed, and its reply's members."""

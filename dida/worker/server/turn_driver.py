@@ -26,6 +26,7 @@ from dida.wire.grammar import structure, unstructure
 from dida.wire.messages import Ok, Reply
 from dida.worker.hosts.connection import AttachedTurn
 from dida.worker.server.execution import Operators
+from dida.worker.server.step_events import StepOutput
 from dida.worker.server.versions import Versions
 
 Members = Mapping[str, Any] | None
@@ -147,7 +148,7 @@ class TurnDriver:
 
     async def _attempt(self, effect: Speculate, budget: Budget, attached: AttachedTurn) -> Outcome:
         request = effect.request
-        printed = self.operators.log.of_request(request)
+        printed = StepOutput(request, self.operators.log)
         step = request, self.storage, budget, History(request), printed
         execute = partial(self.operators.execute, *step, buffer=effect.buffer, attached=attached)
         is_in_runner = request.code or self.versions.app is not None
