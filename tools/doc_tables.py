@@ -170,7 +170,7 @@ def member(name: str, hint: Any, default: Any) -> str:
     return f"`{name}:{said(hint)}={value(default)}`"
 
 
-def in_row(kind: type[Request], inherited: Iterable[str]) -> str:
+def arguments_of(kind: type[Request]) -> list[str]:
     """The words (those that are not just strings) and members of a verb."""
     form = form_of(kind)
     hints = get_type_hints(kind, include_extras=True)
@@ -184,9 +184,38 @@ def in_row(kind: type[Request], inherited: Iterable[str]) -> str:
         if hint is not str:
             parts.append(f"`{word.upper()}:{said(hint)}{given}`")
     parts += [
-        member(name, hints[attribute], default) for name, attribute, default in form.members if name not in inherited
+        member(name, hints[attribute], default) for name, attribute, default in form.members if name != "deadline"
     ]
-    return "; ".join(parts)
+    return parts
+
+
+def common_fields(base: type[Request], example: type[Request]) -> list[str]:
+    """The members that `example` inherits from `base`, which is not a verb itself."""
+    hints = get_type_hints(example, include_extras=True)
+    return [
+        member(name, hints[attribute], default)
+        for name, attribute, default in form_of(example).members
+        if attribute in base.__struct_fields__ and name != "deadline"
+    ]
+
+
+UPDATE_FIELDS = common_fields(messages.Update, messages.Write)
+PEER_FIELDS = common_fields(peer_messages.PeerMessage, peer_messages.Heartbeat)
+
+
+def argument_cell(kind: type[Request], table: Iterable[type[Request]]) -> str:
+    """A verb's arguments. It refers to another row for those that it inherits unchanged."""
+    arguments = arguments_of(kind)
+    if issubclass(kind, peer_messages.PeerMessage):
+        return "; ".join(each for each in arguments if each not in PEER_FIELDS)
+    parent = kind.__mro__[1]
+    if parent in table:
+        reference, inherited = f"those of `{form_of(parent).usage.split()[0]}`", arguments_of(parent)
+    else:
+        reference, inherited = "*Update*", UPDATE_FIELDS
+    if set(inherited) <= set(arguments):
+        arguments = [reference, *(each for each in arguments if each not in inherited)]
+    return "; ".join(arguments)
 
 
 def cells(text: str) -> list[str]:
@@ -200,32 +229,24 @@ def row(*texts: str) -> str:
 
 
 def verb_table(name: str, old: Iterable[str]) -> list[str]:
-    """A table of verbs. The replies, the last column, are written by people, and kept."""
-    replies = {found[0]: found[-1].replace("\\|", "|") for found in map(cells, old) if len(found) > 2}
-    inherited = {"deadline"}
-    lines = [row("line", "what it does", "permission", "arguments", "reply"), "| --- " * 5 + "|"]
-    if name == "peers":
-        of_all = peer_messages.PeerMessage.__struct_fields__
-        form = form_of(peer_messages.Heartbeat)
-        hints = get_type_hints(peer_messages.Heartbeat, include_extras=True)
-        common = [(n, attribute, default) for n, attribute, default in form.members if attribute in of_all]
-        parts = "; ".join(member(n, hints[a], default) for n, a, default in common if n != "deadline")
-        common_row = row(
-            "all of the following", "identify the sender", "node", parts, replies.get("all of the following", "")
-        )
-        inherited |= {n for n, _, _ in common}
-    for kind in verbs(name):
-        line = f"`{form_of(kind).usage}`"
-        about = form_of(kind).about.removeprefix("storage nodes: ")
+    """A table of verbs. The last column is written in the page, and kept."""
+    texts = {found[0]: found[-1].replace("\\|", "|") for found in map(cells, old) if len(found) > 2}
+    lines = [row("line", "permission", "arguments", "effect and reply"), "| --- " * 4 + "|"]
+    kinds = verbs(name)
+    for kind in kinds:
         if kind is peer_messages.PEER[0]:
-            lines.append(common_row)
-        lines.append(row(line, about, kind.permission, in_row(kind, inherited), replies.get(line, "")))
+            line = "all of the following"
+            lines.append(row(line, kind.permission, "; ".join(PEER_FIELDS), texts.get(line, "")))
+        line = f"`{form_of(kind).usage}`"
+        lines.append(row(line, kind.permission, argument_cell(kind, kinds), texts.get(line, "")))
     return lines
 
 
 def shape_table(name: str) -> list[str]:
     """Objects (or arrays) that are members of requests and replies."""
     lines = [row("shape", "fields"), "| --- | --- |"]
+    if name == "storage":
+        lines.append(row("*Update*", "; ".join(UPDATE_FIELDS)))
     for kind in SHAPES[name]:
         hints = get_type_hints(kind, include_extras=True)
         if issubclass(kind, msgspec.Struct):
@@ -264,12 +285,12 @@ def option_table(name: str) -> list[str]:
     for kind in kinds:
         found = vars(kind)
         for option, _, default, about, *_ in found.get("optParameters", ()):
-            lines.append(row(f"`--{option} VALUE`", about, "" if default in (None, "") else f"`{default}`"))
+            lines.append(row(f"`--{option}`", about, "" if default in (None, "") else f"`{default}`"))
         for option, _, about in found.get("optFlags", ()):
             lines.append(row(f"`--{option}`", about, "off"))
         for method, value in found.items():
             if method.startswith("opt_") and method not in ("opt_version", "opt_help"):
-                lines.append(row(f"`--{method.removeprefix('opt_').replace('_', '-')} VALUE`", about_of(value), ""))
+                lines.append(row(f"`--{method.removeprefix('opt_').replace('_', '-')}`", about_of(value), ""))
     return lines
 
 
@@ -288,22 +309,39 @@ def help_cell(text: str) -> str:
     return "<br>".join([" ".join(wrapped.split()), *(line.strip() for line in verbatim.strip().splitlines())])
 
 
-def command_rows(group: click.Group, prefix: str = "") -> list[str]:
+def option_cell(name: str, command: click.Command, described: dict[str, str]) -> str:
+    """A command's options. `described` maps each description to the first command with it, to which others refer."""
+    lines = []
+    shared: dict[str, list[str]] = {}
+    for option in command.params:
+        if not isinstance(option, click.Option) or option.hidden or {"--url", "-o"} & {*option.opts}:
+            continue
+        flags, about = option.get_help_record(click.Context(command))
+        description = f"`{flags.removesuffix(' RANGE')}` {about}"
+        first = described.setdefault(description, name)
+        if first == name:
+            lines.append(description)
+        else:
+            shared.setdefault(first, []).append(f"`{option.opts[0]}`")
+    lines += [f"{', '.join(flags)} as for `{first}`" for first, flags in shared.items()]
+    return "<br>".join(lines)
+
+
+def command_rows(group: click.Group, described: dict[str, str], prefix: str = "") -> list[str]:
     """A row for each command of a group and its subgroups."""
     context = click.Context(group)
     lines = []
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None
-        below = command_rows(command, f"{prefix}{name} ") if isinstance(command, click.Group) else []
+        options = option_cell(prefix + name, command, described)
+        below = command_rows(command, described, f"{prefix}{name} ") if isinstance(command, click.Group) else []
         if isinstance(command, click.Group) and not command.invoke_without_command:
             lines += below
             continue
         form = " ".join([prefix + name, *([] if below else command.collect_usage_pieces(context)[1:])])
-        declared = [each for each in command.params if isinstance(each, click.Option)]
-        records = [each.get_help_record(context) for each in declared if not {"--url", "-o"} & {*each.opts}]
-        options = "<br>".join(f"`{flags.removesuffix(' RANGE')}` {about}" for flags, about in filter(None, records))
-        lines += [row(f"`{form}`", help_cell(command.help or ""), options), *below]
+        about = help_cell(command.help or "").replace(f" (verb: {name})", "")
+        lines += [row(f"`{form}`", about, options), *below]
     return lines
 
 
@@ -377,7 +415,11 @@ def with_tables(text: str) -> str:
             "verbs": lambda: verb_table(match[3], old),
             "shapes": lambda: shape_table(match[3]),
             "types": type_table,
-            "commands": lambda: [row("command", "what it does", "options"), "| --- " * 3 + "|", *command_rows(main)],
+            "commands": lambda: [
+                row("command", "what it does", "options"),
+                "| --- " * 3 + "|",
+                *command_rows(main, {}),
+            ],
             "routes": route_table,
             "run_options": run_option_table,
             "names": lambda: ["```{eval-rst}", *directives(match[3]), "```"],
