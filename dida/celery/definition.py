@@ -26,9 +26,10 @@ from dida.errors import InvalidValue, UserError
 from dida.functions.context import Context
 from dida.functions.definition import Definition
 from dida.functions.encoding import Codec
+from dida.functions.hidden_marks import mark_of
 from dida.functions.parameters import Arguments, Parameters
 from dida.functions.signature import Bound, Input, Signature
-from dida.functions.sql_step import MARK, current_step
+from dida.functions.sql_step import current_step
 from dida.runner.policy import MAX_RETRIES
 
 FORM = "celery"
@@ -77,7 +78,7 @@ class TaskDefinition(Definition):
         super().__init__(_function_of(task), {"name": "task", "isolation": isolation, "timeout": inf, **retries})
         self.name = operator_name(task.name)
         self.task = task
-        self.sql = getattr(task.run, MARK, None)
+        self.sql = mark_of(task.run)
         if self.sql is not None:
             prepare_task(task)
 

@@ -17,11 +17,10 @@ from dida.errors import InvalidValue, NonRetryable, UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
-from dida.functions.hidden_marks import refuse_hidden_mark
+from dida.functions.hidden_marks import mark_of, refuse_hidden_mark
 from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
-from dida.functions.sql_step import MARK
 from dida.records import is_class_name, label_problem
 from dida.wire.runs import CallInfo
 
@@ -134,7 +133,7 @@ class Definition:
         if not is_class_name(self.name):
             raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
         self.atomic = bool(self.options.get("atomic"))
-        self.sql: Any = getattr(function, MARK, None)
+        self.sql: Any = mark_of(function)
         """The mark of `@db.transaction` if this is an SQL step, and otherwise None."""
         if self.sql is None and not self.is_flow:
             refuse_hidden_mark(function)

@@ -1,44 +1,110 @@
-"""Finds a `@db.transaction` whose mark a decorator without `functools.wraps` has hidden from the operator."""
+"""Finds a `@db.transaction` whose mark a decorator without `functools.wraps` has hidden from the operator.
+
+Most wrappers hold the function themselves, and are refused when the operator is defined. The others are found when a
+step calls the function, because its name then stands for a task that is no SQL step.
+"""
 
 from __future__ import annotations
 
+import gc
 import inspect
 from collections.abc import Iterator
 from contextlib import suppress
-from types import FunctionType
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
 
+from dida.adapters import ADAPTERS
+from dida.errors import NonRetryable
 from dida.functions.sql_step import MARK
+
+HIDDEN = (
+    "a decorator hides the @db.transaction of {}, so its SQL could commit twice:"
+    " add @functools.wraps to {}, or move that decorator below @db.transaction"
+)
+MAX_CALLABLES = 100
+"""The most objects that are searched for one operator."""
+
+
+def mark_of(function: Any) -> Any:
+    """Return the mark of a function, or of one that it names in `__wrapped__`. It is None if they have none."""
+    return getattr(inspect.unwrap(function, stop=lambda each: hasattr(each, MARK)), MARK, None)
 
 
 def refuse_hidden_mark(function: Any) -> None:
     """Raise TypeError if an unmarked function wraps a marked one, which would then run without a receipt."""
     outer = inspect.unwrap(function)
-    passes_arguments_on = outer.__code__.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
-    for inner in _wrapped_by(outer, set()):
-        # An ordinary local function may well have a helper in its closure.
-        if hasattr(inner, MARK) and (passes_arguments_on or "<" not in inner.__qualname__) and not _is_global(inner):
-            raise TypeError(
-                f"a decorator hides the @db.transaction of {inner.__name__}, so its SQL could commit twice:"
-                f" add @functools.wraps to {outer.__qualname__}, or move that decorator below @db.transaction"
-            )
+    held = _callables_in(outer)
+    for inner in filter(_is_marked, held):
+        bound = _bound_to_name_of(inner)
+        is_helper = any(bound is each for each in (*held, inspect.unwrap(inner)))
+        # An ordinary local function may well have a local helper in its closure.
+        if not is_helper and ("<" not in inner.__qualname__ or _looks_like_wrapper(outer, inner)):
+            raise TypeError(HIDDEN.format(inner.__name__, outer.__code__.co_qualname))
 
 
-def _wrapped_by(function: FunctionType, seen: set[FunctionType]) -> Iterator[FunctionType]:
-    """Yield the functions in a closure, and in theirs. One that is called by its own name is a helper."""
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        value = None
-        with suppress(ValueError):  # the variable has no value yet
-            value = cell.cell_contents
-        if type(value) is FunctionType and value not in seen and value.__name__ != name:
-            seen.add(value)
-            yield value
-            if not hasattr(value, MARK):
-                yield from _wrapped_by(value, seen)
+def refuse_unmarked_task(function: Any) -> None:
+    """Raise NonRetryable if the decorators above a function's `@db.transaction` have made it an ordinary task."""
+    bound = _bound_to_name_of(function)
+    if (definition := getattr(bound, "__dida__", None)) is not None:
+        is_hidden = definition.sql is None
+    else:  # a Django task does not know its definition
+        outer = getattr(bound, "func", None) if _is_task(bound) else None
+        is_hidden = inspect.isfunction(outer) and mark_of(outer) is None
+    if is_hidden:
+        raise NonRetryable(HIDDEN.format(function.__name__, "its wrapper"))
 
 
-def _is_global(function: FunctionType) -> bool:
-    """Return True if its module still has the function, so that no further decorator has taken its place."""
+def _looks_like_wrapper(outer: FunctionType, inner: FunctionType) -> bool:
+    code = outer.__code__
+    has_taken_its_name = outer.__name__ == inner.__name__ != code.co_name
+    return has_taken_its_name or bool(code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS))
+
+
+def _callables_in(function: FunctionType) -> list[Any]:
+    """Return the callables that a function holds, those that they hold, and so on. It runs none of their code."""
+    found: list[Any] = [function]
+    for holder in found:
+        for value in () if _is_marked(holder) else _held_by(holder):
+            if len(found) < MAX_CALLABLES and _may_wrap(value) and not any(value is each for each in found):
+                found.append(value)
+    return found[1:]
+
+
+def _held_by(holder: Any) -> Iterator[Any]:
+    if type(holder) is FunctionType:
+        yield from holder.__defaults__ or ()
+        yield from (holder.__kwdefaults__ or {}).values()
+        for name, cell in zip(holder.__code__.co_freevars, holder.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                value = cell.cell_contents
+                if type(value) is not FunctionType or value.__name__ != name:  # a helper is called by its own name
+                    yield value
+    elif type(holder) is MethodType:
+        yield holder.__self__
+    else:
+        for value in gc.get_referents(holder):  # vars() would evaluate a lazy proxy
+            yield from list(value.values()) if type(value) is dict else [value]
+
+
+def _may_wrap(value: Any) -> bool:
+    """Another task or operator does not count, since a call of it is a direct call."""
+    kind = type(value)
+    if kind is FunctionType:
+        return not hasattr(value, "__dida__")
+    if not callable(value) or issubclass(kind, type | BuiltinFunctionType):
+        return False
+    return not (_is_task(kind) or hasattr(kind, "_get_current_object"))  # @shared_task returns such a proxy
+
+
+def _is_task(value: Any) -> bool:
+    return any(adapter.is_task(value) for adapter in ADAPTERS)
+
+
+def _is_marked(value: Any) -> bool:
+    return type(value) is FunctionType and hasattr(value, MARK)
+
+
+def _bound_to_name_of(function: Any) -> Any:
+    """Return what a function's module has under its name. It is None for a method or a local function."""
     original = inspect.unwrap(function)
-    found = getattr(original, "__globals__", {}).get(function.__name__)
-    return found is function or found is original
+    return getattr(original, "__globals__", {}).get(function.__qualname__)

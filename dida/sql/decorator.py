@@ -8,10 +8,11 @@ from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dida.functions.context import BaseContext, link_of_context
+from dida.functions.hidden_marks import refuse_unmarked_task
 from dida.functions.signature import signature_of
 from dida.functions.sql_step import MARK, SqlStep, current_step, sql_body
 from dida.functions.state import finish
-from dida.functions.warnings import warn
+from dida.functions.warnings import collector, warn
 from dida.sql.receipts import Receipt
 from dida.sql.step import StepTransaction
 
@@ -75,6 +76,8 @@ class TransactionFunction:
             if not step.has_committed:
                 return await self._call_as_step(step, args, kwargs)
             warn(f"{name} was called again after its step's commit, and that call has no receipt: call it once")
+        elif step is None and collector.get() is not None:  # the caller is a step, but no SQL step
+            refuse_unmarked_task(self._function)
         return await self._blocking(partial(self._call_directly, args, kwargs))
 
     async def fence(self, context: BaseContext, rank: str) -> str | None:
