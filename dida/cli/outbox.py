@@ -9,7 +9,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import as_table, emit, warn
-from dida.errors import BadRequest, UnknownVerb
+from dida.errors import BadRequest, Unavailable, UnknownVerb
 from dida.text import escape_controls
 from dida.wire.messages import Request
 from dida.wire.outbox import ChangeOutbox, ListOutboxes
@@ -94,6 +94,9 @@ def outbox(url: str | None, form: str) -> None:
     found = _ask(url, ListOutboxes())
     ids = [escape_controls(row["run"]) for each in found["outboxes"] for row in each.get("rows", ())]
     emit(form, found, lambda page: _lines(found, page), ids, "outboxes")
+    for each in found["outboxes"]:
+        if "unsent" not in each:
+            raise Unavailable(f"the backlog of {each['database']} is unknown: check that database and the workers")
 
 
 @outbox.command()
