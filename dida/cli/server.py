@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import signal
-from contextlib import suppress
+import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 import click
@@ -38,6 +39,7 @@ def server() -> None:
 
 def _serve() -> None:
     require_tls()
+    from dida.foreground.terminal import Terminal
     from dida.security.server_secret import VARIABLE, ServerSecret
     from dida.supervisor.server.names import listed_servers
     from dida.supervisor.server.serving import serve
@@ -47,4 +49,7 @@ def _serve() -> None:
     invitation = cleaned(take_secret("DIDA_JOIN_TOKEN"))
     for name in CLIENT_TOKENS:
         drop_secret(name)
-    serve(Path(FOLDER).absolute(), servers, secret, invitation, CONSOLE)
+    with closing(Terminal(CONSOLE)) as terminal:
+        if None not in (sys.stdout, sys.stderr):
+            terminal.stop_blocking()
+        serve(Path(FOLDER).absolute(), servers, secret, invitation, terminal)

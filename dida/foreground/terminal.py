@@ -1,6 +1,7 @@
 """The output of `dida up` in the foreground: the supervisor's lines, and the work of this machine's workers.
 
 The work can fill a pipe that nobody reads. So from the moment that it is shown, no line waits for its reader.
+`dida server` prints its nodes' logs in the same way.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ STDERR = 2
 
 
 class Terminal:
-    """A `Reporter` and a `WorkDisplay`. Until `show` is called, it passes all lines to `console`."""
+    """A `Reporter` and a `WorkDisplay`. Until `show` or `stop_blocking` is called, it passes all lines to `console`."""
 
     def __init__(self, console: Reporter) -> None:
         self._console = console
@@ -58,10 +59,14 @@ class Terminal:
         self._follower.start({node.id: str(node.address) for node in workers})
 
     def show(self) -> None:
+        self.stop_blocking()
+        self._printer.start()
+
+    def stop_blocking(self) -> None:
+        """From now on, queue the lines that cannot be written at once."""
         output = Output(is_json=False)
         errors = output if os.path.sameopenfile(STDOUT, STDERR) else Output(is_json=False, descriptor=STDERR)
         self._outputs = {STDOUT: output, STDERR: errors}
-        self._printer.start()
 
     def close(self) -> None:
         """Write what is left. A stream that is not read is given up, so that nothing can block the exit."""

@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from dida.security.server_secret import VARIABLE, ServerSecret
+from tools.harness.nodes import until
 
 DIDA = str(Path(sys.executable).with_name("dida"))
 TIMEOUT = 60
@@ -45,18 +47,20 @@ class Servers:
     def launch(self, *numbers, **variables):
         for number in numbers:
             with (self.root / f"{number}.log").open("w") as log:
-                place = self._place(number, **variables)
-                self.processes[number] = subprocess.Popen([DIDA, "server"], stdout=log, **place)
+                self.launch_into(log, number, **variables)
+
+    def launch_into(self, output, number, **variables):
+        self.processes[number] = subprocess.Popen([DIDA, "server"], stdout=output, **self._place(number, **variables))
 
     def start(self, *numbers, **variables):
         self.launch(*numbers, **variables)
         deadline = time.monotonic() + TIMEOUT
         for number, process in self.processes.items():
-            while not self._is_ready(number):
+            while not self.is_ready(number):
                 assert process.poll() is None and time.monotonic() < deadline, self.output(number)
                 time.sleep(0.1)
 
-    def _is_ready(self, number):
+    def is_ready(self, number):
         with suppress(OSError), closing(HTTPConnection(self.host(number), 10_001)) as connection:
             connection.request("GET", "/readyz")
             with connection.getresponse() as response:
@@ -115,6 +119,18 @@ def test_one_server_grows_to_three_and_a_removed_name_needs_an_invitation(server
     assert "DIDA_JOIN_TOKEN" in servers.error_of(3)
     servers.start(3, DIDA_JOIN_TOKEN=servers.run(2, "invite", "--role=server", "-o", "value"))
     assert servers.run(3, "get", "key") == "value"
+
+
+def test_a_server_starts_and_stops_although_nobody_reads_its_output(servers):
+    reading, writing = os.pipe()
+    with open(reading, "rb"), open(writing, "wb") as pipe:
+        while select.select([], [pipe], [], 0)[1]:
+            os.write(writing, bytes(select.PIPE_BUF))
+        servers.count = 1
+        servers.launch_into(pipe, 1)
+        until("the server is ready", lambda: servers.is_ready(1), TIMEOUT / 2)
+        servers.processes[1].terminate()
+        assert servers.processes[1].wait(TIMEOUT) == 0
 
 
 def test_a_cluster_is_recovered_from_a_survivor_and_from_a_backup(servers):
