@@ -117,6 +117,7 @@ class Visit:
         self._host = host
         self._read = 0
         self._token = ""
+        self._token_name = ""
         self._token_seen = 0.0
         self._patience: IDelayedCall | None = gate.clock.callLater(PATIENCE, connection.turn_away)
 
@@ -167,6 +168,7 @@ class Visit:
         if found.is_for_workers:
             tls.cut_when_revoked(self._connection.transport, found.tag)
         self._token, self._token_seen = token, self._gate.clock.seconds()
+        self._token_name = found.name
         self._grant(granted(found.permission))
         return Ok()
 
@@ -174,6 +176,13 @@ class Visit:
     def token(self) -> Token | None:
         """The token that it has shown, while that is valid."""
         return self._gate.find(self._token) if self._token else None
+
+    @property
+    def description(self) -> str:
+        """Who the client is, for the log. A token keeps its name after it is revoked."""
+        if self._token:
+            return f"the token {self._token_name}"
+        return str(self.identity or "a client without a valid certificate or token")
 
     @property
     def _kind(self) -> str:

@@ -396,7 +396,7 @@ class LineServer(Protocol):
             self._await(tag, request, answer, ignored)
         elif answer is not None:
             if self.visit is not None and isinstance(answer, Error) and answer.code == errors.FORBIDDEN:
-                why = f"forbidden for {self.visit.identity or 'a client without a certificate'}"
+                why = f"forbidden for {self.visit.description}"
                 self.factory.refusals.log(cast(Any, self.transport).getPeer(), why, f"refused {verb_of(type(request))}")
             self.factory.count(type(request), answer)
             self._answer(_encoded(grammar.with_ignored(answer, ignored), tag))

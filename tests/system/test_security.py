@@ -171,6 +171,8 @@ def test_a_token_is_as_good_as_a_certificate(protected: Protected) -> None:
         assert connection.ask("write token 1").startswith("ok")
         assert connection.ask("crash") == 'error forbidden "crash needs the permission admin"'
     assert protected.token not in protected.nodes["s1"].output
+    assert "refused crash from 127.0.0.1: forbidden for the token program" in protected.nodes["s1"].output
+    assert "refused auth from 127.0.0.1: forbidden for a client without a valid" in protected.nodes["s1"].output
 
 
 @pytest_twisted.ensureDeferred
