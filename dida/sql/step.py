@@ -27,6 +27,7 @@ from dida.functions.fences import Interrupted, SqlAttempt
 from dida.functions.retry import Unsettled
 from dida.functions.sql_step import SqlStep, after_commit, sql_body
 from dida.functions.warnings import warn
+from dida.sql.erasing import ERASED
 from dida.sql.errors import Failure, is_lock_refusal
 from dida.sql.receipts import Receipt, Row, Taken
 
@@ -113,6 +114,8 @@ class StepTransaction:
         """Return what the function returned, or raise its `dida.Stop`, given the result of `commit`."""
         if text.startswith(PENDING):
             raise NonRetryable(COMMITTED_EARLY)
+        if text == ERASED:
+            raise NonRetryable("its SQL has committed, but the run was deleted with its result: delete it again")
         self._step.has_committed = True
         if self._own is not None and self._own[0] == text:
             value = self._own[1]
@@ -180,7 +183,7 @@ class StepTransaction:
             raise RuntimeError(ROLLED_BACK)
 
     def _check_receipt(self, row: Row) -> None:
-        if row.digest != self._digest:
+        if row.digest != self._digest and row.result != ERASED:
             key = self._step.context.idempotency_key
             raise NonRetryable(f"the step {key} has already committed with another operator or input: start a new run")
         if self._commit_error is not None:

@@ -1,0 +1,41 @@
+"""Removes the results of deleted runs from their receipts. The rows stay, so that their steps never commit again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from dida.sql.schema import RECEIPTS
+
+if TYPE_CHECKING:
+    from dida.sql.database import Connection
+
+ERASED = "erased"
+"""The result in the receipt of a deleted run."""
+BATCH_SIZE = 100
+
+
+def keys_with_results(connection: Connection, runs: Sequence[str]) -> list[str]:
+    """Return the keys of the receipts that still have a result of these runs.
+
+    An index on `run_id` would slow every step down. A key is RUN-POSITION, so the primary key finds a run's rows.
+    """
+    keys: list[str] = []
+    for batch in _batches(runs):
+        bounds = {f"low{number}": f"{run}-0" for number, run in enumerate(batch)}
+        bounds |= {f"high{number}": f"{run}-999999999" for number, run in enumerate(batch)}
+        ranges = " OR ".join(f"step_key BETWEEN :low{number} AND :high{number}" for number in range(len(batch)))
+        sql = f"SELECT step_key FROM {RECEIPTS} WHERE ({ranges}) AND run_id IN :runs AND result <> :erased"
+        keys += (key for (key,) in connection.rows(sql, runs=batch, erased=ERASED, **bounds))
+    return keys
+
+
+def erase_results(connection: Connection, runs: Sequence[str]) -> None:
+    """Erase the results of these runs, and the digests, from which a short input could be guessed."""
+    sql = f"UPDATE {RECEIPTS} SET result = :erased, digest = NULL WHERE step_key IN :keys"
+    for keys in _batches(keys_with_results(connection, runs)):
+        connection.execute(sql, erased=ERASED, keys=keys)
+
+
+def _batches(items: Sequence[str]) -> Iterator[list[str]]:
+    return (list(items[start : start + BATCH_SIZE]) for start in range(0, len(items), BATCH_SIZE))
