@@ -236,5 +236,5 @@ def _refuse_in_flow(task: Any) -> None:
 
 
 def _in_async_step() -> bool:
-    """Under `dida_client` such a step would wait for a system that is busy with that very step."""
+    """Under `dida_client` the task would run on that step's event loop, where Django refuses queries."""
     return asyncio._get_running_loop() is not None and collector.get(None) is not None

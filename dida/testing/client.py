@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from threading import RLock
 from warnings import warn
 
 from msgspec.structs import asdict, replace
 
+from dida.adapters import declared_databases
 from dida.addresses import NodeAddress
 from dida.chains.run_view import RunView, result, still_running
 from dida.client.conversation import Ask, Call, Compute, Conversation
@@ -30,7 +30,7 @@ from dida.testing.app import app_for
 from dida.testing.chains import Operator
 from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.memory import ADDRESS, MemoryStorage
-from dida.testing.outbox import LocalOutbox, has_databases
+from dida.testing.outbox import LocalOutbox
 from dida.wire import grammar
 from dida.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.wire.history import DeleteRuns
@@ -69,7 +69,7 @@ class LocalClient(Client):
 
     def advance(self, seconds: float | timedelta) -> None:
         """Let virtual time pass, so that timers fire and schedules run."""
-        with self.system.lock:
+        with self.system.lock.held():
             self.system.outbox.relay()
             self.system.durable.advance(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
 
@@ -91,7 +91,7 @@ class _Conversation(Conversation):
 
     def new_id(self) -> str:
         """Ids repeat from test to test, unless a database may still have the rows of an earlier one."""
-        return (os.urandom(8).hex() if has_databases() else "") + super().new_id()
+        return (os.urandom(8).hex() if declared_databases() else "") + super().new_id()
 
     def names(self, operators: Sequence[Operator]) -> list[str]:
         self._system.catalog.add(operators)
@@ -120,13 +120,13 @@ class LocalSystem(Driver):
         self._folder = folder
         self.catalog = LocalCatalog(folder)
         self.durable = LocalScheduler(self.catalog, self.storage)
-        self.lock = RLock()
+        self.lock = self.durable.lock
         self.outbox = LocalOutbox(self.lock)
         self.durable.on_idle = self.outbox.relay
 
     def wait(self, run: str) -> None:
         """Skip time until a run has ended, or time cannot end it."""
-        with self.lock:
+        with self.lock.held():
             self.outbox.relay(is_waiting=True)
             self.durable.wait(run)
 
@@ -135,13 +135,13 @@ class LocalSystem(Driver):
         return collector.get(None) is not None
 
     async def pause(self, seconds: float) -> None:
-        with self.lock:
+        with self.lock.held():
             self.storage.node.tick(seconds)
 
     async def ask(self, step: Ask) -> Reply:
         self.outbox.relay(is_waiting=isinstance(step.request, GetResults) and bool(step.request.wait))
         try:
-            with self.lock:
+            with self.lock.held():
                 reply = self._answer(step.request)
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)

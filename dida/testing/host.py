@@ -28,6 +28,7 @@ from dida.runner.attempt import Attempt
 from dida.runner.deferreds import run_on_reactor
 from dida.runner.loops import run_in_this_task
 from dida.runner.policy import Operator
+from dida.testing.lock import step_executor, step_lock
 from dida.testing.memory import MemoryClient
 from dida.testing.post_mortem import step_errors
 from dida.worker.hosts.connection import Connection
@@ -51,7 +52,8 @@ class InTest:
         self.receipt_suffix = ""
         self._operator = operator
         self._client = client
-        self._lock = RLock()
+        # Django runs a nested step on this step's loop, which therefore must not wait for a client call.
+        self._lock = RLock() if operator.hooks.run_in_test else step_lock()
         self._replies: deque[m.Message] = deque()
         self._death: BaseException | None = None
         self._on_reply: Callable[[], None] = self._deliver
@@ -135,6 +137,7 @@ class InTest:
 
     async def _closing_resources(self) -> m.Done:
         """Run the step, and then close the asynchronous resources, which cannot outlive its loop."""
+        asyncio.get_running_loop().set_default_executor(step_executor())
         try:
             return await asyncio.create_task(run_in_this_task(self._attempt, self._operator))
         finally:

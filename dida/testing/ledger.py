@@ -42,6 +42,7 @@ from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
 from dida.testing.chains import START, Operator, operator_for, target_of
 from dida.testing.live import LeaderLive, capturing
+from dida.testing.lock import SystemLock
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
 from dida.testing.worker import LocalWorkers, Surroundings
 from dida.wire.flows import Turn
@@ -151,6 +152,7 @@ class LocalScheduler:
     """Performs the machine's effects one at a time: first commits, then turns, then steps."""
 
     def __init__(self, catalog: LocalCatalog, storage: MemoryStorage) -> None:
+        self.lock = SystemLock()
         self.turns = 0
         self.crashes: Callable[[int], bool] = lambda turn: False
         """Whether scheduler and worker lose their memory before the turn of that number."""
@@ -348,7 +350,7 @@ class LocalScheduler:
         return replay
 
     def _execute(self, run: RunRecord, request: Execute) -> None:
-        with capturing():
+        with capturing(), self.lock.lent():
             driven(LocalWorkers(self._storage, _ForRun(self, self._catalog, run)).execute(request))
 
     def report(self, message: Request) -> None:

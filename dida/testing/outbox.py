@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 
 from dida.functions.sql_step import sql_body
 from dida.functions.warnings import collector
-
-
-def has_databases() -> bool:
-    """Return True if the application uses `dida.sql`, which belongs to a higher layer."""
-    registry = sys.modules.get("dida.sql.registry")
-    return registry is not None and bool(registry.databases())
+from dida.testing.lock import SystemLock
 
 
 class LocalOutbox:
     """The rows that have not been relayed yet, in the order of their inserts. `lock` is that of the system."""
 
-    def __init__(self, lock: AbstractContextManager[object]) -> None:
+    def __init__(self, lock: SystemLock) -> None:
         self._lock = lock
         self._rows: deque[tuple[Callable[[], bool | None], Callable[[], object]]] = deque()
         self._is_relaying = False
@@ -34,7 +27,7 @@ class LocalOutbox:
         is_in_step = collector.get(None) is not None
         if not self._rows or sql_body.get() is not None or (is_in_step and not is_waiting):
             return
-        with self._lock:
+        with self._lock.held():
             if is_waiting or not self._is_relaying:
                 self._drain()
 
