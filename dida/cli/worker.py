@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from dida.errors import UserError, shown
+from dida.errors import UserError
 from dida.records import label_problem
 
 COUNT = click.IntRange(1, 1000)
@@ -49,6 +49,7 @@ def worker(
     from dida.project.locate import locate
     from dida.security.client import TOKEN, require_tls
     from dida.security.variables import secret_from
+    from dida.wire.cluster import parse_host_name
 
     require_tls()
     for label in filter(None, labels):
@@ -58,7 +59,8 @@ def worker(
         raise UserError("DIDA_URL is not set: name the servers, as in DIDA_URL=a,b,c")
     if not (token := secret_from(TOKEN).strip()):
         raise UserError(f"{TOKEN} is not set: give it the worker token from dida secrets or dida token new worker NAME")
-    host = _own_host()
+    if host := os.environ.get("DIDA_HOST", ""):
+        host = parse_host_name(host, "DIDA_HOST")
 
     from dida.foreground.running import run
     from dida.foreground.settings import WorkerSettings
@@ -82,13 +84,3 @@ def _handle_early_signals() -> None:
 
     signal.signal(signal.SIGTERM, end)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM, signal.SIGINT))  # a restart has blocked them
-
-
-def _own_host() -> str:
-    from dida.wire.cluster import is_host_name
-
-    given = os.environ.get("DIDA_HOST", "")
-    host = given.lower().strip("[]")
-    if given and not is_host_name(host):
-        raise UserError(f"invalid DIDA_HOST {shown(given)}: write a host name or an IP address, without a port")
-    return host

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dida.addresses import Address
+from dida.errors import UserError, shown
 from dida.permissions import Permission
 from dida.wire.messages import Request
 from dida.wire.servers import FOUNDING, ListVersion, ServerList
@@ -34,6 +35,14 @@ _Short = Annotated[str, Meta(max_length=400)]
 def is_host_name(name: str) -> bool:
     """Return True for a lower-case host name or an IP address, short enough to be part of a node's id."""
     return _NAME.fullmatch(name) is not None
+
+
+def parse_host_name(text: str, variable: str) -> str:
+    """Return the host name or IP address that an environment variable gives. Raises UserError."""
+    name = text.strip().lower().strip("[]")
+    if not is_host_name(name) or name.count(":") == 1:
+        raise UserError(f"{variable}: invalid name {shown(text)}: write a host name or an IP address, without a port")
+    return name
 
 
 class Ports(Struct, frozen=True):

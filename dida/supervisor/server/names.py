@@ -6,10 +6,10 @@ import os
 import socket
 
 from dida.addresses import is_loopback
-from dida.errors import UserError, shown
+from dida.errors import UserError
 from dida.supervisor.founding import address_of, listening_address, own_name
 from dida.supervisor.layout import is_free
-from dida.wire.cluster import is_host_name
+from dida.wire.cluster import parse_host_name
 from dida.wire.servers import MAX_SERVERS
 
 SERVERS = "DIDA_SERVERS"
@@ -21,7 +21,7 @@ def listed_servers() -> tuple[str, ...]:
     text = os.environ.get(SERVERS, "").strip()
     if not text:
         raise UserError(f"{SERVERS} is not set: list the host names of all servers, as in {SERVERS}=a,b,c")
-    names = tuple(_host_name(each, SERVERS) for each in text.split(","))
+    names = tuple(parse_host_name(each, SERVERS) for each in text.split(","))
     for name in names:
         if names.count(name) > 1:
             raise UserError(f"{SERVERS} lists {name} twice: remove one")
@@ -30,16 +30,9 @@ def listed_servers() -> tuple[str, ...]:
     return names
 
 
-def _host_name(text: str, variable: str) -> str:
-    name = text.strip().lower().strip("[]")
-    if not is_host_name(name) or name.count(":") == 1:
-        raise UserError(f"{variable}: invalid name {shown(text)}: write a host name or an IP address, without a port")
-    return name
-
-
 def find_own_name(servers: tuple[str, ...], joined_as: str = "") -> str | None:
     """Return this machine's name, or None until more of the names resolve. Raises UserError if it is not listed."""
-    given = _host_name(os.environ[HOST], HOST) if os.environ.get(HOST) else None
+    given = parse_host_name(os.environ[HOST], HOST) if os.environ.get(HOST) else None
     name = given or own_name(None, servers)
     if joined_as:
         if name != joined_as and name in servers and (given or not _is_local(address_of(joined_as))):
