@@ -9,6 +9,7 @@ that loses the race raises `Ignore`. One that finds a record gives Celery that o
 from __future__ import annotations
 
 import os
+from bdb import BdbQuit
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -29,11 +30,13 @@ from dida.celery.message import TaskMessage
 from dida.celery.outcome import CANVAS, Outcome
 from dida.celery.sending import Series, sent_once
 from dida.celery.time_limits import TimeLimits
+from dida.chains.texts import is_debugger_exit
 from dida.errors import DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context
 from dida.functions.link import on_task_error
 from dida.functions.retry import Unsettled
+from dida.runner.debugger import reset_debugger
 from dida.wire.results import MAX_WITH_OUTCOME, PutResult
 from dida.wire.runs import SENT_BY
 
@@ -104,7 +107,13 @@ class Ending:
         """Call the task's body, or repeat its recorded outcome. Return or raise once that outcome is decided."""
         self.has_entered = self._is_in_body = True
         try:
-            result = self._repeat() if self.is_inherited else body(*args, **kwargs)
+            try:
+                result = self._repeat() if self.is_inherited else body(*args, **kwargs)
+            except SystemExit as problem:
+                if is_debugger_exit(problem):  # any other exit counts as a lost process
+                    reset_debugger()
+                    raise BdbQuit().with_traceback(problem.__traceback__) from None
+                raise
         except Exception as problem:
             self._is_in_body = False
             _keep_for_debugger(problem)

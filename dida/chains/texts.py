@@ -80,6 +80,14 @@ def _is_caller(frame: FrameType) -> bool:
     return frame.f_globals.get("__package__") in _CALLERS or frame.f_globals.get("__name__") == "contextlib"
 
 
+def is_debugger_exit(problem: BaseException) -> bool:
+    """Return True for the SystemExit with which `breakpoint()` quits since Python 3.14, in place of BdbQuit."""
+    if not isinstance(problem, SystemExit):
+        return False
+    modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(problem.__traceback__)]
+    return modules[-1:] == ["pdb"]
+
+
 def raised(problem: BaseException) -> Raised:
     """Describe an exception, whatever it and its text are like. A group is described by the first one in it."""
     cause, *others = leaves(problem)
@@ -95,5 +103,5 @@ def raised(problem: BaseException) -> Raised:
         ).rstrip()
     except BaseException:  # noqa: BLE001 - likewise
         trace = f"{type(problem).__name__} (without traceback)"
-    kind = bounded(type(cause).__name__, MAX_TEXT)
+    kind = "BdbQuit" if is_debugger_exit(cause) else bounded(type(cause).__name__, MAX_TEXT)
     return Raised(kind, bounded(text, MAX_TEXT), bounded(trace, MAX_TRACE), isinstance(cause, DidaError))

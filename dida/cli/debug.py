@@ -18,8 +18,10 @@ if TYPE_CHECKING:
 
 WARNING = """\
 Records change only in memory, tasks are not sent, and an SQL step rolls back.
-All other calls are real, including mail, HTTP, ctx.once and other database writes.
-They get a fresh idempotency key, so a provider will treat them as new."""
+Everything else is real, including mail, HTTP, files, subprocesses and SQL outside an SQL step.
+ctx.once calls its function again, and keeps the result only in memory.
+Calls with ctx.idempotency_key get a fresh key, so a provider will treat them as new.
+A key built from the task's id, the run's id or ctx.uuid() is the same as in the real run."""
 
 
 @click.command()
@@ -73,13 +75,13 @@ def _confirm() -> None:
 
 def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
     import pdb
-    from bdb import BdbQuit
     from traceback import format_exception
 
+    from dida.chains.texts import raised
     from dida.testing.post_mortem import library_depth, user_traceback
 
     error = ending.error
-    if isinstance(error, BdbQuit):
+    if error is not None and raised(error).kind == "BdbQuit":
         warn(f"{operator} was stopped in the debugger")
         return
     frames = None if error is None else user_traceback(error)

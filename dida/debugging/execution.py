@@ -17,7 +17,7 @@ from dida.chains.worker.effects import StepFailed
 from dida.debugging.failed_step import FailedStep
 from dida.debugging.system import MAX_SHOWN, DebugSystem
 from dida.errors import UserError
-from dida.functions.definition import is_sql_step
+from dida.functions.definition import Definition, is_sql_step
 from dida.functions.large import loaded
 from dida.functions.link import key_suffix
 from dida.project.config import config_around, project_around
@@ -57,7 +57,9 @@ def load_operator(name: str, say: Say) -> Operator:
 
 
 def execute(step: FailedStep, operator: Operator, system: DebugSystem, say: Say) -> Ending:
-    """Execute the step once, without a time limit."""
+    """Execute the step once, without a time limit. Raises UserError."""
+    target = operator.target
+    step.require_whole_input(reads_run_input=not isinstance(target, Definition) or target.signature.has_context)
     request = step.request(system.storage.new_run(), system.catalog.blobs)
     workers = LocalWorkers(system.storage, _Terminal(step, operator, system, say))
 

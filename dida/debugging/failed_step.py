@@ -42,6 +42,16 @@ class FailedStep:
         """The output of the step before it."""
         return str(self.status["steps"][self.position - 1]["output"]) if self.position else ""
 
+    def require_whole_input(self, reads_run_input: bool) -> None:
+        """Raise UserError if the archive has cut a value that the step gets. A later step may not need the run's."""
+        if len(self.status["steps"]) >= self.position:
+            needed = [self.previous_output, self.defaults]
+            if reads_run_input or not self.position:
+                needed.append(self.status["input"])
+            if not (self.status.get("cut") and any(map(_CUT.search, needed))):
+                return
+        raise UserError(f"the history keeps only part of the input of run {self.run}: debug a more recent failure")
+
     def request(self, meta: Meta, blobs: str) -> Execute:
         """Return the request that executes it with that storage and that blob store."""
         status, context = self.status, self.status.get("step_context", {})
@@ -89,10 +99,7 @@ def find_failed_step(client: Client, run: str) -> FailedStep:
     if operator is None:
         raise UserError(f"run {run} has failed after its last step: see dida show {run}")
     step = FailedStep(status, operator, status.get("position", len(status["steps"])))
-    if len(status["steps"]) < step.position or (
-        status.get("cut") and any(map(_CUT.search, (status["input"], step.previous_output, step.defaults)))
-    ):
-        raise UserError(f"the history keeps only part of the input of run {run}: debug a more recent failure")
+    step.require_whole_input(reads_run_input=False)
     return step
 
 

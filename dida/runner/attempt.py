@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from dida.blobs.handle import current_store
 from dida.blobs.references import PREFIX, expanded
+from dida.chains.texts import is_debugger_exit
 from dida.chains.worker.effects import StepFailed
 from dida.errors import NonRetryable, Unavailable
 from dida.functions.call import AsyncFunctionCall, FunctionCall
@@ -39,6 +40,7 @@ from dida.functions.state import finish
 from dida.protocols import tracing
 from dida.protocols.clock import monotonic, sleep
 from dida.runner import messages as m
+from dida.runner.debugger import reset_debugger
 from dida.runner.failures import UnawaitedCalls, failure_of
 from dida.runner.policy import Operator
 from dida.runner.printing import Printed
@@ -314,6 +316,8 @@ class Attempt:
     def _raised(self, operator: Operator, problem: BaseException) -> m.Done:
         if isinstance(problem, Stop):
             return self._done(problem.output, stop=True)
+        if is_debugger_exit(problem):
+            reset_debugger()
         failed = failure_of(problem, operator)
         if self._interruption == "timeout":
             failed.timed_out = True

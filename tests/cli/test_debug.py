@@ -85,7 +85,8 @@ def test_the_failed_sql_call_of_a_flow_needs_consent_and_rolls_back(root, client
     failed = client.submit("checkout").outcome()
     refused = command(root, "debug", failed.id, FIXED="1")
     assert refused.returncode == 2
-    assert "treat them as new" in refused.stderr
+    for warning in ("treat them as new", "subprocesses", "SQL outside", "task's id"):
+        assert warning in refused.stderr
     assert "not sent:" not in refused.stderr
     done = command(root, "debug", failed.id, "--yes", FIXED="1")
     assert done.returncode == 0, done.stderr

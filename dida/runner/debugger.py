@@ -1,0 +1,11 @@
+"""Keeps `breakpoint()` working in a process that has outlived its debugger's exit."""
+
+from __future__ import annotations
+
+import sys
+
+
+def reset_debugger() -> None:
+    """Discard the debugger that pdb would reuse. After its exit, it silently skips every later `breakpoint()`."""
+    if pdb := sys.modules.get("pdb"):
+        pdb.Pdb._last_pdb_instance = None  # there is no public way
