@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from importlib import import_module
@@ -13,6 +14,7 @@ from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
+from dida.addresses import HERE, is_loopback
 from dida.celery.checks import warnings_for
 from dida.celery.client import SCHEME
 from dida.celery.debugging import isolate
@@ -49,6 +51,16 @@ def _find_application(name: str) -> Any:
     raise failures[0]
 
 
+def _remote_servers(backend: str) -> list[str]:
+    """Return the scheme and host of each server in a result backend's URL that is not on this machine."""
+    found = re.findall(r"([\w+]+)://(?:[^/]*@)?+(\[[^]]*]|[\w.-]+)", backend)
+    return [
+        f"{scheme}://{host}"
+        for scheme, host in found
+        if scheme != "file" and host.lower() != HERE and not is_loopback(host.strip("[]"))
+    ]
+
+
 class Project(Integration):
     """Runs the tasks of a Celery application, and sends the signals of its worker."""
 
@@ -68,13 +80,13 @@ class Project(Integration):
         return definition_of_task(task)
 
     def destinations(self) -> list[tuple[str, list[str], str]]:
-        """Return the broker, and the result backend if that is DIDA."""
+        """Return the broker, and the result backend if that is DIDA or on another machine."""
         advice = f'set it to "{SCHEME}", and check the CELERY_ variables of the environment'
         broker = self.app.conf.broker_write_url or []
         backend = str(self.app.conf.result_backend)
         return [
             ("Celery's broker_url", [broker] if isinstance(broker, str) else list(broker), advice),
-            ("Celery's result_backend", [backend] if backend.startswith(SCHEME) else [], advice),
+            ("Celery's result_backend", [backend] if backend.startswith(SCHEME) else _remote_servers(backend), advice),
         ]
 
     def set_up(self) -> list[ModuleType]:

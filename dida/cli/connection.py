@@ -19,7 +19,7 @@ from dida.project.locate import (
     Location,
     locate,
 )
-from dida.project.state import FOLDER, running_pid
+from dida.project.state import FOLDER, RESTART_LOCAL, running_pid
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -69,8 +69,7 @@ def urls_of(given: str | None) -> list[str]:
 def _announce_local(root: Path) -> None:
     """Say that a command uses the local system. If that was killed, the command must not turn to the cluster."""
     if running_pid(root / FOLDER) is None:
-        advice = "start it with dida up --local; dida down then returns this project to its cluster"
-        raise Unavailable(f"the local system of {root} was not stopped, but is not running: {advice}")
+        raise Unavailable(f"the local system of {root} was not stopped, but is not running: {RESTART_LOCAL}")
     warn("using the local system (dida up --local)")
 
 

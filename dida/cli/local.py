@@ -87,7 +87,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     check_blob_store(project, MachineFolder(files.membership))
     member = None
     if project.tls:
-        require_tls()
+        _require_tls(may_be_laptop=machine is None and project.cluster is not None)
     if in_cluster := machine is not None or project.cluster is not None:
         from dida.supervisor.member import Member
 
@@ -131,6 +131,15 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         running.with_script(layout, script, browser, detach)
     with closing(terminal):
         running.supervised(layout, member, browser)
+
+
+def _require_tls(may_be_laptop: bool) -> None:
+    try:
+        require_tls()
+    except UserError as problem:
+        if may_be_laptop:
+            raise UserError(f"{problem}; to develop on this machine, run dida up --local instead") from None
+        raise
 
 
 @click.command()

@@ -13,6 +13,10 @@ from dida.ledger.table import Table
 ROW = "system"
 LOCAL = "local-"
 """The beginning of the name of a system of `dida up --local`."""
+UNCLAIMED = (
+    "dida up --local does not claim the outbox of a database on another machine:"
+    " if that database is your own, run dida outbox adopt --send"
+)
 
 
 def name_of(table: Table) -> str:

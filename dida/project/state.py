@@ -35,6 +35,7 @@ LAST_DATA = StateFolder(Path()).last_data.name
 STOP_ERRORS = StateFolder(Path()).stop_errors.name
 
 RUNNING = "a system is already running here: stop it with dida down"
+RESTART_LOCAL = "start it with dida up --local; dida down then returns this project to its cluster"
 
 
 def running_pid(folder: Path) -> int | None:
@@ -54,6 +55,8 @@ def running_pid(folder: Path) -> int | None:
 
 def no_system_error() -> UserError:
     """Return the error for a command that needs the system of the working directory, which has none."""
+    if StateFolder(Path(FOLDER)).local_system.exists():
+        return UserError(f"no system is running in this directory, whose local system was killed: {RESTART_LOCAL}")
     root = project_root(Path.cwd().parent)
     if root is not None and running_pid(root / FOLDER) is not None:
         return UserError(f"no system is running in this directory, but one is in {root}: run the command there")

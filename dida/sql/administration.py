@@ -5,18 +5,34 @@ from __future__ import annotations
 from functools import partial
 from secrets import token_hex
 
-from dida.ledger.identity import foreign_owner, may_adopt, succeeds
+from dida.addresses import HERE, is_loopback
+from dida.ledger.identity import LOCAL, UNCLAIMED, foreign_owner, may_adopt, succeeds
 from dida.sql.database import Connection, Database
 from dida.sql.errors import Failure
 from dida.sql.schema import IDENTITY_KEY, OUTBOX, OWNER_KEY, RECEIPTS
 from dida.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
 
 _UNSENT = f"FROM {OUTBOX} WHERE sent_at IS NULL"
+_CLIENT_HOST = {"postgresql": "SELECT host(inet_client_addr())", "mysql": "SELECT SUBSTRING_INDEX(USER(), '@', -1)"}
 
 
 def claim(db: Database, system: str) -> str:
-    """Return the outbox's owner. If it has none, `system` becomes the owner, unless that is empty."""
+    """Return the outbox's owner. If it has none, `system` becomes the owner, unless that is empty.
+
+    A local system leaves a database on another machine alone, since that may be production's before its first relay.
+    """
+    if system.startswith(LOCAL):
+        owner = db.run(partial(_value, key=OWNER_KEY))
+        if owner or not _is_on_this_machine(db):
+            return owner
     return _first_value(db, OWNER_KEY, system)
+
+
+def _is_on_this_machine(db: Database) -> bool:
+    host = str(db.location[0] or "")
+    if not host and db.vendor != "sqlite":  # PGHOST or a driver's option may name it, so ask how the server sees us
+        host = db.rows(_CLIENT_HOST[db.vendor])[0][0] or ""
+    return host.lower() in ("", HERE) or host.startswith("/") or is_loopback(host)
 
 
 def token_of(db: Database) -> str:
@@ -69,12 +85,15 @@ def execute(db: Database, system: str, command: Command) -> CommandResult:
         is_adoption = command.action in ("adopt-send", "adopt-discard")
         if owner == system:  # A repeated adoption must not discard this system's own rows.
             return CommandResult(0 if is_adoption else _apply(connection, command))
+        if is_adoption and not owner:
+            connection.insert(RECEIPTS, step_key=OWNER_KEY, result=system)
         if (is_adoption and may_adopt(system, owner)) or (command.action == "resend" and succeeds(system, owner)):
             connection.execute(f"UPDATE {RECEIPTS} SET result = :new WHERE step_key = :key", new=system, key=OWNER_KEY)
             return CommandResult(_apply(connection, command), adopted=True)
         if command.runs and not connection.rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs)):
             return CommandResult()
-        return CommandResult(refusal=foreign_owner(db.name, system, owner)[:MAX_TEXT])
+        refusal = UNCLAIMED if system.startswith(LOCAL) and not owner else foreign_owner(db.name, system, owner)
+        return CommandResult(refusal=refusal[:MAX_TEXT])
 
     return db.run(work)
 

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida import decoding
+from dida.ledger.identity import LOCAL, UNCLAIMED
 from dida.protocols.clock import monotonic, time_of_day
 from dida.sql import administration
 from dida.sql.database import Database
@@ -59,6 +60,8 @@ class Oversight:
             backlog = self._inspect()
         except Exception as error:  # noqa: BLE001 - the status shows it
             backlog, problem = None, self._db.explain(error)
+        if self.system.startswith(LOCAL) and backlog is not None and not backlog.owner:
+            problem = UNCLAIMED
         report = ReportOutbox(
             self._db.name, self._id, backlog, problem[:MAX_TEXT], self._results, self._token, self._location
         )

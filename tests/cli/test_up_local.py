@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida import connect
+from dida.cli.down import down
 from dida.cli.local import up
 from dida.cli.output import CONSOLE
 from dida.client import shared
@@ -17,6 +18,7 @@ from dida.cluster.standing import require_local_urls, require_local_variables
 from dida.errors import Unavailable, UserError
 from dida.project.locate import locate
 from dida.project.state import claim
+from dida.runner.code.integration import LOCAL_NODES
 from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.local_system import kept_apart
 from dida.supervisor.settings import settings
@@ -177,3 +179,42 @@ def test_a_refused_restart_keeps_clients_from_the_cluster(tmp_path, monkeypatch)
     with pytest.raises(UserError, match="elsewhere"), kept_apart(marker.parent, project, layout, CONSOLE):
         pass
     assert marker.exists()
+
+
+def test_down_advises_restarting_a_killed_local_system(project):
+    (project / ".dida/local.json").touch()
+    assert "dida up --local" in str(CliRunner().invoke(down).exception)
+
+
+def test_up_without_the_tls_packages_advises_a_local_system(project, monkeypatch):
+    (project / "dida.toml").write_text('data = "data"\n[cluster]\nservers = ["localhost"]')
+    monkeypatch.setitem(sys.modules, "service_identity", None)
+    with pytest.raises(UserError, match=r"pip install service_identity.*dida up --local"):
+        CliRunner().invoke(up, catch_exceptions=False)
+
+
+@pytest.mark.parametrize(
+    ("backend", "is_refused"),
+    [
+        ("redis://:s3cret@cache.invalid:6379/0", True),
+        ("sentinel://localhost;sentinel://cache.invalid", True),
+        ("db+postgresql://shop:s3cret@db.invalid/shop", True),
+        ("azureblockblob://AccountName=shop;AccountKey=s3cret", True),
+        ("redis://:s3cret@localhost:6379/0", False),
+        ("redis://[::1]:6379", False),
+        ("redis+socket:///run/redis.sock", False),
+        ("file://results", False),
+        ("django-db", False),
+        (None, False),
+    ],
+)
+def test_a_result_backend_on_another_machine_is_refused(monkeypatch, backend, is_refused):
+    celery = pytest.importorskip("celery", reason="make lowest has no Celery")
+    from dida.celery.project import Project
+
+    app = celery.Celery(broker="dida://", backend=backend, set_as_current=False)
+    monkeypatch.setattr("dida.celery.project._find_application", lambda name: app)
+    monkeypatch.setenv(LOCAL_NODES, NODES[0])
+    problem = Project("shop:app", ("", ""), testing=True).local_problem()
+    assert ("result_backend points to" in problem) == is_refused
+    assert "s3cret" not in problem

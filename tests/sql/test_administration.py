@@ -7,7 +7,7 @@ from msgspec import to_builtins
 
 from dida.sql.administration import claim, execute, read_backlog
 from dida.sql.oversight import Oversight
-from dida.sql.schema import OUTBOX
+from dida.sql.schema import OUTBOX, RECEIPTS
 from dida.wire.outbox import Command, CommandResult, Instructions
 
 ROWS = {"early": {"sent_at": 10.0}, "late": {"sent_at": 30.0}, "waiting": {}, "refused": {"error": "no such queue"}}
@@ -54,6 +54,33 @@ def test_a_local_system_cannot_adopt_the_outbox_of_a_real_one(db):
     for action in ("adopt-send", "adopt-discard"):
         assert "never takes it over" in execute(db, "local-1", Command(action)).refusal
     assert (runs(db), claim(db, "local-1")) == (list(ROWS), "live")
+
+
+@pytest.mark.parametrize("host", ["localhost", "/run/postgresql", None])
+def test_a_local_system_claims_an_outbox_on_its_own_machine(db, monkeypatch, host):
+    db.execute(f"DELETE FROM {RECEIPTS}")
+    monkeypatch.setattr(type(db), "location", (host,))
+    assert claim(db, "local-1") == "local-1"
+
+
+def test_a_local_system_takes_an_outbox_on_another_machine_only_on_request(db, monkeypatch):
+    def leader(report):
+        problems.append(report.problem)
+        return {"system": "local-1"}
+
+    problems = []
+    db.execute(f"DELETE FROM {RECEIPTS}")
+    monkeypatch.setattr(type(db), "location", ("db.invalid",))
+    local = Oversight(db, leader, count().__next__)
+    assert not local.check_in()
+    assert "dida outbox adopt" in problems[-1]
+    assert "another machine" in execute(db, "local-1", Command("drop", ("waiting",))).refusal
+    assert (runs(db), claim(db, "")) == (list(ROWS), "")
+    assert execute(db, "local-1", Command("adopt-send")) == CommandResult(2, adopted=True)
+    assert local.check_in()
+    assert problems[-1] == ""
+    db.execute(f"DELETE FROM {RECEIPTS}")
+    assert claim(db, "live") == "live"
 
 
 def test_a_recovered_system_takes_over_by_resending(db):
