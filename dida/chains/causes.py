@@ -6,7 +6,6 @@ messages, line numbers and the directory of the deployment, so it survives most 
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Collection
 from functools import lru_cache
@@ -91,9 +90,15 @@ def _innermost_function(traceback: str, operator: str) -> str:
     innermost = frames[-1]
     name = operator.rpartition(".")[2]
     entry = next((frame for frame in frames if frame.function == name and not frame.package), innermost)
-    shared = posixpath.commonprefix([entry.path, innermost.path])
-    file = innermost.installed_path or innermost.path[shared.rfind("/") + 1 :]
+    file = innermost.installed_path or _below_shared_directory(innermost.path, entry.path)
     return f"{file}:{innermost.function}"
+
+
+def _below_shared_directory(path: str, other: str) -> str:
+    start = 0
+    while (end := path.find("/", start) + 1) and other.startswith(path[:end]):
+        start = end
+    return path[start:]
 
 
 def whole_cause(prefix: str, matching: Collection[str]) -> str:
