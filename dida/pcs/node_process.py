@@ -20,7 +20,7 @@ from dida.errors import DidaError
 from dida.pcs.gateway_link import link_to
 from dida.pcs.kept_table import KeptEntry
 from dida.pcs.messages import NodeEntry
-from dida.pcs.processes import AdoptedProcess, Child, OutputFile, listens, start_time
+from dida.pcs.processes import AdoptedProcess, Child, OutputFile, is_running, listens, start_time
 from dida.wire.messages import DRAIN, Ok, Status
 
 PROBE_INTERVAL = 0.03
@@ -124,7 +124,7 @@ class NodeProcess:
             process = AdoptedProcess(self.reactor, self.entry.pid, self._on_end)
         except OSError:
             process = None
-        if process is None or start_time(self.entry.pid) != kept.start_time:
+        if process is None or not is_running(self.entry.pid, kept.start_time):
             if process is not None:
                 process.release()
             self._on_end("while there was no PCS")

@@ -27,6 +27,7 @@ from zope.interface import implementer
 from dida.addresses import Address
 from dida.file_modes import private
 from dida.pcs.log_folder import KEPT_LOGS
+from dida.protocols.clock import utc_ctime
 from dida.protocols.endpoints import HostnameEndpoint
 
 POLL_INTERVAL = 0.5
@@ -71,6 +72,21 @@ def start_time(pid: int) -> str:
                 return f"{boot} {round(seconds * os.sysconf('SC_CLK_TCK'))}"
     except (psutil.Error, OSError, OverflowError, ValueError):
         return ""
+
+
+def is_running(pid: int, recorded_start: str) -> bool:
+    """Return True if the process with this `start_time`, which an earlier release may have recorded, still runs."""
+    started = start_time(pid)
+    return bool(started) and (recorded_start == started or recorded_start == _start_date(pid))
+
+
+def _start_date(pid: int) -> str | None:
+    """Return the start as `ps -o lstart` prints it in UTC. Up to 0.4.0, it identified a process without /proc."""
+    import psutil
+
+    with suppress(psutil.Error, OSError):
+        return " ".join(utc_ctime(psutil.Process(pid).create_time()).split())
+    return None
 
 
 def _boot_id() -> str:

@@ -68,6 +68,11 @@ def utc() -> datetime:
     return datetime.fromtimestamp(time_of_day(), UTC)
 
 
+def utc_ctime(seconds: float) -> str:
+    """Return a Unix time as C's `ctime` writes it in UTC, such as `Thu Jan  1 00:00:00 1970`."""
+    return datetime.fromtimestamp(seconds, UTC).ctime()
+
+
 def unix_time(moment: str | date) -> float:
     """Return the seconds since 1970 of a date, a time or their ISO text, by default in this machine's time zone.
 

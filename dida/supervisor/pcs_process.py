@@ -24,7 +24,7 @@ from dida.pcs.kept_table import KeptTable
 from dida.pcs.launch import command_line
 from dida.pcs.log_folder import LOCK
 from dida.pcs.messages import NodeEntry
-from dida.pcs.processes import start_time
+from dida.pcs.processes import is_running
 from dida.protocols.clock import monotonic, sleep
 from dida.security.client import Access
 from dida.supervisor.control import Control
@@ -248,9 +248,7 @@ def end_leftovers(logs: Path) -> None:
         left = [each for table in tables for each in table.read() if not _is_copied(each.entry, logs)]
 
         def living() -> list[int]:
-            return [
-                each.entry.pid for each in left if each.start_time and start_time(each.entry.pid) == each.start_time
-            ]
+            return [each.entry.pid for each in left if is_running(each.entry.pid, each.start_time)]
 
         for number in (signal.SIGTERM, signal.SIGCONT, signal.SIGKILL):
             for pid in living():
