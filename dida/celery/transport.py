@@ -9,6 +9,7 @@ from typing import Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
+from celery.utils.log import get_logger
 from kombu.common import Broadcast
 from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
@@ -37,6 +38,7 @@ PIDBOX = ".pidbox"
 """The ending of the exchanges and queues of Celery's remote control."""
 NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and watch them with dida top or the dashboard"
 
+_logger = get_logger("kombu.transport.dida")
 _replies: ContextVar[dict[str, Any]] = ContextVar("replies")
 """Those to the caller's last command, by node. kombu collects them on another connection than it has published on."""
 
@@ -116,10 +118,18 @@ class Channel(virtual.Channel):
         caller = sys._getframe(1).f_back
         if caller is not None and caller.f_code is Queue._create_queue.__code__:
             return declared
-        with connected(self.destination, f"look at the queue {queue}") as client:
-            for each in client.queues():
-                if each.name == queue:
-                    return declared._replace(message_count=each.queued)
+        try:
+            with connected(self.destination, f"look at the queue {queue}") as client:
+                queues = client.queues()
+        except OperationalError as problem:
+            if passive:
+                raise
+            # Only the length needs the system, so a caller that merely declares goes on during an outage.
+            _logger.warning("the length of the queue %s is unknown, and is reported as 0: %s", queue, problem)
+            return declared
+        for each in queues:
+            if each.name == queue:
+                return declared._replace(message_count=each.queued)
         if not passive:
             return declared
         raise ChannelError(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", "404")

@@ -9,12 +9,14 @@ import pytest
 from celery import Celery, signals
 from click.testing import CliRunner
 from kombu import Queue
+from kombu.exceptions import OperationalError
 
 from dida.addresses import Address
 from dida.celery.checks import warnings_for
 from dida.celery.project import Project
 from dida.cli.main import main
 from dida.client.sockets import Connection
+from dida.errors import Unavailable
 from dida.security.client import Access
 from dida.testing import local_client
 from dida.testing.client import LocalClient
@@ -112,6 +114,18 @@ def test_declaring_a_queue_counts_its_tasks_but_sending_does_not(app, monkeypatc
         assert channel.queue_declare(queue="celery", durable=True, auto_delete=False) == ("celery", 1, 0)
         assert Queue("celery")(channel).queue_declare().message_count == 1
         assert channel.queue_declare("unused").message_count == 0
+
+
+def test_only_a_passive_declaration_fails_during_an_outage(app, monkeypatch, caplog):
+    def fail(self):
+        raise Unavailable("no scheduler answers")
+
+    monkeypatch.setattr(LocalClient, "queues", fail)
+    with local_client(), app.connection() as connection:
+        assert connection.default_channel.queue_declare("mail") == ("mail", 0, 0)
+        assert "the length of the queue mail is unknown" in caplog.text
+        with pytest.raises(OperationalError, match="no scheduler answers"):
+            connection.default_channel.queue_declare("mail", passive=True)
 
 
 def test_a_connection_is_reused_although_eventlet_has_removed_poll(monkeypatch):
