@@ -30,6 +30,7 @@ MOVED = {
     "files": "console.data_files errors puppetmaster.files",
     "frontend": "client.operations Operation=ClientOperation",
     "functions.attempt": "runner.attempt",
+    "functions.beginning": "functions.decisions",
     "gossip": "replication.gossip replication.snapshot Replication=ReplicaState Copy=Snapshot",
     "groups": "placement Groups=Shards",
     "guide": "console.guide",

@@ -13,6 +13,7 @@ import msgspec
 from attrs import frozen
 from msgspec import Struct
 
+from dida.blobs.references import MAX_INLINE as MAX_OUTPUT  # noqa: F401 - it was here up to 0.4.0
 from dida.compat import attrs_compatible
 from dida.records import MAX_OPERATORS, Access
 from dida.versions import Version

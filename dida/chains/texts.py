@@ -15,6 +15,7 @@ from attrs import frozen
 from dida.adapters import ADAPTERS
 from dida.errors import DidaError
 from dida.functions.exception_groups import leaves
+from dida.functions.output import NotAnOutput, output_of  # noqa: F401 - they were here up to 0.4.0
 
 RETRY_REQUESTED = "raised dida.Retry to wait"
 """How the reason begins when an attempt has raised `dida.Retry`. Stored waits are recognized by it."""

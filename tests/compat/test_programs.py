@@ -36,7 +36,7 @@ PROGRAMS = {
 each_release = pytest.mark.parametrize("release", PROGRAMS)
 
 
-@each_release
+@pytest.mark.parametrize("release", [*PROGRAMS, "6f8d588"])
 def test_imports(release):
     """Every released module can be imported, with its public names."""
     for line in (HERE / release / "names.txt").read_text().splitlines():
