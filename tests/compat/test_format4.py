@@ -22,14 +22,19 @@ with dida.connect() as d:
 """
 
 
-def run_on_sample(sample, source, program, tmp_path):
-    """Start a system on a sample's data or backups, and return the output of a program."""
+def unpack(sample, source, tmp_path):
+    """Copy a sample's project, with its data or its backups."""
     shutil.copytree(sample / "project", tmp_path, dirs_exist_ok=True)
     with tarfile.open(sample / "data.tar.gz") as packed:
         for member in packed:
             if member.name.startswith(source) or "/" not in member.name:  # the latter are the application's files
                 (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
                 (tmp_path / member.name).write_bytes(packed.extractfile(member).read())
+
+
+def run_on_sample(sample, source, program, tmp_path):
+    """Start a system on a sample's data or backups, and return the output of a program."""
+    unpack(sample, source, tmp_path)
     (tmp_path / "open").touch()
     (tmp_path / "finish.py").write_text(program)
     place = Place(tmp_path)

@@ -25,10 +25,56 @@ charge.apply_async([True], task_id="returned")
 charge.apply_async([False], task_id="raised")
 db.transaction(lambda: db.submit(credit))()
 """
+IMAGE = """
+[app]
+celery = "app5:app"
+
+[queues.mail]
+concurrency = 3
+
+[schedules.yearly]
+cron = "0 0 1 1 *"
+operators = "await_opening"
+"""
+WORKER = """
+import pathlib, sys
+from twisted.internet import reactor
+from dida.foreground.settings import WorkerSettings
+from dida.services.worker import makeService
+
+identity = {"id": "pod", "url": sys.argv[1], "scheduler": sys.argv[2]}
+service = makeService(WorkerSettings(pathlib.Path.cwd(), {}).options({}, identity), reactor)
+reactor.callWhenRunning(service.startService)
+reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+reactor.run()
+"""
+"""The node of `dida worker`. The command itself needs a cluster, which would tie the sample to keys and ports."""
 
 
 def command(*words):
     subprocess.run([sys.executable, "-m", "dida.cli.main", *words], check=True)
+
+
+def run_image():
+    """Leave declarations, an undeclared queue and a flow with a build. A deployment would keep this worker out."""
+    image = shutil.copytree(HERE / "project", Path("image"), ignore=shutil.ignore_patterns("dida.toml"))
+    (image / "dida.toml").write_text(IMAGE)
+    (image / "shop.sqlite").symlink_to(Path("shop.sqlite").absolute())
+    command("drain", "w1")
+    with dida.connect() as d:
+        scheduler = next(node.url for node in d.status() if node.id == "sc1")
+        words = [sys.executable, "-c", WORKER, f"localhost:{free_port()}", scheduler]
+        with subprocess.Popen(words, cwd=image, env=os.environ | {"DIDA_BUILD": "image-1"}) as worker:
+            try:
+                until("the schedule is applied", d.schedules, 120)
+                d.options(key="held", queue="unknown").submit("await_opening")
+                flow = d.options(key="parked").submit("on_image")
+                until("the flow has a build", lambda: flow.status().get("build") == "image-1")
+            finally:
+                worker.terminate()
+        command("restart", "w1")
+        flow.signal("go", "replayed")
+        until("the flow has diverged on w1", lambda: flow.status()["phase"] == "parked")
 
 
 with tempfile.TemporaryDirectory() as folder:
@@ -36,8 +82,13 @@ with tempfile.TemporaryDirectory() as folder:
     subprocess.run([sys.executable, "-c", MIGRATE], check=True)
     command("up", "--detach", "--ports", str(free_port()), "--http", str(free_port()))
     try:
+        run_image()
         command("deploy")
         with dida.connect() as d:
+            d.submit("divide").outcome()
+            d.submit("decline", "now").outcome()
+            d.options(key="later").submit("decline", "later")
+            until("a hook waits for its retry", lambda: d.runs(operator="alert", phase="waiting").runs)
             subprocess.run([sys.executable, "-c", SEND], check=True)
             d.options(key="flow").submit("waiting")
             until("the call waits for its retry", lambda: d.runs(operator="await_opening", phase="waiting").runs)

@@ -1,5 +1,6 @@
 """The code whose runs are in the data of format 5. They cannot finish until the file `open` exists."""
 
+import os
 import time
 from functools import wraps
 from pathlib import Path
@@ -65,3 +66,31 @@ def await_opening() -> str:
 @dida.flow
 async def waiting(flow: dida.Flow) -> str:
     return await flow.call(await_opening)
+
+
+def alert(failure: dida.Failure) -> None:
+    if not Path("open").exists():
+        raise dida.Retry(after=5)
+    Path(f"alert-{failure.message}").write_text(f"{failure.operator} {failure.type_name}")
+
+
+@dida.operator(on_failure=alert)
+def decline(when: str) -> None:
+    if when == "later" and not Path("open").exists():
+        raise dida.Retry(after=5)
+    raise ValueError(when)
+
+
+@dida.operator
+def divide() -> float:
+    return 1 / 0
+
+
+DIVERGES = "DIDA_BUILD" not in os.environ and not Path("open").exists()
+
+
+@dida.flow
+async def on_image(flow: dida.Flow) -> str:
+    if DIVERGES:
+        await flow.call(divide)
+    return await flow.signal("go", str)
