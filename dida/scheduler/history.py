@@ -23,7 +23,7 @@ from dida.scheduling.ended import Ended
 from dida.scheduling.machine import SchedulerMachine
 from dida.wire.history import DELETED, ENDINGS, DeleteRuns, Entry, ListFailures, OperatorTimes
 from dida.wire.messages import Ok, Request
-from dida.wire.runs import GOING_ON, ListRuns, is_outbox_run
+from dida.wire.runs import GOING_ON, ListRuns
 
 MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
@@ -177,10 +177,12 @@ class History:
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
-        # Their rows go first: after a recovery has lost the tombstones, a row that was left could be resent.
-        await self._outboxes.erase([id for id in places if is_outbox_run(id)], request.deadline)
         orphans = request.is_everything and "next" not in page
         calls, complete = await self._archived_calls(list(places), orphans)
+        # Their SQL rows go first: after a recovery has lost the tombstones, an outbox row could be resent.
+        in_ledger = self._ended.descendants(places, orphans and self.archiver is None) if complete else {}
+        ended = [id for id in places | calls | in_ledger if not self._ended.is_open(id)]
+        await self._outboxes.erase(ended, request.deadline)
         uses = await self.archiver.read(self.archiver.archive.blobs, [*places, *calls]) if self.archiver else {}
         if self._machine.election.active:
             self._machine.election.ledger()

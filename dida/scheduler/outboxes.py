@@ -20,6 +20,8 @@ from dida.wire.messages import Ok, Request
 from dida.wire.outbox import ChangeOutbox, Command, CommandResult, Instructions, ReportOutbox
 
 MAX_COMMANDS = 20
+MAX_ERASED = 7000
+"""The most runs in one command, which must fit a line."""
 PICKUP_TIMEOUT = 6.0
 """The seconds within which a relay must take a command."""
 NO_OUTBOX = "no worker has reported an outbox: start one whose application has a database of dida.sql"
@@ -86,9 +88,12 @@ class OutboxControl:
         return Ok((), {"outboxes": changed})
 
     async def erase(self, runs: Sequence[str], seconds: float) -> None:
-        """Delete the rows of these runs from every outbox. Raises DidaError unless they are certainly gone."""
-        if runs and self._election.active:
-            await self._everywhere(Command("erase", tuple(runs)), seconds)
+        """Erase these runs' outbox rows and stored results. Raises DidaError unless they are certainly gone."""
+        if not self._election.active:
+            return
+        ends = self._now() + seconds
+        for start in range(0, len(runs), MAX_ERASED):
+            await self._everywhere(Command("erase", tuple(runs[start : start + MAX_ERASED])), ends - self._now())
 
     async def _on_report(self, report: ReportOutbox) -> Ok:
         ledger = self._election.ledger()

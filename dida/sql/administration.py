@@ -8,6 +8,7 @@ from secrets import token_hex
 from dida.addresses import HERE, is_loopback
 from dida.ledger.identity import LOCAL, UNCLAIMED, foreign_owner, may_adopt, succeeds
 from dida.sql.database import Connection, Database
+from dida.sql.erasing import erase_results, keys_with_results
 from dida.sql.errors import Failure
 from dida.sql.schema import IDENTITY_KEY, OUTBOX, OWNER_KEY, RECEIPTS
 from dida.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
@@ -90,12 +91,18 @@ def execute(db: Database, system: str, command: Command) -> CommandResult:
         if (is_adoption and may_adopt(system, owner)) or (command.action == "resend" and succeeds(system, owner)):
             connection.execute(f"UPDATE {RECEIPTS} SET result = :new WHERE step_key = :key", new=system, key=OWNER_KEY)
             return CommandResult(_apply(connection, command), adopted=True)
-        if command.runs and not connection.rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs)):
+        if command.runs and not _has_rows_for(connection, command):
             return CommandResult()
         refusal = UNCLAIMED if system.startswith(LOCAL) and not owner else foreign_owner(db.name, system, owner)
         return CommandResult(refusal=refusal[:MAX_TEXT])
 
     return db.run(work)
+
+
+def _has_rows_for(connection: Connection, command: Command) -> bool:
+    if connection.rows(f"SELECT 1 FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs)):
+        return True
+    return command.action == "erase" and bool(keys_with_results(connection, command.runs))
 
 
 def _apply(connection: Connection, command: Command) -> int:
@@ -104,6 +111,7 @@ def _apply(connection: Connection, command: Command) -> int:
         case "drop":
             return connection.execute(f"DELETE {_UNSENT} AND run_id IN :ids", ids=list(command.runs))
         case "erase":
+            erase_results(connection, command.runs)
             return connection.execute(f"DELETE FROM {OUTBOX} WHERE run_id IN :ids", ids=list(command.runs))
         case "resend":  # The relay looks for the run of an attempted row in the history, which knows deleted runs.
             changes = "sent_at = NULL, attempts = 1, error = NULL, retry_at = 0"

@@ -21,6 +21,16 @@ import dida
 def echo(text: str) -> str:
     return text
 """
+STEPS = """
+@dida.operator
+@db.transaction
+def store(text: str) -> str:
+    return text
+
+@dida.flow
+async def order(flow, text: str) -> str:
+    return await flow.call(store, text)
+"""
 CONFIG = '[app]\nmodules = ["tasks"]\n'
 
 
@@ -47,6 +57,20 @@ def test_a_row_starts_one_run_although_its_relay_dies_and_sends_it_again(site, d
             until("it is sent again", lambda: len(unsent(db)) == 1)
             assert [each["run"] for each in client.runs()["runs"]] == [run]
             assert ask_leader(client, KeptRuns((run, "gone")))["runs"] == [run]
+
+
+@pytest.mark.long
+def test_deleting_runs_erases_their_results_and_those_of_their_calls(site, db, tmp_path):
+    with System(write(tmp_path, {"tasks.py": site.source + TASKS + STEPS, "dida.toml": CONFIG})) as system:
+        system.worker()
+        with system.connect() as client:
+            relayed(db, client)
+            kept, *deleted = runs = [client.submit(name, "secret") for name in ("store", "store", "order")]
+            assert [run.result().output for run in runs] == ["secret"] * 3
+            assert client.delete_runs(*(run.id for run in deleted)) == 2
+    receipts = db.rows("SELECT run_id, result FROM dida_receipts WHERE run_id IS NOT NULL")
+    assert len(receipts) == 3
+    assert [run for run, result in receipts if "secret" in result] == [kept.id]
 
 
 @pytest.mark.long
