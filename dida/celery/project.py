@@ -95,7 +95,8 @@ class Project(Integration):
         self.app.set_default()
         self.app.loader.init_worker()
         self.app.finalize()
-        configured_outbox(self.app.conf.broker_transport_options)  # registers it for the relay
+        if configured_outbox(self.app.conf.broker_transport_options):  # the call registers it for the relay
+            self.outbox_methods = ("delay", "apply_async", "send_task")
         return [sys.modules[name] for name in sorted(self.app.loader.task_modules) if name in sys.modules]
 
     def with_tasks(self, found: list[object]) -> list[object]:

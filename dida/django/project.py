@@ -79,7 +79,8 @@ class Project(Integration):
                 raise
             # logging.config names only the handler, not the file or the module that it lacks
             raise ImproperlyConfigured(f"LOGGING: {problem}: {type(cause).__name__}: {cause}") from problem
-        _register_outboxes()
+        if _register_outboxes():
+            self.outbox_methods = ("enqueue",)
         return task_modules()
 
     def warnings(self) -> list[str]:
@@ -152,15 +153,17 @@ class Project(Integration):
         return Hooks((*map(Middleware, own), *middleware), on_abort, around_abort=_like_a_step)
 
 
-def _register_outboxes() -> None:
-    """Tell the relay about the databases that the backends in `TASKS` name."""
+def _register_outboxes() -> bool:
+    """Tell the relay about the databases that the backends in `TASKS` name. Return True if there are any."""
+    outboxes = []
     for alias, given in getattr(settings, "TASKS", {}).items():
         if any(str(option).lower() == "outbox" for option in given.get("OPTIONS") or ()):
             from dida.django.backend import Backend  # a project without tasks may lack the Tasks API
 
             kind = import_string(given["BACKEND"])
             if issubclass(kind, Backend):
-                kind(alias, given).configured_outbox()
+                outboxes.append(kind(alias, given).configured_outbox())
+    return any(outboxes)
 
 
 @contextmanager

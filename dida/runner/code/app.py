@@ -371,6 +371,11 @@ class AppCode:
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
         return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]
 
+    @property
+    def outbox_methods(self) -> set[str]:
+        """The names of the frameworks' methods that send a task through an outbox."""
+        return {name for each in self._integrations.values() for name in each.outbox_methods}
+
     def _label_of(self, name: str) -> str:
         target = self._targets[name]
         return (isinstance(target, Definition) and target.label) or self._label_of_module(target)

@@ -30,6 +30,8 @@ class Integration(ABC):
         """Where the framework finds its tasks, for error messages."""
         self.hints: dict[str, str] = {}
         """What to tell somebody who runs a task under a wrong name, by that name."""
+        self.outbox_methods: tuple[str, ...] = ()
+        """The methods that send a task, if `set_up` has found that they go through an outbox."""
         self.lifecycle: Lifecycle | None = None
         """The receiver of the worker's events. At most one adapter has it."""
         _, self._worker_url = worker

@@ -22,6 +22,7 @@ from dida.chains.worker.effects import StepFailed
 from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
 from dida.runner.code.app import AppCode
+from dida.runner.code.commit_hooks import commit_hook_warnings
 from dida.runner.code.loading import BrokenFile, LoadingError, NoOperator, OperatorFolder, load
 from dida.runner.code.mistakes import direct_calls_in, mistakes_in
 from dida.runner.code.names import Names, dotted
@@ -183,6 +184,8 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     if check:
         _check_inputs(code, check, dict(code.files))
     warnings = [] if only else code.warnings()
+    if code.outbox_methods and not only:
+        warnings += commit_hook_warnings(code.path, code.app.path, code.outbox_methods)
     with_flows = {code.files[name] for name in code.files if code.is_flow(name)}
     for root in code.app.path if with_flows else ():
         (folder := OperatorFolder(os.path.join(code.path, root))).scan()
