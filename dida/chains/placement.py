@@ -45,8 +45,12 @@ def start_run(
         raise Unavailable("no worker can execute deployed code: upgrade the workers, or run dida deploy --clear")
     chain, why = _route(runs, operators, workers, code)
     runs.started += 1
+    if client_id:
+        id = computed(client_id, input, operators, application) + runs.ids.suffix
+    else:
+        id = f"r{runs.started}-{runs.incarnation}"
     run = RunRecord(
-        id=computed(client_id, input, operators, application) if client_id else f"r{runs.started}-{runs.incarnation}",
+        id=id,
         input=input,
         chain=chain,
         started=now,

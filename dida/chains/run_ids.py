@@ -54,6 +54,8 @@ class RunIds:
     """The ids that clients gave their runs, and the short ids of runs."""
 
     def __init__(self) -> None:
+        self.suffix = ""
+        """The host of tests adds this to computed ids, so that they differ between tests."""
         self._named: dict[str, RunRecord] = {}
         """By the client's id."""
         self._short: dict[str, RunRecord] = {}
@@ -76,7 +78,7 @@ class RunIds:
         id."""
         run = self._named.get(id)
         if run is None:
-            name = computed(id, input, operators, application)
+            name = computed(id, input, operators, application) + self.suffix
             return name if self.forgotten(name) else None
         if not run.matches(input, operators, application):
             text = f"run {run.id} has that id, with a different input, chain or application: use another id"

@@ -61,6 +61,8 @@ class LedgerEnvironment:
 
     is_local: bool = False
     """True for the system of `dida up --local`."""
+    id_suffix: str = ""
+    """The host of tests adds this to the ids of keyed and scheduled runs, so that they differ between tests."""
 
     def supports(self, format: int) -> bool:
         """Return True if every scheduler and every known worker understands a format, from 5 on."""

@@ -232,6 +232,7 @@ class Ledger:
             if it.id and it.retry and not is_from_outbox:
                 # The key may have had a run before, whose id the storage and others still know.
                 id += computed(f"{self.environment.wall()} {self.jobs.number} ", "", (), "")[-SUFFIX:]
+                id += self.environment.id_suffix
             job = Job(id, it.input, it.operator, client_id=it.id or "", traceparent=it.traceparent, call=it.call)
             job.set_options(it)
             job.keyed = bool(it.id) and it.retry

@@ -114,7 +114,7 @@ class Schedules:
         return schedule.next or NEVER
 
     def _start(self, spec: ChangeSchedule, time: float) -> str:
-        id = computed(f"{spec.name} {time} ", "", (), "")
+        id = computed(f"{spec.name} {time} ", "", (), "") + self._jobs.environment.id_suffix
         if id not in self._jobs.all:
             self._jobs.check_room()
             job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)

@@ -151,11 +151,13 @@ class LocalSystem(Driver):
 
     def _answer(self, request: Request) -> Reply:
         scheduler, machine = self.durable, self.durable.machine
+        self._vary_ids()
         match request:
             case Run():
                 may_wait = request.durable and request.call and request.call.awaits_operator
                 for name in request.operator if machine.known(request) is None and not may_wait else ():
                     self.catalog.target(name)
+                self._vary_ids()  # the operator's file may have declared a database
                 return scheduler.answer(lambda: machine.submit(request))
             case Result():
                 if (run := self._find(request.run)).state == GOING_ON:
@@ -197,6 +199,13 @@ class LocalSystem(Driver):
         if scheduler.ledger.jobs.waiters.keys:
             scheduler.settle()
         return reply
+
+    def _vary_ids(self) -> None:
+        """Once there is a database, whose rows outlast the test, a key or a schedule must not repeat an earlier id."""
+        ids = self.durable.runs.ids
+        if not ids.suffix and declared_databases():
+            ids.suffix = os.urandom(5).hex()
+            self.durable.machine.election.environment.id_suffix = ids.suffix
 
     def _await(self, request: ReadStream | AskFlow) -> Reply:
         """Skip time until there is an item or a reply. If time cannot bring one, say so at once."""

@@ -37,6 +37,23 @@ def test_keyed_and_scheduled_runs_do_not_find_the_receipts_of_another_test(db, p
 
 
 @on_sqlite
+@pytest.mark.parametrize(("has_databases", "distinct"), [(True, 8), (False, 4)])
+def test_run_ids_differ_between_tests_only_if_there_is_a_database(db, monkeypatch, has_databases, distinct):
+    if not has_databases:
+        monkeypatch.setattr("dida.sql.registry.databases", list)
+    ids = set()
+    for _ in range(2):
+        with local_client() as client:
+            client.submit(length, "a")
+            for keyed in (client.options(key="plain"), client.options(key="durable", durable=True)):
+                assert keyed.submit(length, "a").id == keyed.submit(length, "a").id
+            client.set_schedule("hourly", "a", [length], every="1h")
+            client.advance(3601)
+            ids.update(each["run"] for each in client.runs()["runs"])
+    assert len(ids) == distinct
+
+
+@on_sqlite
 @pytest.mark.parametrize(
     "start",
     [
