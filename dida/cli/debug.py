@@ -78,6 +78,7 @@ def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
     from traceback import format_exception
 
     from dida.chains.texts import raised
+    from dida.chains.tracebacks import without_class_note
     from dida.testing.post_mortem import library_depth, user_traceback
 
     error = ending.error
@@ -86,7 +87,7 @@ def _show_failure(operator: str, ending: Ending, post_mortem: bool) -> None:
         return
     frames = None if error is None else user_traceback(error)
     if error is not None and frames is not None:
-        warn("".join(format_exception(type(error), error, frames)).rstrip(), "")
+        warn(without_class_note("".join(format_exception(type(error), error, frames)).rstrip()), "")
     warn(f"{operator} {ending.failure}")
     if post_mortem and frames is None:
         warn("the failure is outside the application's code, so there is no frame to debug")

@@ -24,6 +24,8 @@ class LogReader:
 
     def __init__(self, talk: Conversation, run: str, follow: bool = False) -> None:
         self.ended = False
+        self.traceback = ""
+        """The run's traceback, if it had failed by the last round."""
         self._talk, self._run, self._follow = talk, run, follow
         self._cursors: dict[str, tuple[str, int]] = {}
         """By worker: its incarnation, and the number of lines that were read."""
@@ -59,6 +61,7 @@ class LogReader:
         self._run, self._time = status["run"], self._time or status.get("start", 0.0)
         self._began = status.get("began") or (0.0 if status.get("durable") else status.get("start", 0.0))
         self.ended = not self._follow or status.get("state") != GOING_ON
+        self.traceback = status.get("traceback", "")
         used = {status.get("worker", ""), *(step.get("worker", "") for step in status.get("steps", ()))}
         lines = self._forget_all_but({worker.id for worker in workers}, used)
         for worker in workers:

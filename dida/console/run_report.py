@@ -9,11 +9,11 @@ from typing import Any
 from attrs import frozen
 
 from dida.chains.records import Step, short_id
+from dida.chains.tracebacks import without_class_note, without_traceback
 from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
 from dida.console.style import columns, cut, wrapped
 from dida.console.tables import WIDTH, minute, printable, table, tags_text
-from dida.console.tracebacks import without_traceback
 from dida.records import Access
 
 MAX_KEY = 40
@@ -104,7 +104,7 @@ def run_report(
         lines += _paragraph("published", f"{name} = {json_text(value)}", width)
     if ended:
         lines += _paragraph("output" if state == "done" else "reason", text, width)
-    lines += [INDENT + printable(line) for line in outcome.traceback.splitlines()]
+    lines += [INDENT + printable(line) for line in without_class_note(outcome.traceback).splitlines()]
     if outcome.printed:
         lines += _printed(without_traceback(outcome.printed, outcome.traceback), width)
     for warning in outcome.warnings:

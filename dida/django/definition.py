@@ -16,7 +16,7 @@ from dida.django import api
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.backend import Backend
 from dida.django.registry import given_name, operator_name
-from dida.django.results import local_time, new_result, note_class, update, worker_ids
+from dida.django.results import local_time, new_result, note_class, task_error, update, worker_ids
 from dida.errors import InvalidValue, UserError, shown
 from dida.flows.definition import FlowDefinition
 from dida.functions.context import BaseContext, link_of_context
@@ -204,6 +204,8 @@ def _finished(running: _Running, problem: BaseException | None) -> None:
     if problem is None:
         update(result, status=library.Status.SUCCESSFUL, _return_value=running.value)
     else:
-        update(result, status=library.Status.FAILED, errors=[note_class(library, problem)])
+        update(result, status=library.Status.FAILED, errors=[task_error(library, problem)])
     update(result, finished_at=timezone.now())
     library.signals.task_finished.send_robust(Backend, task_result=result)
+    if problem is not None:
+        note_class(problem)  # after the signal, to keep the note out of Django's log

@@ -13,6 +13,7 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
+from dida.chains.tracebacks import CLASS_NOTE
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.functions.context import EPOCH
@@ -20,9 +21,7 @@ from dida.functions.encoding import codec
 
 UNKNOWN_WORKER = "unknown"
 """In `worker_ids`, for an attempt before the last one."""
-NOTE = "exception class: "
-"""Begins the last line of a task's traceback. A run keeps only the bare name of its exception otherwise."""
-_NOTED = re.compile(rf"\n{NOTE}(\S+)\Z")
+_NOTED = re.compile(rf"\n{CLASS_NOTE}(\S+)\Z")
 
 
 def new_result(task: Any, call: TaskCall, id: str, workers: list[str]) -> Any:
@@ -89,13 +88,21 @@ def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
     return result
 
 
-def note_class(library: api.Library, problem: BaseException) -> Any:
-    """Return the `TaskError` for an exception, and note its class where the run's traceback will keep it."""
-    path = f"{type(problem).__module__}.{type(problem).__qualname__}"
-    error = library.TaskError(exception_class_path=path, traceback="".join(format_exception(problem)))
+def task_error(library: api.Library, problem: BaseException) -> Any:
+    """Return the `TaskError` for an exception."""
+    return library.TaskError(exception_class_path=_class_path(problem), traceback="".join(format_exception(problem)))
+
+
+def note_class(problem: BaseException) -> None:
+    """Note an exception's class where the run's traceback will keep it. A run has only its bare name otherwise."""
+    if isinstance(problem, BaseExceptionGroup):  # the note would come before its members, where nobody reads it
+        return
     with suppress(AttributeError):  # it is a frozen dataclass
-        problem.add_note(NOTE + path)
-    return error
+        problem.add_note(CLASS_NOTE + _class_path(problem))
+
+
+def _class_path(problem: BaseException) -> str:
+    return f"{type(problem).__module__}.{type(problem).__qualname__}"
 
 
 def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
@@ -103,7 +110,7 @@ def _error_in(library: api.Library, run: Mapping[str, Any]) -> Any:
     trace = run.get("traceback", "")
     if noted := _NOTED.search(trace):
         return library.TaskError(exception_class_path=noted[1], traceback=f"{trace[: noted.start()]}\n")
-    if trace.startswith("  + Exception Group Traceback"):  # its notes come before its members
+    if trace.startswith("  + Exception Group Traceback"):
         return library.TaskError(exception_class_path="builtins.ExceptionGroup", traceback=f"{trace}\n")
     return library.TaskError(
         exception_class_path="dida.RunFailed", traceback=f"{trace}\ndida.RunFailed: {run['reason']}\n".lstrip()

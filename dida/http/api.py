@@ -21,6 +21,7 @@ from dida import errors
 from dida.addresses import is_transient
 from dida.blobs.references import value_reference
 from dida.chains.frames import application_frames
+from dida.chains.tracebacks import without_class_note, without_traceback
 from dida.client import figures
 from dida.client.calls import with_options
 from dida.client.conversation import Call
@@ -192,10 +193,14 @@ def start_run(request: Exchange) -> Call[Response]:
 
 def read_run(request: Exchange) -> Call[Response]:
     (run,) = request.words
-    fetch = "return=minimal" not in request.headers.get("prefer", "").lower()
+    fetch = not request.prefers("return=minimal")
     members = dict((yield from request.talk.progress(run, request.query.wait, fetch)))
     if traceback := members.get("traceback"):
-        frames = application_frames(traceback, members.get("operator", ""))
+        if request.prefers("traceback=once"):  # sent by the dashboard
+            members["traceback"] = without_class_note(traceback)
+            if "printed" in members:
+                members["printed"] = without_traceback(members["printed"], traceback)
+        frames = application_frames(members["traceback"], members.get("operator", ""))
         members["application_frames"] = [frame.line for frame in frames]
     return Response(200, members)
 

@@ -70,6 +70,10 @@ class Exchange:
     stored_input: str = ""
     """If the body was large, what stands for its `input`."""
 
+    def prefers(self, preference: str) -> bool:
+        """Return True if the `Prefer` header has a preference, such as `return=minimal`."""
+        return preference in self.headers.get("prefer", "").lower()
+
 
 @frozen
 class Route:

@@ -7,7 +7,9 @@ from functools import partial
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
+from dida.chains.tracebacks import OMITTED, find_copies
 from dida.client import live
 from dida.client.conversation import Call
 from dida.client.logs import LogReader
@@ -81,6 +83,9 @@ def _logs(request: Exchange) -> Call[Response]:
     if request.query.cursor:
         reader.resume(request.query.cursor)
     lines = yield from reader.poll()
+    if request.prefers("traceback=once"):  # sent by the dashboard
+        for copy in reversed(find_copies([line.text for line in lines], reader.traceback)):
+            lines[copy] = [replace(lines[copy.start], text=OMITTED)]
     return Response(200, {"run": run, "lines": lines, "cursor": reader.cursor(), "ended": reader.ended})
 
 

@@ -87,6 +87,12 @@ def test_a_cancelled_plain_run_is_called_cancelled() -> None:
     assert run_report("failed", "cancelled, at A at position 0", outcome)[0] == "run      r1-x  cancelled, 0.0 ms"
 
 
+def test_a_traceback_is_shown_once_and_without_the_note_of_its_class():
+    trace = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\nKeyError: 1\nexception class: a.KeyError'
+    text = "\n".join(run_report("failed", "why", Outcome(traceback=trace, printed=f"{trace}\nbye")))
+    assert [text.count(part) for part in ("KeyError: 1", "exception class", "bye")] == [1, 0, 1]
+
+
 def test_printed_lines_stay_apart():
     def shown(text):
         return run_report("failed", "why", Outcome(printed=text), 80)[3:-1]

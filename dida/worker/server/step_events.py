@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from typing import Any, Protocol
 
 from dida.chains.messages import Execute
+from dida.chains.tracebacks import find_copies, without_class_note
 from dida.chains.work_events import Kind, WorkEvent
 from dida.chains.worker.effects import Outcome, StepFailed, StepLost, StepSuperseded
 from dida.protocols.clock import monotonic, time_of_day
@@ -14,8 +15,6 @@ from dida.runner.printing import Printed
 
 RECENT_LINES = 200
 """The number of lines at the end of the output in which a traceback is looked for."""
-COMPARED_LINES, COMPARED_WIDTH = 4, 200
-"""How much of a traceback, from its innermost frame on, it is recognized by. A long message may have been cut."""
 
 
 class WorkLog(Protocol):
@@ -74,7 +73,7 @@ class StepOutput(Printed):
         self.has_failed = kind == "failed"
         if self._log.is_wanted and (self._started is not None or self.has_failed):
             seconds = None if self._started is None else round(monotonic() - self._started, 6)
-            if self._has_printed(trace):
+            if trace and find_copies(list(self._recent or ()), trace):
                 self._emit(kind, text=text, seconds=seconds, logged_traceback=trace)
             else:
                 self._emit(kind, text=text, seconds=seconds, traceback=trace)
@@ -89,14 +88,6 @@ class StepOutput(Printed):
             recent = self._recent = self._recent or deque(maxlen=RECENT_LINES)
             recent.append(text)
             self._emit("output", level=level, text=text)
-
-    def _has_printed(self, trace: str) -> bool:
-        """Return True if the output has the traceback already, as Celery and Django log it."""
-        _, frame, rest = trace.rpartition('  File "')
-        if not frame:
-            return False
-        output = "\n".join(self._recent or ())
-        return all(line.strip()[:COMPARED_WIDTH] in output for line in (frame + rest).splitlines()[:COMPARED_LINES])
 
     def _emit(self, kind: Kind, **details: Any) -> None:
         request = self._request
@@ -115,7 +106,7 @@ def _describe(problem: Exception) -> tuple[Kind, str, str]:
         case StepFailed() if problem.awaited or problem.retry_after is not None:
             return "postponed", str(problem), ""
         case StepFailed():
-            return "failed", str(problem), problem.trace
+            return "failed", str(problem), without_class_note(problem.trace)
         case StepSuperseded():
             return "interrupted", "another worker has taken it over", ""
         case StepLost():

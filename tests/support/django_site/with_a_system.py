@@ -122,7 +122,9 @@ def test_an_exception(how, kind, end):
 def test_an_exception_of_an_async_task_is_logged_with_its_traceback(d):
     result = finished(tasks.fail_later.enqueue())
     assert result.errors[0].exception_class is tasks.OutOfStockError
-    assert "OutOfStockError: no tea" in d.find(result.id).status()["printed"]
+    printed = d.find(result.id).status()["printed"]
+    assert "OutOfStockError: no tea" in printed
+    assert f"exception class: {result.errors[0].exception_class_path}" not in printed
 
 
 def test_the_options_of_an_operator_beneath_the_task(d):
