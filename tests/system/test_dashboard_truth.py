@@ -21,11 +21,27 @@ pytestmark = [
 ]
 CODE = """
 import asyncio
+import traceback
 import dida
 
 @dida.operator
 def boom() -> None:
     raise ConnectionError("mail server down")
+
+@dida.operator
+def noisy() -> None:
+    red = chr(27) + "[31m"
+    print(red + "ringing" + chr(7))
+    try:
+        raise OSError(red + "no answer" + chr(7))
+    except OSError as problem:
+        traceback.print_exc()
+        problem.add_note("exception class: builtins.OSError")  # as for a task of Django
+        raise
+
+@dida.operator(retries=1, backoff=600)
+def patient() -> None:
+    noisy()
 
 @dida.operator
 def refund() -> None:
@@ -77,6 +93,52 @@ def test_lists_of_failures_begin_with_the_exception(system):
         expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)", exact=True)).to_be_visible(**SLOW)
     reorder = "async (reasons) => reasons.map((await import('/page/format.js')).exceptionFirst)"
     assert page.evaluate(reorder, [reason for reason, _ in REASONS]) == [shown for _, shown in REASONS]
+
+
+def test_retry_now_ends_a_backoff(system):
+    page = system.page
+    run = system.d.options(durable=True).submit("patient")
+    page.goto(f"/runs/{run.id}")
+    log = page.locator("[data-key=Log]")
+    expect(log).to_contain_text("OSError", **SLOW)
+    button(page, "Retry now").click(**SLOW)
+    assert run.outcome(60).state == "failed"
+    expect(log.get_by_text("The traceback is shown above")).to_have_count(2, **SLOW)
+    expect(button(page, "Retry now")).to_have_count(0)
+
+
+@pytest.mark.parametrize("section", ["Log", "Printed"])
+def test_output_and_traceback_are_shown_once_and_legibly(system, section):
+    """What the run has stored is shown only if the log lacks it. The API keeps the original texts."""
+    page = system.page
+    run = system.d.options(durable=True).submit("noisy")
+    run.outcome()
+    if section == "Printed":
+        page.route(f"**/{run.id}/logs", lambda route: route.fulfill(json={"lines": [], "cursor": "", "ended": True}))
+    page.goto(f"/runs/{run.id}")
+    expect(page.locator(f"[data-key={section}]")).to_contain_text("ringing", **SLOW)
+    expect(page.locator("[data-key=Traceback]")).to_be_visible(**SLOW)
+    text = page.locator("main").inner_text()
+    counts = {"ringing": 1, r"ringing\u0007": 1, "most recent call": 1, "exception class": 0, "[31m": 0, "\a": 0}
+    assert {part: text.count(part) for part in counts} == counts
+    original = page.request.get(f"/v1/runs/{run.id}").json()
+    assert "exception class" in original["traceback"] and "most recent call" in original["printed"]
+    page.goto(f"/runs?text={run.id}")
+    expect(page.get_by_role("row", name=run.id)).to_contain_text(r"OSError: no answer\u0007", **SLOW)
+
+
+def test_the_total_is_that_of_the_filters_or_else_a_lower_bound(system):
+    page = system.page
+    runs = [system.d.options(tags={"batch": batch}, delay=200).submit("refund") for batch in "aab"]
+    page.goto(f"/runs?tag=batch=a&state=scheduled&text={runs[0].id}")
+    expect(page.get_by_text("1 of 2 runs", exact=True)).to_be_visible(**SLOW)
+    one = {"state": "done", "operators": ["refund"], "input": "", "queue": "long", "start": 1, "ms": 1}
+    listing = {"runs": [{**one, "run": f"r{number}"} for number in range(10_000)], "cursor": "more"}
+    page.route(re.compile(r"v1/runs\?queue=long"), lambda route: route.fulfill(json=listing))
+    page.goto("/runs?queue=long")
+    expect(page.get_by_text("10,000 of at least 10,000 runs. Narrow the filters")).to_be_visible(**SLOW)
+    for run in runs:
+        run.cancel()
 
 
 def test_a_request_is_called_a_request(system):

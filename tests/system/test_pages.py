@@ -108,8 +108,7 @@ def test_a_traceback_and_an_open_network_are_shown(system: System, page: Page) -
     page.get_by_text("--insecure-network").wait_for()
 
 
-def test_a_task_has_its_arguments_and_one_traceback(page: Page) -> None:
-    """The logged copy has an outer frame more. The traceback of another exception stays."""
+def test_a_task_has_its_arguments_and_marked_frames(page: Page) -> None:
     header = "Traceback (most recent call last):\n"
     frame = '  File "shop.py", line 7, in pay\n    charge()\n'
     run = {
@@ -120,14 +119,33 @@ def test_a_task_has_its_arguments_and_one_traceback(page: Page) -> None:
         "arguments": "(<hidden>)",
         "traceback": f"{header}{frame}KeyError: 1",
         "application_frames": [1],
-        "printed": f'{header}{frame}OSError\n{header}  File "outer.py", line 1, in call\n{frame}KeyError: 1\nbye',
     }
     page.route("**/v1/runs/r0", lambda route: route.fulfill(json=run))
     page.goto("/runs/r0")
     page.get_by_role("heading", name="shop.").wait_for()
     assert page.locator("mark").text_content() == frame
     text = page.locator("main").inner_text()
-    assert [text.count(each) for each in ("(<hidden>)", "KeyError", "OSError", "bye", "s3cret")] == [1, 1, 1, 1, 0]
+    assert [text.count(each) for each in ("(<hidden>)", "KeyError", "s3cret")] == [1, 1, 0]
+
+
+def test_run_again_copies_hidden_arguments_without_showing_them(page: Page) -> None:
+    message = '{"celery_headers":{"argsrepr":"(***,)"},"body":"s3cret"}'
+    run = {"run": "r0", "steps": [], "remaining": ["ReaderOperator"], "input": message, "arguments": "(***)"}
+    page.route("**/v1/runs/r0", lambda route: route.fulfill(json=run))
+    page.goto("/start?like=r0")
+    start = page.get_by_role("button", name="Start run")
+    start.wait_for()
+    assert "s3cret" not in page.locator("main").aria_snapshot()
+    page.get_by_label("same arguments").uncheck()
+    assert "s3cret" not in page.locator("main").aria_snapshot()
+    page.get_by_label("same arguments").check()
+    with page.expect_request("**/v1/runs") as sent:
+        start.click()
+    assert sent.value.post_data_json["input"] == message
+    run |= {"cut": True, "input": "abc… [cut from 9,000 characters]"}
+    page.goto("/start?like=r0")
+    page.get_by_text("Enter the input again").wait_for()
+    assert page.locator("textarea").input_value() == ""
 
 
 def test_the_search_finds_a_run_that_is_not_loaded(system: System, page: Page) -> None:

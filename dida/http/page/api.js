@@ -43,7 +43,7 @@ export async function request(url, options = {}) {
 }
 
 export async function get(url, signal) {
-  const headers = { Prefer: "return=minimal" }; // no page shows a large output
+  const headers = { Prefer: "return=minimal, traceback=once" }; // no page shows a large output, or the logged copies of a traceback
   return (await request(url, { headers, signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT), signal].filter(Boolean)) })).json();
 }
 

@@ -44,7 +44,7 @@ export function inProgress(signal, onCounted) {
       schedules.filter((it) => it.problem).slice(0, SHOWN).map((it) => warning("Schedule ", link("schedules", it.name), ` cannot start runs: ${it.problem}`)),
       schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",
-        h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total, label = phase]) => runsLink({ state: phase }, state(label), ` ${count(total)}`))),
+        h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total, label = phase]) => runsLink({ state: label === "scheduled" ? label : phase }, state(label), ` ${count(total)}`))),
         table(["run", "state", "queue", "call:text code call", "details:text", "age:number"],
           runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(phaseOf(run)), run.queue, callOf(run), cause(run), age(run.start)]), "Nothing is running or waiting.")),
     ];

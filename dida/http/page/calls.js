@@ -4,7 +4,7 @@
 export const operatorsOf = (run) => run.operators ?? [...(run.steps ?? []).map((step) => step.operator), ...(run.remaining ?? [])];
 
 /** Where a run has `arguments`, its input may contain values that the sender has hidden. */
-export const argumentsOf = (run) => run.arguments ?? `(${run.input})`;
+export const argumentsOf = (run) => run.arguments ?? (messageArguments(run.input) || `(${run.input})`);
 export const nameOf = (run) => operatorsOf(run).join(" → ");
 export const callOf = (run) => nameOf(run) + argumentsOf(run);
 

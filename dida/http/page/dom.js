@@ -1,7 +1,8 @@
 // Creating and updating elements. Strings always become text nodes, never markup.
+import { visible } from "./text.js";
 
 const SVG = new Set(["svg", "path", "rect", "title"]);
-const flat = (children) => children.flat(Infinity).filter((child) => child || child === 0);
+const flat = (children) => children.flat(Infinity).filter((child) => child || child === 0).map((child) => (typeof child === "string" ? visible(child) : child));
 
 /** Create an element. Children may be nested arrays; null, undefined, false and "" are left out. */
 export function h(name, properties = {}, ...children) {

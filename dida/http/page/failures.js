@@ -8,7 +8,7 @@ import { canRetry, retryRuns } from "./run-actions.js";
 import { code, note, remember, runLink, runsLink, table, tag } from "./ui.js";
 
 const PERIODS = [["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["all", "any time"]];
-const COLUMNS = ["Cause:text", "Runs:number", "First:number", "Last:number", "Latest example:text", "Actions:actions"];
+const COLUMNS = ["cause:text cause", "runs:number", "first:number", "last:number", "latest example:text", "actions:actions single"];
 
 /** Retry the runs of one cause that were submitted in the last `seconds`, oldest first. */
 async function retryAll(group, seconds, signal) {

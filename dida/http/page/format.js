@@ -1,5 +1,6 @@
 // Numbers, durations and times as text.
 import { now } from "./api.js";
+import { withoutColours } from "./text.js";
 
 export const count = (number) => number.toLocaleString("en");
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
@@ -45,8 +46,8 @@ const REASONS = [ // the same forms as in console/reasons.py
 /** A failure's reason for lists, which cut long texts at the end. */
 export function exceptionFirst(reason = "") {
   const form = REASONS.find(([pattern]) => pattern.test(reason));
-  return form ? reason.replace(...form) : reason;
+  return withoutColours(form ? reason.replace(...form) : reason);
 }
 
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => exceptionFirst(run.reason) || (run.last_error && `retrying: ${run.last_error}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";
+export const cause = (run) => exceptionFirst(run.reason) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

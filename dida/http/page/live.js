@@ -7,7 +7,7 @@ import { h, render } from "./dom.js";
 import { count, exceptionFirst, phaseOf, time, took, shortId } from "./format.js";
 import { OTHER, WINDOW, assignColours, paint } from "./lanes.js";
 import { watch } from "./stream.js";
-import { facts, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
+import { facts, link, nodeName, runLink, runsLink, section, state, table } from "./ui.js";
 import workerTable from "./workers.js";
 
 const FAILURES = 5;
@@ -92,7 +92,7 @@ function lastActive(run) {
 
 const failureTable = (runs) => [
   table(["run", "queue", "call:text code call", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.queue, callOf(run), exceptionFirst(run.reason), time(run.start)]), "None."),
-  runs.length > 0 && h("p", { className: "small" }, runsLink({ state: "failed" }, "All failures")),
+  runs.length > 0 && h("p", { className: "small" }, runsLink({ state: "failed" }, "All failures"), " · ", link("failures", "By cause")),
 ];
 
 function nodeTables(nodes) {

@@ -3,6 +3,7 @@ import { button, needs } from "./actions.js";
 import { tell } from "./api.js";
 import { h, render } from "./dom.js";
 import { watch } from "./stream.js";
+import { withoutColours } from "./text.js";
 import { code, nodeName, note, problem, state, table } from "./ui.js";
 
 const SHORT = { storage: ["view", "records", "reads", "writes", "updateifs"], worker: ["active", "executed", "failed"], scheduler: ["runs", "going_on", "done", "failed"] };
@@ -17,7 +18,7 @@ export default function nodes(main, { signal }) {
   watch((kind, data) => {
     if (kind !== "nodes") return;
     known = data.nodes;
-    render(list, table(["node", "role", "address", "state", "details:text", "actions:actions"], known.map((node) => [
+    render(list, table(["node", "role", "address", "state", "details:text", "actions:actions single"], known.map((node) => [
       [...nodeName(node), node.ephemeral && note(node.hostname)], node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || counters(node),
       button("Look", () => look(node), { "aria-label": `Look at ${node.id}` })]), "No node is known."));
   }, signal);
@@ -47,7 +48,7 @@ export default function nodes(main, { signal }) {
     const pcs = known.filter((each) => each.role === "pcs");
     for (const each of pcs) {
       const reply = await tell(each.url.replace("http://", ""), `output ${JSON.stringify(node.id)} 100`).catch(() => null);
-      if (reply !== null) { output.textContent = JSON.parse(reply.slice(reply.indexOf("{"))).lines.join("\n") || "It has printed nothing."; return; }
+      if (reply !== null) { render(output, JSON.parse(reply.slice(reply.indexOf("{"))).lines.map(withoutColours).join("\n") || "It has printed nothing."); return; }
     }
     output.textContent = pcs.length ? "No PCS has started this node." : "Only a PCS knows the output of nodes, and there is none.";
   }

@@ -21,7 +21,7 @@ export default function operators(main, { query, signal }) {
     const found = catalog.operators.filter((each) => each.operator.toLowerCase().includes(filter.value.toLowerCase()));
     return [
       h("p", { className: "quiet" }, current ? ["Deployment ", code(current), " is current."] : "Workers use their own folders.", ` Figures cover the last ${took(1000 * stats.window)}.`),
-      table(["operator:text", "workers", ...FIGURES, "actions:actions"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No operators found."),
+      table(["operator:text", "workers", ...FIGURES, "actions:actions single"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No operators found."),
       found.length > MAX_ROWS && note(`Showing ${MAX_ROWS} of ${count(found.length)}. Filter by name to see the others.`),
       section("Deployments", h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))), table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
         deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),
@@ -30,8 +30,11 @@ export default function operators(main, { query, signal }) {
   }));
 }
 
+/** A function without annotations is described with `Any` throughout. */
+const withoutAny = (signature = "") => signature.replace(/: Any(?=[,)]| = )| -> Any$/g, "");
+
 function row({ operator, signature, summary, problem, workers }, stats) {
-  return [[runsLink({ operator }, operator), code(signature), summary && note(summary), problem && h("div", { className: "failed" }, problem)], workers.join(", ") || "none", ...figures(stats),
+  return [[runsLink({ operator }, operator), h("wbr"), code(withoutAny(signature)), summary && note(summary), problem && h("div", { className: "failed" }, problem)], workers.join(", ") || "none", ...figures(stats),
     !problem && button("Start", () => navigate(ROOT + path`start?operator=${operator}`), { "aria-label": `Start ${operator}`, ...needs("runner") })];
 }
 

@@ -11,7 +11,9 @@ const MANY = 10;
 const MAX_REPLY = 1000; // characters that are shown
 
 export const canCancel = (run) => run.state === "going on";
-export const canRetry = (run) => run.phase === "parked" || (run.state === "failed" && !run.parent && !run.archived && !run.compensated && !run.retry_problem);
+/** `in_backoff` would miss the waits that a step has asked for, as with Celery's `self.retry()`. */
+const awaitsAttempt = (run) => run.phase === "waiting" && !run.flow && /^attempt \d/.test(run.waiting_for);
+export const canRetry = (run) => run.phase === "parked" || awaitsAttempt(run) || (run.state === "failed" && !run.parent && !run.archived && !run.compensated && !run.retry_problem);
 
 /** Apply a verb to each run. Returns the refusals. */
 async function applyToAll(runs, verb, body) {
@@ -67,7 +69,7 @@ export function toolbar(run) {
   const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
   const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));
   return h("div", { className: "tools", "data-key": "toolbar" },
-    canRetry(run) && action("Retry", "runner", () => retryRuns([run]), { className: "primary" }),
+    canRetry(run) && action(awaitsAttempt(run) ? "Retry now" : "Retry", "runner", () => retryRuns([run]), { className: "primary" }),
     canRetry(run) && suggestsFresh(run.reason) && action("Retry afresh", "runner", fresh),
     canCancel(run) && action("Cancel", "runner", cancel),
     canCancel(run) && run.flow && action(run.signals ? "Other signal…" : "Send signal…", "runner", () => askForSignal(run)),

@@ -3,22 +3,20 @@ import { Refusal, exactly, get, path, request, search } from "./api.js";
 import { h, render } from "./dom.js";
 import { count, plural, time } from "./format.js";
 import { events } from "./stream.js";
-import { withoutTraceback } from "./traceback.js";
-import { code, note, problem, section, table, value } from "./ui.js";
+import { withoutColours } from "./text.js";
+import { block, code, note, problem, section, table, value } from "./ui.js";
 
 const MAX_ROWS = 1000;
 const MAX_TEXT = 4e6; // characters in all rows of one list
 const REDRAW = 100;
 
-/** Control characters and those that reorder text become escapes. Tabs and newlines stay. */
-const visible = (text) => text.replace(/[^\P{Cc}\t\n]|[\u202a-\u202e\u2066-\u2069]/gu, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
-export const asText = (found) => visible(typeof found === "string" ? found : JSON.stringify(found));
+export const asText = (found) => (typeof found === "string" ? found : JSON.stringify(found));
 
 export async function publishedValues(run, signal) {
   if (run.archived) return null;
   try {
     const { values } = exactly(await (await request(path`v1/runs/${run.run}/published`, { signal })).text());
-    const rows = Object.entries(values).map(([name, found]) => [code(visible(name)), value(asText(found))]);
+    const rows = Object.entries(values).map(([name, found]) => [code(name), value(asText(found))]);
     return rows.length > 0 && section("Published", table(["name:text", "value:text"], rows));
   } catch (caught) {
     if (caught.status !== 400) return section("Published", problem(caught)); // 400: the scheduler is too old
@@ -53,6 +51,11 @@ function tail(title, noun, command, draw, tools) {
     }
     list.redraw();
   };
+  list.clear = () => {
+    list.rows.length = dropped = missing = size = 0;
+    list.redraw();
+  };
+  list.isWhole = () => dropped === 0;
   return list;
 }
 
@@ -61,7 +64,7 @@ function noticeText({ kind, missing, superseded }) {
   return `The step runs again. Superseded: ${superseded.map(([first, last]) => (first === last ? count(first) : `${count(first)}–${count(last)}`)).join(", ")}.`;
 }
 
-const row = (key, labels, text, className = "") => h("div", { "data-key": key, className }, h("span", { className: "quiet" }, labels), " ", text);
+const row = (key, labels, text, className = "") => h("div", { "data-key": key, className }, h("span", { className: "quiet" }, labels, " "), text);
 
 /** Merge the consecutive texts of each step, such as a model's tokens, and leave out what is superseded. */
 function joined(items) {
@@ -117,32 +120,53 @@ export function streamView(name, signal) {
   };
 }
 
+/** The output that is stored with a run, for the steps whose lines the workers' log may lack. */
+function printed(run, log) {
+  const isLogged = (step) => log.isWhole()
+    && log.rows.some((line) => line.operator === step.operator && line.position === step.position)
+    && !log.rows.some((line) => line.level === "GAP" && line.worker === step.worker);
+  const finished = (run.steps ?? []).map((step, position) => ({ ...step, position }));
+  const found = [...finished, run].filter((step) => step.printed && !isLogged(step)); // a failed run has the members of its failed step
+  return found.length > 0 && section("Printed", note("This output is stored with the run, so it outlasts the log."), found.map((step) =>
+    h("details", { open: found.length < 3 }, h("summary", {}, `Step ${step.position}: ${step.operator}`), block(withoutColours(step.printed)))));
+}
+
 export function logView(name, signal) {
   const tones = { GAP: "waiting", WARNING: "waiting", ERROR: "failed", CRITICAL: "failed" };
-  let traceback = "";
-  const list = tail("Log", "line", `dida logs ${name}`, (lines) => withoutTraceback(lines, traceback).map((line) => row(line.number,
-    `${time(line.time)} ${visible(line.level)} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])));
-  let [cursor, number, busy, stage] = ["", 0, false, null];
+  const list = tail("Log", "line", `dida logs ${name}`, (lines) => lines.map((line) => row(line.number,
+    `${time(line.time)} ${line.level} ${line.operator}`, h("bdi", {}, line.text), tones[line.level])));
+  const stored = h("div");
+  let [cursor, number, busy, stage, traceback] = ["", 0, false, null, undefined];
+
+  /** The gateway leaves out the copies of the run's traceback, so the log is read again when that changes. Returns true at its end. */
+  async function read(run) {
+    const isStale = run.traceback !== traceback;
+    try {
+      const page = await get(path`v1/runs/${run.run}/logs` + search({ cursor: isStale ? "" : cursor }), signal);
+      if (isStale) list.clear();
+      for (const line of page.lines) list.add({ ...line, text: withoutColours(line.text), number: (number += 1) });
+      cursor = page.cursor;
+      traceback = run.traceback;
+      if (list.trouble) list.redraw();
+      list.trouble = null;
+      return page.ended;
+    } catch (caught) {
+      list.trouble = caught;
+      list.redraw();
+      return false;
+    }
+  }
+
   return {
-    element: list.element,
+    element: h("div", {}, list.element, stored),
     async update(run) {
-      const latest = visible(run.traceback ?? "");
-      if (latest !== traceback) list.redraw();
-      traceback = latest;
       const now = `${run.state} ${run.began} ${run.ms}`;
-      if (busy || run.archived || now === stage) return;
+      if (busy || now === stage) return;
       busy = true;
-      try {
-        const page = await get(path`v1/runs/${run.run}/logs` + search({ cursor }), signal);
-        for (const line of page.lines) list.add({ ...line, text: visible(line.text), number: (number += 1) });
-        [cursor, stage] = [page.cursor, page.ended ? now : null];
-        if (list.trouble) list.redraw();
-        list.trouble = null;
-      } catch (caught) {
-        list.trouble = caught;
-        list.redraw();
-      }
+      const ended = run.archived || (await read(run));
+      stage = ended ? now : null;
       busy = false;
+      render(stored, printed(run, list));
     },
   };
 }

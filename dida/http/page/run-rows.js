@@ -4,11 +4,17 @@ import { argumentsOf, callOf, nameOf } from "./calls.js";
 import { h, render } from "./dom.js";
 import { age, cause, phaseOf, time, took } from "./format.js";
 import { canCancel, canRetry } from "./run-actions.js";
+import { visible } from "./text.js";
 import { runLink, runPath, state } from "./ui.js";
 
 const LINE = 20; // pixels, as in style.css
 const CHARACTER = 8; // the width of one in a call
 const MIN_ARGUMENTS = 12; // characters that fit after the longest name
+
+function duration(run) {
+  if (run.state !== "going on") return took(run.ms);
+  return phaseOf(run) === "scheduled" ? "–" : age(run.start);
+}
 
 export const selectable = (run) => may("runner") && (canCancel(run) || canRetry(run));
 
@@ -69,9 +75,9 @@ export function runRows(shown, chosen, choose) {
       Object.assign(box, { checked: chosen.has(run.run), disabled: !selectable(run), ariaLabel: `Choose ${run.run}` });
       link.href = runPath(run.run);
       name.firstChild.data = nameOf(run);
-      args.firstChild.data = argumentsOf(run);
-      call.title = callOf(run);
-      const values = [run.queue ?? "", cause(run), run.state === "going on" ? age(run.start) : took(run.ms), time(run.start)];
+      args.firstChild.data = visible(argumentsOf(run));
+      call.title = visible(callOf(run));
+      const values = [run.queue ?? "", visible(cause(run)), duration(run), time(run.start)];
       texts.forEach((each, at) => { each.title = each.firstChild.data = values[at]; });
     };
     return { made, show };

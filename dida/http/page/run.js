@@ -10,9 +10,10 @@ import { logView, publishedValues, streamView } from "./run-live.js";
 import runRecords from "./run-records.js";
 import sentRuns from "./run-sent.js";
 import steps from "./steps.js";
-import { tracebackView, withoutTraceback } from "./traceback.js";
+import { withoutColours } from "./text.js";
+import { tracebackView } from "./traceback.js";
 import flowTree from "./tree.js";
-import { block, code, facts, link, runLink, runsLink, section, state, value } from "./ui.js";
+import { code, facts, link, runLink, runsLink, section, state, value } from "./ui.js";
 
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
@@ -27,7 +28,7 @@ export default function runPage(main, { name, query, signal }) {
     const stage = `${run.state} ${run.steps?.length} ${run.rounds}`;
     if (records.stage !== stage) records = { stage, draw: await runRecords(run, signal) };
     const [published, calls] = run.flow ? await Promise.all([publishedValues(run, signal), tree(run)]) : [];
-    render(details, records.draw(), printed(run), commands(run));
+    render(details, records.draw(), commands(run));
     return [toolbar(run), explanation(run), summary(run), tracebackView(run), published, steps(run), calls, await sent(run)];
   }), ...views.map((view) => view.element), details);
 }
@@ -39,17 +40,23 @@ function setTitle(main, run) {
   document.title = [...(run.durable ? [name, run.run] : [run.run, name]), "DIDA"].join(" · ");
 }
 
+/** Set the exception in a reason in bold. */
+function emphasized(reason) {
+  const found = reason.match(/^(.*?\braised )(.+)$/s);
+  return found ? [found[1], h("strong", {}, found[2])] : reason;
+}
+
 function explanation(run) {
   const message = (key, tone, ...content) => h("div", { className: `message ${tone}`, "data-key": key }, content);
   return [
-    run.reason && message("reason", "", h("pre", { role: "alert", tabIndex: 0 }, run.reason),
+    run.reason && message("reason", "", h("pre", { role: "alert", tabIndex: 0 }, emphasized(withoutColours(run.reason))),
       run.phase === "parked" && h("p", {}, "The flow is parked. Fix or roll back its code, then retry it."),
       run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
       run.retry_problem && !run.archived && h("p", {}, "It cannot be retried, because ", h("bdi", {}, run.retry_problem), "."),
       run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
     run.archived && message("archived", "warning", h("p", {}, "This run is archived, so it is too old to retry.", run.cut && " Long values are cut.")),
     run.warnings && message("warnings", "warning", run.warnings.map((text) => h("p", {}, "Warning: ", h("bdi", {}, text)))),
-    run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, run.last_error))),
+    run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, emphasized(withoutColours(run.last_error))))),
     run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, awaited(run))), signalForms(run)),
   ];
 }
@@ -78,13 +85,6 @@ function summary(run) {
   }), facts("facts long", { ...given, output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
 }
 
-function printed(run) {
-  const rows = (run.printed ?? "").split("\n").map((text) => ({ text }));
-  const ofFailure = withoutTraceback(rows, run.traceback).map((row) => row.text).join("\n");
-  const found = [...(run.steps ?? []).map((step, at) => [`${at} ${step.operator}`, step.printed]), [run.operator, ofFailure]].filter(([, text]) => text);
-  return found.length > 0 && section("Printed", found.map(([name, text]) => h("details", { open: found.length < 3 }, h("summary", {}, name), block(text))));
-}
-
 function commands(run) {
   const verbs = run.state === "failed" ? ["show", "debug"] : ["show"];
   return section("Command line", verbs.map((verb) => command(`dida ${verb} ${run.run}`)));
@@ -92,5 +92,5 @@ function commands(run) {
 
 function command(text) {
   const copy = performing(() => navigator.clipboard.writeText(text).then(() => "Copied."));
-  return h("p", {}, h("code", {}, text), " ", navigator.clipboard && button("Copy", copy));
+  return h("p", { className: "command" }, h("code", {}, text), " ", navigator.clipboard && button("Copy", copy));
 }

@@ -2,7 +2,7 @@
 import { action, button } from "./actions.js";
 import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
-import { count, phaseOf } from "./format.js";
+import { count, phaseOf, plural } from "./format.js";
 import { polled } from "./poll.js";
 import { canCancel, canRetry, cancelSelection, retryRuns } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
@@ -13,7 +13,7 @@ import { problem, remember } from "./ui.js";
 const KEPT = 10000;
 const MANY = 50; // an event with this many new runs delays the redraw
 const CALM = 3000; // milliseconds without a gap in the stream after which the list is loaded again
-const PHASES = ["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"];
+const PHASES = ["scheduled", "queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"];
 const duration = (run) => (run.state === "going on" ? 1000 * (now() - run.start) : run.ms);
 const SORTS = {
   "": (a, b) => b.start - a.start,
@@ -25,7 +25,7 @@ const SORTS = {
 function filterForm(query, oninput) {
   const text = (name) => h("input", { name, size: 10, type: "search", value: query.get(name) });
   const choice = (name, ...values) => h("select", { name }, values.map(([value, label = value]) => h("option", { value, selected: value === query.get(name) }, label)));
-  return h("form", { onsubmit: (event) => event.preventDefault(), oninput }, Object.entries({
+  return h("form", { className: "filters", onsubmit: (event) => event.preventDefault(), oninput }, Object.entries({
     "Search by id, name or text": h("input", { name: "text", size: 38, type: "search", placeholder: "run id, task id or name", value: query.get("text") }),
     State: choice("state", ["", "all"], ["going on", "in progress"], ...PHASES.map((phase) => [phase])),
     Operator: text("operator"),
@@ -57,7 +57,7 @@ function matcher({ state, operator, queue, application, text, since, tag, key, c
 
 /** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
 async function* pages({ state, operator, queue, application, since, tag, key, cause, sent_by, text }, find, signal) {
-  const filter = { [state === "going on" ? "state" : "phase"]: state, queue, application, key, cause, sent_by, tag: tagsIn(tag), since: since && now() - since };
+  const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, sent_by, tag: tagsIn(tag), since: since && now() - since };
   if (text.trim() && !key) yield* find(text.trim(), filter, signal);
   if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
   yield* listRuns(filter, KEPT, signal);
@@ -67,12 +67,17 @@ export default function runs(main, { query, signal }) {
   const [known, chosen, shown] = [new Map(), new Set(), []];
   let [renewal, reloading, loading, following] = [null, null, null, false];
   const find = runSearch();
+  let extent = "loading"; // then "whole", or "partial" if the server has more runs for these filters
   let held = 0; // runs that have arrived while the list must not move
   const filter = filterForm(query, ({ target }) => {
     remember(settings());
     chosen.clear(); // never act on runs that the filter hides
+    if (target.name !== "sort") {
+      loading?.abort();
+      extent = "loading";
+      loadIn(250, arrange);
+    }
     arrange();
-    if (target.name !== "sort") loadIn(250, arrange);
   });
   const settings = () => Object.fromEntries(new FormData(filter));
   const total = h("p", { className: "quiet", role: "status" });
@@ -109,8 +114,17 @@ export default function runs(main, { query, signal }) {
     for (const run of known.values()) if (matches(run)) shown.push(run);
     shown.sort(SORTS[settings().sort]);
     rows.fit();
-    render(total, `${count(shown.length)} of ${count(known.size)} runs`);
+    render(total, totalText());
     draw();
+  }
+
+  /** Matches the runs that the server lists in full, and among which this page looks for a text or a part of a name. */
+  const scope = () => matcher({ ...settings(), text: "", operator: "" });
+
+  function totalText() {
+    const searched = plural([...known.values()].filter(scope()).length, "run");
+    const advice = extent === "partial" ? ". Narrow the filters to see older ones." : "";
+    return `${count(shown.length)} of ${extent === "whole" ? "" : "at least "}${searched}${advice}`;
   }
 
   /** Show what has changed; new runs only if the list may move. */
@@ -129,7 +143,9 @@ export default function runs(main, { query, signal }) {
     held += added;
     if (known.size > 1.2 * KEPT) {
       const matches = matcher(settings());
-      for (const run of [...known.values()].sort((a, b) => matches(b) - matches(a) || b.start - a.start).slice(KEPT)) known.delete(run.run);
+      const surplus = [...known.values()].sort((a, b) => matches(b) - matches(a) || b.start - a.start).slice(KEPT);
+      for (const run of surplus) known.delete(run.run);
+      if (surplus.some(scope())) extent = "partial";
     }
     return added;
   }
@@ -141,14 +157,18 @@ export default function runs(main, { query, signal }) {
       loading = new AbortController();
       const [ending, asOf, wanted] = [AbortSignal.any([signal, loading.signal]), performance.now(), settings()];
       let warning = "";
+      let hasMore = false;
       try {
         for await (const page of pages(wanted, find, ending)) {
           warning ||= page.warning;
+          hasMore = Boolean(page.cursor);
           learn(page.runs.map((run) => ({ ...run, key: wanted.key })), asOf); // a gateway with roles stores keys under the caller's name
           show();
         }
         const matches = matcher(wanted); // a run that is no longer listed has moved on during a gap in the stream
         for (const run of known.values()) if (run.asOf < asOf && matches(run)) known.delete(run.run);
+        if (extent !== "partial") extent = hasMore ? "partial" : "whole";
+        render(total, totalText());
         show();
         behind.hidden = true;
         render(error, warning && h("p", { className: "message warning" }, `Warning: ${warning}`));

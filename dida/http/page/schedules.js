@@ -1,6 +1,7 @@
 // Schedules: when each runs next, and how its last run went.
 import { roleHint } from "./actions.js";
 import { get } from "./api.js";
+import { callOf } from "./calls.js";
 import { h } from "./dom.js";
 import { count, relative, time, took } from "./format.js";
 import { pauseButton } from "./pause.js";
@@ -18,7 +19,7 @@ export default function schedules(main, { signal }) {
 function row(it) {
   const next = it.next.map((text) => Date.parse(text) / 1000);
   return [
-    [runsLink({ application: it.name }, it.name), note(it.operators.join(" → "), " ", code(it.input))],
+    [runsLink({ application: it.name }, it.name), note(code(callOf(it)))],
     it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
     [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
     next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",

@@ -1,9 +1,21 @@
 // Starting a run. `?operator=NAME` preselects an operator, and `?like=RUN` copies an earlier run.
 import { needs, performing, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
+import { messageArguments } from "./calls.js";
 import { h, render } from "./dom.js";
 import { inputField } from "./schema-form.js";
-import { code, navigate, note, remember, runPath } from "./ui.js";
+import { block, code, navigate, note, remember, runPath } from "./ui.js";
+
+const CUT = /… \[cut from [\d,]+ characters\]$/; // as in chains/archived.py
+
+/** What the form takes from an earlier run: the `text` to edit, and a task's `args` as its sender wants them shown. */
+function copyOf(run) {
+  if (!run) return { text: "" };
+  if (run.cut && CUT.test(run.input)) return { text: "", isLost: true };
+  const args = run.arguments ?? messageArguments(run.input);
+  const mayHideValues = args && run.input.includes("celery_headers");
+  return { text: mayHideValues ? "" : run.input, args };
+}
 
 export default async function start(main, { query, signal }) {
   const [{ operators }, { queues }, like] = await Promise.all([get("v1/operators", signal), get("v1/queues", signal).catch(() => ({ queues: [] })),
@@ -11,9 +23,12 @@ export default async function start(main, { query, signal }) {
   const [first, ...rest] = like ? [...like.steps.map((step) => step.operator), ...(like.remaining ?? [])] : [query.get("operator")];
   const options = (empty, names, chosen) => [h("option", { value: "" }, empty), names.map((name) => h("option", { selected: name === chosen }, name))];
 
-  const operator = h("select", { required: true, onchange: () => { remember({ operator: operator.value }); rebuild(); } },
+  const operator = h("select", { required: true, onchange: () => { remember({ operator: operator.value }); same.checked = false; rebuild(); } },
     options("Choose…", operators.filter((each) => !each.problem && (!each.built_in || each.operator === first)).map((each) => each.operator), first));
   const raw = h("input", { type: "checkbox", checked: Boolean(like), onchange: () => rebuild() });
+  const copy = copyOf(like);
+  const same = h("input", { type: "checkbox", checked: Boolean(copy.args), onchange: () => rebuild() });
+  const rawChoice = h("label", { className: "inline" }, raw, "Edit as raw text");
   const [about, place] = [h("div"), h("div")];
   const chain = h("input", { value: rest.join(" "), placeholder: "names, separated by spaces" });
   const queue = h("select", {}, options("none", queues.map((each) => each.name), like?.queue));
@@ -30,21 +45,24 @@ export default async function start(main, { query, signal }) {
     if (typed.operator !== operator.value) typed = { operator: operator.value, ...inputField(schema?.input, { required }) };
     input = raw.checked ? inputField({}, { text }) : typed;
     render(about, code(signature), note(summary));
-    place.replaceChildren(input.element);
+    place.replaceChildren(same.checked ? block(copy.args) : input.element);
+    rawChoice.hidden = same.checked;
   }
 
   async function submit() {
     const { run, warning } = await post("v1/runs", {
-      input: input.read(), operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
+      input: same.checked ? like.input : input.read(), operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
       durable: durable.checked, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
     });
     navigate(runPath(run));
     return warning;
   }
 
-  rebuild(like?.input ?? "");
+  rebuild(copy.text);
   main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
-    h("label", {}, "Operator", operator), about, place, h("label", { className: "inline" }, raw, "Edit as raw text"),
+    h("label", {}, "Operator", operator), about,
+    copy.isLost && h("p", { className: "message warning" }, "The archive has only the beginning of that run's input. Enter the input again."),
+    copy.args && h("label", { className: "inline" }, same, "Use the same arguments"), place, rawChoice,
     h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },
       Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay }).map((each) => h("label", {}, each)),
       h("label", { className: "inline" }, durable, "Durable (implied by a queue, a delay or a flow)"))),

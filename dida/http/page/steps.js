@@ -5,6 +5,8 @@ import { count, phaseOf, time, took } from "./format.js";
 import { stalled } from "./stream.js";
 import { note, section, state, table, timeline, value } from "./ui.js";
 
+const COLUMNS = ["#", "operator", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"];
+
 export default function steps(run) {
   const all = (run.steps ?? []).map((step) => ({ ...step, phase: "done" }));
   const end = (step) => step.start + step.ms / 1000;
@@ -15,7 +17,7 @@ export default function steps(run) {
     const start = all.length ? end(all.at(-1)) : run.start;
     all.push({ operator: run.operator, worker: run.worker, start, ms: Math.max(0, run.ms - 1000 * (start - run.start)), phase: phaseOf(run) });
   } else if (next) {
-    all.push({ operator: next, worker: run.worker, phase: phaseOf(run) });
+    all.push({ operator: next, worker: run.worker, attempt: run.attempt, phase: phaseOf(run) });
   }
   const running = all.find((step) => step.phase === (run.stage === "waiting" ? "waiting" : "running"));
   const stall = running && !run.flow && stalled(running.worker, run.waiting_for);
@@ -26,9 +28,10 @@ export default function steps(run) {
   const timed = all.filter((step) => step.start);
   const axis = [Math.min(run.start, ...timed.map((step) => step.start)), Math.max(...timed.map(end))];
   const bar = (step, before) => timeline(axis, { ...step, queued: before?.start ? end(before) : axis[0], end: end(step) }, `started at ${time(step.start)}, ${took(step.ms)}`);
-  return section("Steps", table(["#", "operator", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"],
-    all.map((step, at) => [at, step.operator, [state(step.phase), step.stall && note(step.stall), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
-      step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(step.output)]), "No steps are recorded."));
+  const rows = all.map((step, at) => [at, step.operator, [state(step.phase), step.stall && note(step.stall), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
+    step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(step.output)]);
+  const used = (cells) => cells.filter((_, at) => at === 0 || rows.some((row) => [row[at]].flat().some(Boolean)));
+  return section("Steps", table(used(COLUMNS), rows.map(used), "No steps are recorded."));
 }
 
 function progress({ done, total }) {
