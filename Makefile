@@ -25,7 +25,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 # A fault scenario is a target with a description after two number signs.
 DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
-.PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
+.PHONY: help demo test test-all test-rest test-ci unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
 MAKEFLAGS += --no-print-directory
 
@@ -34,8 +34,9 @@ say = @printf '%-10s %s\n'
 compile = @$(BIN)/python -m compileall -q dida
 install = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps
 JOBS ?= auto
-# Without cached bytecode, every worker would compile every test file on every run.
-pytest = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n $(JOBS) $(if $(STRICT),--fail-on-skip)
+# Without cached bytecode, every process would compile the tests, and in some environments the libraries too.
+unexport PYTHONDONTWRITEBYTECODE
+pytest = $(BIN)/pytest -n $(JOBS) $(if $(STRICT),--fail-on-skip)
 
 help:
 	@echo "Try it"
@@ -70,6 +71,10 @@ test-rest: $(READY)
 
 test-all: check
 	@$(pytest) -m "not long" $(TESTS)
+
+# In a single run the tests are collected once, a file's system starts once, and quick tests fill the end.
+test-ci: $(READY)
+	@$(pytest) -m "smoke or not long" $(TESTS)
 
 unit: $(READY)
 	@$(pytest) -m "not long and not system" $(TESTS)
@@ -291,7 +296,7 @@ parity-%: $(READY)
 	@$(BIN)/uv venv -q --clear --python $(BIN)/python build/$@
 	@$(BIN)/uv pip install -q --python build/$@ -e '.[otel]' 'celery[redis]$(if $(filter newest,$*),,==$*.*)' \
 	    opentelemetry-instrumentation-celery 'sentry-sdk>=3' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
-	@PYTHONDONTWRITEBYTECODE= build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py
+	@build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py
 
 # The schemas take 100 MB, so they stay out of the development environment. An unknown kind only causes a warning.
 manifests: $(READY)

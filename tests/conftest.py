@@ -78,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
             item.add_marker("system")
         if item.get_closest_marker("smoke"):
             item.add_marker("long")
-    slow = {item.path for item in items if item.get_closest_marker("system")}
+    slow = {item.path for item in items if item.get_closest_marker("system") or item.get_closest_marker("smoke")}
     items.sort(key=lambda item: item.path not in slow)
 
 
