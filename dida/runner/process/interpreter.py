@@ -14,6 +14,10 @@ def python_command(python: str, module: str, title: str = "", function: str = "m
 
     The working directory is not on its `sys.path`, so that no file there passes for the deployed one.
     The `title` shows in `ps`, but not in `sys.argv`, which users' code may parse.
+    Garbage collection is off during the import, which saves a tenth of its time.
     """
-    code = f"import sys; sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); it.{function}()"
+    code = (
+        f"import gc, sys; gc.disable(); sys.path.append(sys.argv.pop(1)); import {module} as it; sys.path.pop(); "
+        f"gc.freeze(); gc.enable(); it.{function}()"
+    )
     return [python or sys.executable, "-P", "-c", f"{code}  # {title}" if title else code, _PARENT]
