@@ -25,6 +25,13 @@ def test_a_forked_node_is_a_child_with_its_own_command_line(start_node, port):
     assert node.process.returncode == -signal.SIGKILL
 
 
+def test_proc_shows_the_environment_of_a_forked_node(start_node, port, monkeypatch):
+    monkeypatch.setenv("COLOR", "green")
+    node = start_node("dida-worker", "--id", "w1", port=port)
+    assert is_forked(node.pid)
+    assert b"COLOR=green" in Path(f"/proc/{node.pid}/environ").read_bytes().split(b"\0")
+
+
 def test_other_interpreter_settings_get_a_fresh_process(start_node, port, monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "7")
     assert not is_forked(start_node("dida-worker", "--id", "w1", port=port).pid)

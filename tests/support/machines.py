@@ -18,8 +18,8 @@ MARK = "DIDA_TEST_MACHINE"
 
 
 class Machine:
-    def __init__(self, folder, name="localhost", prefix=("env",)):
-        """Any `prefix` keeps commands from being forked from a template, whose environment /proc would show."""
+    def __init__(self, folder, name="localhost", prefix=()):
+        """Any `prefix` keeps commands from being forked from a template."""
         self.name, self.prefix = name, list(prefix)
         self.root = Path(folder)
         self.folder, self.home = self.root / "project", self.root / "home"

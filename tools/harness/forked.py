@@ -28,6 +28,7 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from threading import Lock
+from types import ModuleType
 from typing import Any, NoReturn
 
 PROGRAMS = {
@@ -37,17 +38,32 @@ PROGRAMS = {
     "stub": ["-m", "tests.support.stub_node"],
     "rolling": ["-m", "tools.rolling"],
 }
-PARENTS = {"up", "play", "puppetmaster", "dida-pcs", "tools.rolling"}
+PARENTS = {"up", "play", "recover", "puppetmaster", "dida-pcs", "tools.rolling"}
 """A program with one of these words starts nodes itself, and gets a template of its own."""
 ROLES = "storage", "worker", "scheduler", "pcs", "http", "puppetmaster"
-PRELOADED = ("twisted.scripts.twistd", "twisted.internet.default", *(f"dida.services.{role}" for role in ROLES))
+COMMANDS = "main", "local", "existing_project", "cluster", "deploy", "down", "nodes", "records", "runs", "tokens"
+PRELOADED = (
+    "encodings.idna",
+    "psutil",
+    "wcwidth",
+    "twisted.scripts.twistd",
+    "twisted.internet.default",
+    "twisted.trial.itrial",  # twistd's plugin cache refers to it
+    *(f"dida.services.{role}" for role in ROLES),
+    *(f"dida.cli.{module}" for module in COMMANDS),
+    "dida.client.sync",
+    "dida.disk.shrinking",
+    "dida.foreground.terminal",
+    "dida.supervisor.running",
+)
 SETTINGS = "PYTHON", "LD_", "LC_", "LANG", "TZ"
 """Prefixes of the environment variables that an interpreter reads when it starts."""
 UNSUPPORTED = "shell", "executable", "preexec_fn", "pass_fds", "uid", "gid", "gids"
 """Arguments of `Popen` that need a fresh process."""
 PR_SET_CHILD_SUBREAPER = 36
 TIMEOUT = 60.0
-COMMAND_LINE_BYTES = 8192
+PADDING = " " * 8192
+"""Room in the template's command line and environment for those of a program."""
 
 _prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 template: Template | None = None
@@ -89,8 +105,9 @@ class Template:
     def _connect(self) -> socket.socket:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            words = [sys.executable, "-c", "from tools.harness.forked import serve; serve()", " " * COMMAND_LINE_BYTES]
-            os.posix_spawn(words[0], words, self._environment, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
+            words = [sys.executable, "-c", "from tools.harness.forked import serve; serve()", PADDING]
+            environment = {**self._environment, "PADDING": PADDING}
+            os.posix_spawn(words[0], words, environment, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
         atexit.register(ours.close)
         return ours
 
@@ -138,6 +155,8 @@ def _intercept() -> None:
     def execv(path: str, words: list[str], original: Any = os.execv) -> None:
         if template and words[1:3] == PROGRAMS["twistd"]:
             _run(words)
+        if words[1:4] == [*PROGRAMS["dida"], "up"]:  # the end of `dida join`
+            words = [words[0], "-m", "tools.harness.forked", "dida", *words[3:]]
         original(path, words)
 
     subprocess.Popen._execute_child, Process._trySpawnInsteadOfFork, os.execv = popen, spawn_process, execv
@@ -166,34 +185,42 @@ def _fork_on_request(control: socket.socket) -> list[str]:
         if session:
             os.setsid()
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        with control:
-            control.send(b"%d" % os.getpid())
         if PARENTS.isdisjoint(words):
             template = None
             break
-        ours, control = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
-            control.close()
+            theirs.close()
             template = Template(environment, ours)
             atexit.register(ours.close)
             break
         ours.close()
+        control.close()
+        control = theirs
         os.setsid()  # signals to the program's process group are not for its template
         for file in files:
             os.close(file)
+    _appear_as(words, environment)
+    with control:
+        control.send(b"%d" % os.getpid())
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
     os.chdir(cwd)
-    os.environ.clear()
-    os.environ.update(environment)
     sys.dont_write_bytecode = bool(environment.get("PYTHONDONTWRITEBYTECODE"))
     return words
 
 
-def _show_as(words: Sequence[str]) -> None:
-    """Overwrite the template's padded command line, which `ps` shows."""
-    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
+def _appear_as(words: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Take on a program's environment, and show it and the command line in /proc."""
+    os.environ.clear()  # first, because the C library points into the memory that is overwritten
+    os.environ.update(environment)
+    bounds = [int(field) for field in Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:49]]
+    _overwrite(*bounds[:2], words)
+    _overwrite(*bounds[2:], [f"{name}={value}" for name, value in environment.items()])
+
+
+def _overwrite(start: int, end: int, words: Sequence[str]) -> None:
     ctypes.memmove(start, b"\0".join(map(os.fsencode, words)).ljust(end - start, b"\0"), end - start - 1)
 
 
@@ -208,12 +235,22 @@ def _run(words: list[str]) -> NoReturn:
     sys.exit()
 
 
+def _spare_from_teardown(modules: dict[str, ModuleType]) -> None:
+    """Keep an exiting interpreter from freeing these modules, which would copy most of the template's memory."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
+    for name in modules.keys() - {"__main__", "builtins", "sys"}:
+        sys.modules.pop(name, None)
+
+
 def serve() -> None:
     """Run a template; each process forked from it then runs its program."""
     gc.disable()
+    preloaded: dict[str, ModuleType] = {}
+    atexit.register(_spare_from_teardown, preloaded)  # before other handlers are registered, so that it runs last
     for module in PRELOADED:
         import_module(module)
     _intercept()
+    preloaded.update(sys.modules)
     assert "twisted.internet.reactor" not in sys.modules, "all nodes would share one reactor"
     control = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "r+") as nothing:
@@ -222,9 +259,7 @@ def serve() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
     gc.enable()
-    words = _fork_on_request(control)
-    _show_as(words)
-    _run(words)
+    _run(_fork_on_request(control))
 
 
 if __name__ == "__main__":
