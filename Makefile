@@ -25,7 +25,7 @@ SOURCES := $(wildcard dida operators examples tests tools benchmarks twisted doc
 # A fault scenario is a target with a description after two number signs.
 DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
-.PHONY: help demo test test-all test-rest test-ci unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
+.PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
 MAKEFLAGS += --no-print-directory
 
@@ -67,14 +67,10 @@ test: $(if $(TESTS),$(READY),check)
 	@$(pytest) -m "not long$(if $(TESTS),, and $(QUICK))" $(TESTS)
 
 test-rest: $(READY)
-	@$(pytest) -m "not long and not $(QUICK)" $(TESTS)
+	@$(pytest) -m "smoke or (not long and not $(QUICK))" $(TESTS)
 
 test-all: check
 	@$(pytest) -m "not long" $(TESTS)
-
-# In a single run the tests are collected once, a file's system starts once, and quick tests fill the end.
-test-ci: $(READY)
-	@$(pytest) -m "smoke or not long" $(TESTS)
 
 unit: $(READY)
 	@$(pytest) -m "not long and not system" $(TESTS)
