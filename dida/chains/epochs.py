@@ -31,14 +31,14 @@ def learn_epoch(runs: Runs, run: RunRecord, epoch: Epoch, position: int) -> None
         runs.reopen_from(run, position)
 
 
-def seal(runs: Runs, run: RunRecord) -> Epoch:
+def seal(runs: Runs, run: RunRecord, reported: Epoch = FIRST) -> Epoch:
     """Return an epoch above all that any scheduler or worker has given the run, to fence the storage to it.
 
     Successive leaders that verify the same outcome arrive at the same number, so the term decides between them.
+    `reported` is the epoch of that outcome. The seal's number tells later schedulers which execution has counted.
     """
-    return Epoch(
-        run.epoch.number + SEAL, f"{run.parent.term:016x}{runs.incarnation}" if run.parent else runs.incarnation
-    )
+    by = f"{run.parent.term:016x}{runs.incarnation}" if run.parent else runs.incarnation
+    return Epoch(max(run.epoch, reported).number + SEAL, by)
 
 
 def on_sealed(runs: Runs, run: RunRecord, epoch: Epoch, now: float, borne_out: bool) -> None:

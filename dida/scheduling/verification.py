@@ -77,7 +77,7 @@ class Verifier:
         if not self._is_doubtful(run, report):
             return self._take(report, report.epoch)
         self._verifying.add(run.id)
-        sealed, now = epochs.seal(self._runs, run), self._context.now
+        sealed, now = epochs.seal(self._runs, run, report.epoch), self._context.now
         shards = None if self._context.storage.unknown else (yield from self._fence(run, sealed))
         try:
             if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:

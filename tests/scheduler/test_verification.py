@@ -47,3 +47,23 @@ def test_a_scheduler_that_was_paused_during_its_fence_asks_again(monkeypatch, pa
         monkeypatch.setattr(scheduler.machine.context, "now", lambda: now() + pause * bool(fences))
         scheduler.machine.on_report(Adopt(request=request))
         assert scheduler.answer(lambda: scheduler.machine.on_report(Ended(run="r1-old", chain=chain))).words == words
+
+
+def test_the_seal_names_the_execution_whose_outcome_was_taken(monkeypatch):
+    """A later scheduler reads it from the seal, and would otherwise take the earlier execution's outcome as well."""
+    chain, fences = (Assignment("sell", 0, "w1", "host", 1, output="sold"),), []
+    meta, earlier = Meta("r1-old", "old:2000"), Epoch(3, "old")
+    request = Execute(meta=meta, input="", next=0, size=1, chain=chain, left=90.0, life="old", epoch=earlier)
+
+    def result_of(query):
+        if isinstance(query, FenceRun):
+            fences.append(query.epoch.number)
+        return usual(query)
+
+    with local_client() as d:
+        scheduler, usual = d.system.durable, d.system.durable._result_of
+        monkeypatch.setattr(scheduler, "_result_of", result_of)
+        scheduler.machine.on_report(Adopt(request=request))
+        ended = Ended(run="r1-old", chain=chain, epoch=Epoch(4, "old"))
+        assert scheduler.answer(lambda: scheduler.machine.on_report(ended)).words == ()
+    assert fences == [SEAL + 4]
