@@ -174,8 +174,9 @@ def init(folder: Path, celery: str | None = None) -> None:
     if app.celery:
         _show_celery_settings(app)
     elif app.django:
-        click.echo(f"\nMake sure that this is in {app.django}:")
+        click.echo(f"\nAdd this to {app.django}, unless it already uses DIDA's backend:")
         say(f"  {DJANGO_SETTING}")
+        click.echo('With "outbox": "default" in OPTIONS and the app "dida.sql.django", tasks commit with your SQL.')
         click.echo('Before Django 6, also install django-tasks and add "django_tasks" to INSTALLED_APPS.')
     click.echo("\nNext:")
     if folder != Path():
