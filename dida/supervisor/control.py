@@ -31,6 +31,8 @@ GRACE = 2.0
 """Seconds for a reply to arrive after its request's deadline."""
 BUSY_TIMEOUT = 45.0
 """Seconds for a PCS on a busy machine to reply, where giving up would fail a start or a restart."""
+LEDGER_TIMEOUT = 30.0
+"""The most seconds for which a start waits until its scheduler has loaded the ledger."""
 
 
 def start_timeout(app: App | None) -> float:
@@ -124,6 +126,13 @@ class Control:
                     raise Unavailable(f"{entry.id} cannot start ({entry.last_failure or entry.ended}): see {entry.log}")
             if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
                 ends = monotonic() + patience
+
+    def await_ledger(self, scheduler: Node) -> None:
+        """Wait while a system's only scheduler is loading its ledger. If that does not end, the status says so."""
+        give_up = monotonic() + LEDGER_TIMEOUT
+        with suppress(DidaError):  # it has ended since, which is reported elsewhere
+            while "leader_silent" in self.ask(Tell(scheduler.id, "status")) and monotonic() < give_up:
+                sleep(0.1)
 
     def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> list[str]:
         """Return workers' new warnings about their application. A failed import is one, since a fix reloads it.

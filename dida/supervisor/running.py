@@ -143,6 +143,8 @@ class Supervisor:
             pcs.control.await_ready(layout.nodes, app=project.app)
             store_system_name(self._folder, project.data)  # a new data directory exists by now
             self._warnings = pcs.control.check_imports(layout.nodes, project.app)
+            if len(layout.schedulers) == 1:
+                pcs.control.await_ledger(layout.schedulers[0])
             state = self._state(layout, certificate)
             self._declare(state, len(layout.schedulers) > 1)
             self._announce(state, browser)

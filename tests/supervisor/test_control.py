@@ -54,3 +54,14 @@ def test_a_pcs_that_is_dead_or_never_replies_fails_the_start(monkeypatch):
         start(StalledPcs(0, ConnectionRefusedError()), monkeypatch)
     with pytest.raises(TimedOut):
         start(StalledPcs(1000), monkeypatch)
+
+
+@pytest.mark.parametrize(("load", "waited"), [(0, 0), (3, 3), (1000, control.LEDGER_TIMEOUT)])
+def test_the_start_waits_for_the_ledger_but_does_not_fail_without_it(monkeypatch, load, waited):
+    pauses = []
+    monkeypatch.setattr(control, "monotonic", lambda: sum(pauses))
+    monkeypatch.setattr(control, "sleep", pauses.append)
+    client = control.Control(WORKER.address, "", RecordingReporter())
+    monkeypatch.setattr(client, "ask", lambda request: {"leader_silent": 0.0} if sum(pauses) < load else {})
+    client.await_ledger(Node("scheduler", "sc1", Address("localhost", 2)))
+    assert sum(pauses) == pytest.approx(waited, abs=0.2)
