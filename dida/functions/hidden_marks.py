@@ -105,6 +105,9 @@ def _is_marked(value: Any) -> bool:
 
 
 def _bound_to_name_of(function: Any) -> Any:
-    """Return what a function's module has under its name. It is None for a method or a local function."""
-    original = inspect.unwrap(function)
-    return getattr(original, "__globals__", {}).get(function.__qualname__)
+    """Return what a function's module or class has under its name. It is None for a local function."""
+    name, *members = function.__qualname__.split(".")
+    found = getattr(inspect.unwrap(function), "__globals__", {}).get(name)
+    for member in members:  # isinstance would evaluate a lazy proxy
+        found = getattr(found, member, None) if issubclass(type(found), type) else None
+    return found

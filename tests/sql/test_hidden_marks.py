@@ -1,5 +1,7 @@
 """A decorator between a task's and `@db.transaction` either keeps the receipt or is refused."""
 
+from types import SimpleNamespace
+
 import pytest
 from celery import Celery
 
@@ -57,6 +59,21 @@ CREDIT = """
         return cents
     defined.append(credit)
 """
+STATIC_HELPER = """
+class Accounts:
+    @staticmethod
+    @db.transaction
+    def credit(cents):
+        return cents
+
+def operator_that_calls(helper):
+    @dida.operator
+    def pay(cents: int) -> int:
+        return helper(cents)
+    return pay
+
+pay = operator_that_calls(Accounts.credit)
+"""
 
 
 @pytest.fixture
@@ -71,6 +88,7 @@ def define(db, app):
     def define(task, decorator, is_local=False):
         names = {"__name__": "shop", "dida": dida, "db": db, "defined": []}
         names["celery_task"] = app.task(name="credit", shared=False)
+        names["django_task"] = lambda function: SimpleNamespace(func=function, name="credit", aenqueue=None)
         scope = "@(lambda create: create())\ndef create()" if is_local else "if True"
         exec(DECORATORS + CREDIT.format(scope=scope, task=task, decorator=decorator), names)
         return names["defined"][0]
@@ -109,3 +127,19 @@ def test_a_call_from_another_task_is_an_ordinary_transaction(db, define, app, di
 
     assert dida_client.call(caller, 5) == 5
     assert keys(db) == []
+
+
+def test_a_hidden_mark_is_found_in_a_task_that_does_not_know_its_definition(define, dida_client):
+    credit = define("django_task", "in_registry")
+
+    @dida.operator
+    def execute_task() -> int:
+        return credit.func(5)
+
+    assert "functools.wraps" in dida_client.submit(execute_task).outcome().reason
+
+
+def test_a_helper_may_belong_to_a_class(db, dida_client):
+    names = {"__name__": "shop", "dida": dida, "db": db}
+    exec(STATIC_HELPER, names)
+    assert dida_client.call(names["pay"], 5) == 5
