@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from dida.runner.code.commit_hooks import sending_hooks
+from dida.runner.code.commit_hooks import commit_hook_warnings, sending_hooks
 from tests.sql.test_step_hosts import SETTINGS
 from tests.support.apps import write
 
@@ -26,6 +26,12 @@ from tests.support.apps import write
 )
 def test_the_usual_forms_of_a_hook_are_found(source, lines):
     assert sending_hooks(ast.parse(source), {"delay"}) == lines
+
+
+def test_an_import_root_that_does_not_exist_is_skipped(tmp_path):
+    write(tmp_path, {"src/views.py": "on_commit(mail.delay)"})
+    (warning,) = commit_hook_warnings(str(tmp_path), ["plugins", "src"], {"delay"})
+    assert warning.startswith("src/views.py line 1:")
 
 
 @pytest.mark.system

@@ -7,7 +7,7 @@ import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 
-from dida.runner.code.loading import OperatorFolder
+from dida.runner.code.loading import FolderMissing, OperatorFolder
 from dida.runner.code.sources import Unreadable
 
 MAX_PLACES = 10
@@ -19,7 +19,8 @@ def commit_hook_warnings(directory: str, roots: Iterable[str], methods: Collecti
     found: set[tuple[str, int]] = set()
     for root in roots:
         folder = OperatorFolder(os.path.join(directory, root))
-        folder.scan()
+        with suppress(FolderMissing):  # a deployment has no empty directories
+            folder.scan()
         for file in folder.files.values():
             if b"on_commit" in file.text.content:
                 name = os.path.normpath(os.path.join(root, file.name))
