@@ -1,6 +1,7 @@
 """The owner rule and the commands of `dida outbox`, on every database."""
 
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 from msgspec import to_builtins
@@ -81,6 +82,12 @@ def test_a_local_system_takes_an_outbox_on_another_machine_only_on_request(db, m
     assert problems[-1] == ""
     db.execute(f"DELETE FROM {RECEIPTS}")
     assert claim(db, "live") == "live"
+
+
+def test_a_local_system_asks_the_server_if_the_settings_name_no_host(db):
+    db.execute(f"DELETE FROM {RECEIPTS}")
+    remote = SimpleNamespace(vendor="postgresql", location=(None,), run=db.run, rows=lambda sql: [("192.0.2.7",)])
+    assert claim(remote, "local-1") == ""
 
 
 def test_a_recovered_system_takes_over_by_resending(db):

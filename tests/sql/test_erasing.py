@@ -40,7 +40,8 @@ def test_the_owner_erases_the_results_of_a_run_and_keeps_its_fences(db):
     for run, position in [("r1-a", 0), ("r1-a", 97), ("r1-a1", 0), ("r1-A", 0)]:
         insert(run, position, digest="secret", result="secret")
     insert("r1-a", 98, fence="0/0/1/")
-    command = Command("erase", (*(f"r{number}-other" for number in range(1200)), "r1-a"))
+    others = [f"r{number}-other" for number in range(1200)]
+    command = Command("erase", (*others[:600], "r1-a", *others[600:]))
     assert "belongs to another system" in execute(db, "staging", command).refusal
     assert not execute(db, "live", command).refusal
     kept = db.rows(f"SELECT run_id FROM {RECEIPTS} WHERE 'secret' IN (result, digest)")

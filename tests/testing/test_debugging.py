@@ -5,6 +5,7 @@ import io
 import pdb
 import subprocess
 import sys
+from contextvars import copy_context
 from functools import partial
 from threading import Thread
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from dida.errors import UserError
 from dida.testing import local_client
 from dida.testing.chains import operator_for, target_of
 from dida.testing.client import LocalClient
+from dida.testing.lock import SystemLock
 from dida.wire.runs import Result
 
 
@@ -65,6 +67,21 @@ def test_the_other_threads_of_a_test_wait_for_a_running_step():
         other = Thread(target=client.runs)
         assert client.call(hold)
         other.join()
+
+
+def test_a_thread_that_outlives_its_step_waits_like_any_other():
+    def enter():
+        with lock.held():
+            pass
+
+    lock = SystemLock()
+    with lock.held():
+        with lock.lent():
+            late = Thread(target=copy_context().run, args=[enter])
+        late.start()
+        late.join(0.1)
+        assert late.is_alive()
+    late.join()
 
 
 def quit_debugger():
@@ -131,6 +148,15 @@ def test_an_archived_run_is_refused_only_if_its_input_was_cut():
         assert archived_step(client, "bad" * 1360, shout).status["input"] == "bad" * 1360
         with pytest.raises(UserError, match="only part of the input"):
             archived_step(client, "bad" * 2000, shout)
+
+
+def test_a_later_step_is_refused_if_the_output_before_it_was_cut():
+    @dida.operator
+    def repeat(text: str) -> str:
+        return text * 2000
+
+    with local_client() as client, pytest.raises(UserError, match="only part of the input"):
+        archived_step(client, "bad", repeat, shout)
 
 
 def test_a_later_step_needs_the_runs_whole_input_only_if_it_can_read_it():
