@@ -101,6 +101,7 @@ class Audit:
         self.waits |= table[Postponed]
         for job in table[Job].values():
             if job.id not in before and job.phase == DONE and job.operator in ATOMIC:
+                assert not self.jobs[job.parent].cancelling, f"{job.id} ran ahead, though its flow was cancelled"
                 self.atomic.ran_ahead.add(job.id)
                 continue
             old = before.get(job.id) or Job(job.id, job.input, job.operators)
