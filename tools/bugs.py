@@ -55,7 +55,7 @@ from dida.simulate import network
 from dida.simulate.scenario import Simulation, plan_of
 from dida.timestamps import merged
 from dida.wire.messages import Error, Journal, Ok
-from tools.deliberate import Bug
+from tools.deliberate import QUIET, Bug
 from tools.disk_bugs import DISK_BUGS
 from tools.ledger_bugs import LEDGER_BUGS
 from tools.scheduler_bugs import SCHEDULER_BUGS
@@ -615,6 +615,10 @@ def _same_incarnation(node: Any) -> str:
     return f"{node.number}:1"
 
 
+def _armed(failpoint: str, hits: range) -> str:
+    return ",".join(f"{failpoint}@{hit}" for hit in hits)
+
+
 RUNS = {
     "runs": "8",
     "partitions": "no",
@@ -768,7 +772,7 @@ KILLS = {
     "replicas": "3",
     "keys": "1",
     "partitions": "no",
-    "armed": ",".join(f"prepare.send=kill@{hit}" for hit in range(6, 200, 11)),
+    "armed": _armed("prepare.send=kill", range(6, 200, 11)),
     **dict.fromkeys(("pause", "clog", "stop"), "100"),
     "runs": "0",
 }
@@ -784,19 +788,6 @@ LATE = {
     "runs": "0",
 }
 """Messages of different nodes that overtake each other, about one key."""
-PAIR = {
-    "replicas": "2",
-    "membership": "available",
-    "partitions": "no",
-    "keys": "1",
-    "clients": "3",
-    "write_concern": "1",
-    "gossip_delay": "0",
-    "late": "0.1",
-    "crash": "0.3",
-    "runs": "0",
-}
-"""Two nodes, one of which often dies before the other has its gossip."""
 FEW = {"max_versions": "2", "gossip_delay": "0.3", "keys": "1", "clients": "6", "runs": "0"}
 """Versions that are too old to be kept when they arrive."""
 TURNS = SIDES | {"replicas": "5", "turn": "0.3", "faults": "12", "runs": "0"}
@@ -811,6 +802,47 @@ DELETIONS = {
     "gossip_delay": "0.3",
 }
 """Records are deleted, forgotten and created again."""
+LOST_GOSSIP = QUIET | {
+    "replicas": "2",
+    "clients": "9",
+    "plain": "1",
+    "mean_delay": "0.003",
+    "armed": _armed("gossip.receive=drop", range(1, 100)) + "," + _armed("prepare.answered=kill", range(10, 400, 10)),
+}
+"""A home dies when its peer has prepared a record, but has not received the writes before it."""
+LOST_GRANTS = QUIET | {
+    "replicas": "2",
+    "clients": "2",
+    "faults": "20",
+    "armed": _armed("prepare.answered=drop", range(1, 200)) + "," + _armed("release.send=kill", range(1, 50)),
+}
+"""A home hears no grant before the deadline, and dies before its release leaves. Its peer then commits the record."""
+OUTLIVED = QUIET | {
+    "replicas": "5",
+    "clients": "4",
+    "plain": "1",
+    "mean_delay": "0.02",
+    "crash": "0.05",
+    "faults": "15",
+    "armed": _armed("install.reply=pause", range(1, 100, 3)),
+}
+"""A node pauses as it enters a view, and all other members of that view are replaced before it resumes."""
+RIVAL_VIEWS = (
+    QUIET
+    | SIDES
+    | {
+        "turn": "0.5",
+        "stop": "0.1",
+        "faults": "30",
+        "stray": "1",
+        "ping_interval": "0.25",
+        "mean_delay": "0.001",
+        "armed": _armed("install.send=drop", range(1, 300)),
+    }
+)
+"""Both sides of a partition make a view while a member leaves. The client is slow, so their states are equal."""
+SLOW_STEPS = QUIET | {"replicas": "1", "disks": "yes", "power": "100", "pause": "50"}
+"""Workers and the scheduler fail while steps wait for a disk."""
 
 
 def _collected_at_once(self: ReplicaState, now: float) -> None:
@@ -862,11 +894,12 @@ BUGS = (
             (Requests, "_read", _read_though_only_prepared),
             (Requests, "plain_read", _plain_read_though_only_prepared),
         ),
+        QUIET | {"clients": "9", "mean_delay": "0.01", "plain": "1", "late": "0.02", "faults": "3"},
     ),
     Bug(
         "who waits is answered by one that was given up",
         ((Coordinator, "_end", _whatever_ends_decides),),
-        FEW | {"clients": "9", "gossip_delay": "0.5", "clog": "50", "replicas": "3"},
+        QUIET | {"clients": "9", "late": "0.5", "faults": "10", "gossip_delay": "0.05"},
     ),
     Bug("unlocked before the commit", ((Requests, "write_obstacle", _prepared_is_not_locked),)),
     Bug("queued write numbered before the record", ((Replica, "_in_view", _queued_writes_go_first),)),
@@ -882,12 +915,12 @@ BUGS = (
             (Coordinator, "_send_prepare", _records_alone),
             (Coordinator, "_lacks", lambda self, txn: {}),
         ),
-        PAIR,
+        LOST_GOSSIP,
     ),
     Bug(
         "unavailable told with a record out",
         ((Coordinator, "_give_up_late", _given_up_though_out), (Coordinator, "tick_stopped", _refused_though_out)),
-        SIDES | {"cut": "1", "keys": "1", "clients": "6"},
+        LOST_GRANTS,
     ),
     Bug("old view goes on after FLUSH", ((Membership, "on_flush", _flush_stops_nothing),)),
     Bug("node that joins counts as a survivor", ((ViewChange, "_is_member", lambda self, peer: True),), KILLS),
@@ -898,7 +931,7 @@ BUGS = (
             (Locks, "_goes_before", lambda self, lock, wanted, pending: False),
             (Locks, "lock", _any_other_replaces),
         ),
-        LATE | {"reset": "0.02", "stale": "0.3", "odd": "0.02"},
+        QUIET | {"clients": "6", "mean_delay": "0.01", "reset": "0.05", "stale": "1"},
     ),
     Bug("heartbeat that it has ended unlocks", ((Locks, "clear", _unlocks_what_has_ended),)),
     Bug("locks hold no writes back", ((Requests, "write_obstacle", _locks_nothing),)),
@@ -950,7 +983,7 @@ BUGS = (
     Bug(
         "stale evidence of a death is believed",
         ((Detection, "bury", _any_evidence_counts_at_once), (Membership, "on_refused", _news_is_never_old)),
-        {"crash": "0.4", "pause": "1", "late": "0.1", "runs": "0"},
+        OUTLIVED,
     ),
     Bug(
         "what an earlier life sent to join is believed",
@@ -976,12 +1009,12 @@ BUGS = (
     Bug(
         "promised to change a view, and gone to another",
         ((Membership, "on_flush", _nobody_is_bound),),
-        SIDES | {"replicas": "3", "turn": "0.5", "faults": "12", "runs": "0"},
+        RIVAL_VIEWS,  # found when a bound member leaves; seeds hardly ever take one into a sister view
     ),
     Bug(
         "promised to change a view, and left",
         ((Membership, "_give_way", _its_vote_goes_with_it),),
-        SIDES | {"replicas": "3", "turn": "0.4", "stop": "0.5", "faults": "10"},
+        RIVAL_VIEWS,
     ),
     Bug("who leaves leads a change", ((Detection, "leads", _the_lowest_leads),)),
     Bug("who leaves counts for the change", ((NextView, "may_change", _who_leaves_counts),)),
@@ -1021,7 +1054,7 @@ BUGS = (
     Bug(
         "errors are not in the journal",
         ((History, "failed", lambda *rest: None),),
-        RUNS | {"replicas": "3", "keys": "1", "crash": "0.5"},
+        SLOW_STEPS | {"runs": "10", "faults": "4", "sync": "0.3"},
     ),
     Bug("reads are not in the journal", ((History, "read", lambda *rest: None),), RUNS),
     Bug("what earlier steps left is not in the journal", ((journal, "_kept_by", _outputs_do_not_travel),), RUNS),
@@ -1029,7 +1062,13 @@ BUGS = (
     Bug("updates of a run do not depend on each other", ((execution_module, "merged", lambda one, other: {}),), RUNS),
     Bug("a joiner does not know the journals", ((ReplyCache, "load", _without_journals),), RUNS),
     Bug("a joiner does not know the promises", ((ReplyCache, "load", _without_promises),), RUNS),
-    Bug("promises since its snapshot are not given", ((Joining, "promises", lambda self: {}),), MANY | {"stop": "0.7"}),
+    Bug(
+        "promises since its snapshot are not given",
+        ((Joining, "promises", lambda self: {}),),
+        QUIET
+        | {"replicas": "2", "runs": "100", "faults": "6"}
+        | {"pause": "50", "stop": "0.2", "mean_delay": "0.05", "stray": "0.2"},
+    ),
     Bug("an unanswered hand-off keeps its epoch", ((Handoff, "_choose_another", _silence_is_refusal),), BUSY),
     Bug("calls are not compared", ((History, "_compare", lambda *rest: None),), RUNS),
     Bug(
@@ -1047,10 +1086,8 @@ BUGS = (
     Bug(
         "a step of a worker that is gone is in hand for ever",
         ((adoption, "adopt", _all_is_in_hand),),
-        RUNS
-        | {"runs": "60", "faults": "6", "pause": "0.5", "disks": "no"}
-        | dict.fromkeys(("replicas", "write_concern", "keys", "shards"), "1")
-        | dict.fromkeys(("crash", "clog", "stop"), "100"),
+        # The faults end early, because a later loss of the same worker would recover the step.
+        SLOW_STEPS | {"runs": "30", "faults": "2.5", "sync": "0.1"},
     ),
     Bug("a tombstone is collected too early", ((ReplicaState, "_collect_deleted", _collected_at_once),), DELETIONS),
     Bug(

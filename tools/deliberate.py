@@ -12,6 +12,21 @@ from attrs import frozen
 
 Patch = tuple[Any, str, Any]
 
+QUIET = {
+    "replicas": "3",
+    "membership": "available",
+    "all_to_all": "16",
+    "max_waiting": "10000",
+    "max_versions": "100000",
+    "session_ttl": "3600",
+    "armed": "none",
+    **dict.fromkeys(("shards", "keys", "clients", "write_concern"), "1"),
+    **dict.fromkeys(("disks", "deletes", "wire", "partitions"), "no"),
+    **dict.fromkeys(("runs", "max_memory", "gossip_delay", "late", "reset", "stray", "odd"), "0"),
+    **dict.fromkeys(("crash", "pause", "clog", "cut", "turn", "stop", "full", "slow"), "100"),
+}
+"""A cheap plan without faults. A bug that needs a rare interleaving adds only the faults that lead to it."""
+
 
 def around(owner: Any, name: str, wrapper: Callable[..., Any]) -> tuple[Patch]:
     """Return the patch that calls `wrapper` with the original function and its arguments."""

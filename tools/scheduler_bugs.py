@@ -26,7 +26,7 @@ from dida.scheduling.durable import Term
 from dida.scheduling.live import LiveRequests
 from dida.scheduling.plain import PlainRuns
 from dida.wire.messages import Fenced
-from tools.deliberate import Bug, around
+from tools.deliberate import QUIET, Bug, around
 from tools.ledger_bugs import FAILOVERS
 
 PLAIN = FAILOVERS | {"durable": "0", "runs": "40"}
@@ -128,6 +128,8 @@ def _only_once_read(on_version: Any, waiters: Waiters, key: str, version: Any) -
 
 
 ATOMIC = FAILOVERS | {"tellers": "1"}
+QUICK_COMMITS = QUIET | {"replicas": "1", "durable": "15", "faults": "2"}
+"""Flows spend little time on commits, so more cancellations arrive while they run ahead."""
 SCHEDULER_BUGS = tuple(
     Bug(f"scheduler: {name}", patches, plan)
     for name, patches, plan in (
@@ -147,7 +149,7 @@ SCHEDULER_BUGS = tuple(
         ("atomic steps commit without their history", around(leadership, "_request", _without_history), ATOMIC),
         ("refused atomic steps count", around(Proposals, "settle", _taken_as_committed), ATOMIC),
         ("flows on one key share a batch", ((Proposal, "conflicts", lambda *rest: False),), ATOMIC),
-        ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), ATOMIC),
+        ("atomic steps ignore later events", around(Proposals, "_holds", _blind_to_events), QUICK_COMMITS),
         (
             "an atomic step hides its predecessor",
             (*around(WriteBuffer, "add", _forgets_writes), (Proposal, "note_versions", lambda *rest: None)),
