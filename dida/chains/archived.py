@@ -27,6 +27,7 @@ MAX_CAUSES = 200
 """The most causes in the reply to `failures`."""
 RECENT = 600.0
 """Seconds after its end for which a run's timestamp is passed on. An old one may name storage nodes that are gone."""
+_NEVER = 2**63 - 1
 _TOP = ("top", "")
 """The term of every run that is not a call of a flow."""
 
@@ -43,6 +44,8 @@ class Search(NamedTuple):
     first: Position
     last: int
     cause: str | None = None
+    failed_within: tuple[int, int] = (0, _NEVER)
+    """For a search of failures, their earliest time and the time that they precede, in milliseconds since 1970."""
 
 
 def position(start: float, id: str) -> Position:
@@ -82,10 +85,12 @@ def search(request: ListRuns, first: Position | None) -> Search:
         for number, phase in enumerate(ENDINGS)
         if request.phase in (None, phase) and request.state in (None, DONE if phase == DONE else FAILED)
     ]
-    end = 2**63 - 1 if request.until is None else _place_from(request.until)
+    end = _NEVER if request.until is None else _place_from(request.until)
     last = _place_from(request.since or 0.0)
     terms = _terms(pairs if request.lists_calls else [*pairs, _TOP], request.tags)
-    return Search(terms, endings, min(first or (end, ""), (end, "")), last, request.cause)
+    if request.selects_by_end:
+        return Search(terms, endings, first or (_NEVER, ""), 0, request.cause, (last // 10**6, end // 10**6))
+    return Search(terms, endings, min(first or (end, ""), (end, "")), last)
 
 
 def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:

@@ -27,14 +27,15 @@ MAX_CURSORS = 1000
 
 def matches(run: RunView, request: ListRuns) -> bool:
     """Return True if a run passes the filters of a listing, other than its key."""
+    time = run.ended if request.selects_by_end else run.start
     return (
         request.state in (None, run.state)
         and request.phase in (None, run.phase)
         and request.queue in (None, run.durable and run.durable.queue)
         and request.sent_by in (None, run.call.sent_by)
         and request.application in (None, run.application)
-        and (request.since is None or run.start >= request.since)
-        and (request.until is None or run.start < request.until)
+        and (request.since is None or time >= request.since)
+        and (request.until is None or time < request.until)
         and request.tags.items() <= run.tags.items()
         and (request.cause is None or (run.cause is not None and run.cause.id.startswith(request.cause)))
         and (request.record is None or bool(run.wrote(request.record)))

@@ -118,6 +118,8 @@ class RunView(Struct, frozen=True):
     """How the last attempt has ended, while a durable step waits in the ledger for its next one."""
     call: CallInfo = NO_CALL
     step_context: StepContext | None = None
+    ended: float = 0.0
+    """When it ended, in seconds since 1970; 0 if it has not."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -150,6 +152,7 @@ class RunView(Struct, frozen=True):
             tags=run.tags,
             step_context=context,
             call=run.call or NO_CALL,
+            ended=0.0 if state == GOING_ON else run.start + run.ms / 1000,
         )
 
     @property

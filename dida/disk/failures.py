@@ -61,8 +61,9 @@ def matching(db: sqlite3.Connection, search: Search) -> tuple[str, list[object]]
     (left,) = db.execute("SELECT count(*) FROM failures WHERE cause IS NULL").fetchone()
     if left:
         raise Unavailable(f"the causes of {left:,} failures from an earlier release are still being found: try again")
-    clauses = f"FROM failures f WHERE ? AND (place, id) <= (?, ?) AND place >= ?{_HAS_TERM * len(search.terms)}"
-    parameters: list[object] = [FAILED in search.endings, *search.first, search.last, *search.terms]
+    clauses = "FROM failures f WHERE ? AND (place, id) <= (?, ?) AND ended >= ? AND ended < ?"
+    clauses += _HAS_TERM * len(search.terms)
+    parameters: list[object] = [FAILED in search.endings, *search.first, *search.failed_within, *search.terms]
     if search.cause is None:
         return clauses, parameters
     known = db.execute(

@@ -121,6 +121,7 @@ class Views:
             run,
             state=DONE if phase == DONE else FAILED,
             ms=round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0,
+            ended=job.ended,
             lineage=Lineage(jobs.families.root(job), bool(job.retry_id), caller),
             retry_problem="" if phase == DONE or job.parent else self._retry_problem(job),
             failure=failure

@@ -71,6 +71,10 @@ class ListFailures(ListRuns, frozen=True):
     usage: ClassVar[str] = "failures"
     about: ClassVar[str] = "the commonest causes of the failed runs that match the filters of `runs`"
 
+    @property
+    def selects_by_end(self) -> bool:
+        return True
+
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.from_:

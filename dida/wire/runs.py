@@ -185,6 +185,11 @@ class ListRuns(Request, frozen=True):
         """True if it also finds the calls of flows."""
         return bool(self.queue or self.operator or self.tags)
 
+    @property
+    def selects_by_end(self) -> bool:
+        """True if its period applies to when runs have failed, instead of when they began."""
+        return self.cause is not None
+
     def at(self, now: float) -> Self:
         """Return the same request with its ages as `since` and `until`, given the scheduler's time."""
         if self.min_age is not None:

@@ -10,7 +10,7 @@ from dida.chains import archived
 from dida.chains.causes import Cause
 from dida.disk import failures, history
 from dida.errors import BadRequest, Unavailable
-from dida.wire.history import DELETED, Entry
+from dida.wire.history import DELETED, Entry, ListFailures
 from dida.wire.operator_times import Times
 from dida.wire.runs import ListRuns
 from tools.harness.history import failure, order
@@ -30,7 +30,8 @@ def search(**filters):
 
 
 def counts(archive, open_runs=(), **filters):
-    return [(it["type"], it["count"]) for it in archive.causes(search(**filters), open_runs)["failures"]]
+    found = archive.causes(archived.search(ListFailures(**filters), None), open_runs)
+    return [(it["type"], it["count"]) for it in found["failures"]]
 
 
 def without_cause(entry):
@@ -44,7 +45,7 @@ def test_the_commonest_cause_comes_first_and_finds_its_runs(archive):
     top = archive.causes(search(), [])["failures"][0]
     assert (top["count"], top["first"], top["last"], top["example"]) == (3, NOW + 3.03, NOW + 5.03, FAILURES[3].id)
     assert archive.find(search(cause=top["cause"][:4]), 10, detail=True) == FAILURES[:0:-1]
-    assert counts(archive, since=NOW + 2) == [("ValueError", 2)]
+    assert counts(archive, since=NOW + 4) == [("ValueError", 2)]
     assert counts(archive, queue="other") == counts(archive, state="done") == []
 
 

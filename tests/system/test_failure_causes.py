@@ -8,6 +8,8 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
+from dida.client.sync import failure_groups
+from dida.wire.runs import ListRuns
 from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import NodeProcess, free_port, until
 
@@ -62,3 +64,23 @@ def test_only_the_runs_of_one_cause_are_retried(url):
         assert listed("failures") == [rare]
         assert [(it["operator"], it["runs"], it["failures"]) for it in listed("operators")] == [("pay", 3, 1)]
         assert command("operators", "--since", "1h").splitlines()[1].split()[:3] == ["pay", "3", "1"]
+
+
+def test_a_period_selects_failures_by_when_they_happened(url):
+    """A run that was submitted last week and failed last night is among last night's failures."""
+
+    def counts(**period):
+        groups = failure_groups(d, ListRuns(**period))["failures"]
+        return sum(group["count"] for group in groups), len(d.runs(ListRuns(cause=cause, **period)).runs)
+
+    with dida.connect(url, deadline=60) as d:
+        until("the worker has registered", d.workers)
+        run = d.options(durable=True, delay=0.2).submit("pay", "key")
+        run.outcome()
+        (listed,) = d.runs().runs
+        cause, between = listed["cause"], listed["start"] + 0.1
+        assert counts(since=between) == (1, 1)
+        assert counts(until=between) == (0, 0)
+        assert counts(since=between + 3600) == (0, 0)
+        assert counts(until=between + 3600) == (1, 1)
+        assert not d.runs(ListRuns(since=between)).runs

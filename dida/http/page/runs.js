@@ -45,7 +45,8 @@ const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) 
 
 function matcher({ state, operator, queue, application, text, since, tag, key, cause, sent_by }) {
   const tags = tagsIn(tag);
-  const [from, part] = [since ? now() - since : 0, text.trim().toLowerCase()];
+  const from = since && !cause ? now() - since : 0; // with a cause, the server selects by the time of the failure
+  const part = text.trim().toLowerCase();
   return (run) => (!state || [run.state === "going on" && run.state, run.phase, phaseOf(run)].includes(state)) && run.start >= from
     && (!queue || run.queue === queue) && (!application || run.application === application)
     && tags.every((each) => Object.entries(run.tags ?? {}).some((pair) => pair.join("=") === each))
