@@ -25,7 +25,7 @@ from dida.ledger.rows import CANCELLED, COMPENSATING, Postponed, Schedule
 from dida.ledger.schedules import Schedules
 from dida.replication.executed import ReplyCache
 from dida.scheduling.machine import SchedulerMachine
-from tools.deliberate import Bug, around
+from tools.deliberate import QUIET, Bug, around
 from tools.transaction_bugs import BANK
 
 FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
@@ -33,6 +33,8 @@ FAILOVERS = BANK | {"tellers": "0", "durable": "30", "pause": "50"}
 LAGGING = FAILOVERS | {"replicas": "5", "gossip_delay": "0.3"}
 SQL = FAILOVERS | {"durable": "1"}
 """There is little besides the SQL steps."""
+BACKLOG = QUIET | {"replicas": "1", "durable": "50", "faults": "4", "pause": "50"}
+"""Runs are waiting for their queue's rate when the leader restarts."""
 
 
 def _unchecked(commit: Any, state: Leadership, *rest: Any, **changes: Any) -> Any:
@@ -173,7 +175,7 @@ LEDGER_BUGS = tuple(
         ("slots are not inherited", _loaded(lambda backlog: backlog.running.clear()), FAILOVERS),
         ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
-        ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), FAILOVERS),
+        ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), BACKLOG),
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Retries, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Retries, "retry", _from_the_start), FAILOVERS),
