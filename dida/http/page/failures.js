@@ -10,7 +10,7 @@ import { code, note, remember, runLink, runsLink, table, tag } from "./ui.js";
 const PERIODS = [["3600", "an hour"], ["86400", "a day"], ["604800", "a week"], ["all", "any time"]];
 const COLUMNS = ["cause:text cause", "runs:number", "first:number", "last:number", "latest example:text", "actions:actions single"];
 
-/** Retry the runs of one cause that were submitted in the last `seconds`, oldest first. */
+/** Retry the runs of one cause that failed in the last `seconds`, oldest first. */
 async function retryAll(group, seconds, signal) {
   const found = [];
   for await (const page of listRuns({ cause: group.cause, since: seconds && `${seconds}s` }, Infinity, signal)) found.push(...page.runs);
