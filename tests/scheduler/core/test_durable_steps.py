@@ -3,6 +3,7 @@
 import pytest
 
 from dida.protocols.wire.chains import Adopt, Execute, Failed, Reassign
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import FIRST, Journal, LedgerCommit, Ok, Write
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.effects import AskLedger, FenceRun
@@ -143,3 +144,16 @@ def test_a_leader_without_a_recent_commit_does_not_fence(leader):
     leader.release()
     leader.tick(1)
     assert job.phase == "failed"
+
+
+def test_an_adopted_step_keeps_the_label_of_its_queue_and_the_build_of_its_flow(leader):
+    for worker, labels in (("w1", ["eu"]), ("w2", [])):
+        leader.runs.catalog.on_labels(worker, labels, {})
+    leader.ledger.answer(ChangeQueue("set", "local", on="eu"))
+    leader.submit("a", queue="local")
+    request = leader.reply(leader.asked(Execute)[-1])
+    leader.restart()
+    leader.runs[request.meta.run].build = "blue"
+    leader.report(Adopt(request=request))
+    adopted = leader.runs[request.meta.run]
+    assert (adopted.adopted, adopted.label, adopted.build) == (True, "eu", "blue")
