@@ -205,9 +205,9 @@ class DurableRuns(SimulatedRuns):
         self.audit.on_dispatch(worker.name, request)
         return super().receive(worker, request)
 
-    def take(self, run: RunRecord, log: list[Done]) -> None:
+    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
         if run.parent is None:
-            super().take(run, log)
+            super().take(scheduler, run, log)
         else:
             self.cluster.say(f"{run.id} DONE in epoch {run.epoch}")
             self.audit.logs[run.parent.term, run.id] = log

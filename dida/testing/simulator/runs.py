@@ -77,6 +77,9 @@ class Told:
     log: list[Done]
     there: list[tuple[str, str]]
     """The updates of the run that the storage had then: key and version."""
+    by: str = ""
+    """The scheduler that has taken it."""
+    was_leading: bool = True
 
 
 def _reply(answer: Callable[[], Reply | Later]) -> Reply | Later:
@@ -426,12 +429,16 @@ class SimulatedRuns:
         """Return the scheduler to which a worker reports on that step."""
         return self.schedulers[self.states[worker.name].leader.scheduler_of(request)]
 
-    def take(self, run: RunRecord, log: list[Done]) -> None:
+    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
         """Note the outcome that the scheduler has taken."""
         text = run.steps[-1].output if run.state == DONE else run.reason
         self.cluster.say(f"{run.id} {run.state.upper()} {text}")
-        first = self.told.setdefault(run.id, Told(run.state, text, log, self.updates_of(run.id)))
-        if first.state == DONE == run.state and first.output != text:
+        is_leading = scheduler.machine.election.state.certain
+        told = Told(run.state, text, log, self.updates_of(run.id), scheduler.name, is_leading)
+        first = self.told.setdefault(run.id, told)
+        # A plain run's outcome is not replicated, so a replaced leader and its successor may each take one.
+        is_split = first.by != told.by and first.was_leading != told.was_leading
+        if first.state == DONE == run.state and first.output != text and not is_split:
             self.wrong.append(f"{run.id} has two outputs: {first.output!r} and {text!r}")
         if first.state == DONE and STUCK in text and run.id not in self._unwanted:
             self.wrong.append(f"{run.id} was done, and another scheduler has waited for it in vain")

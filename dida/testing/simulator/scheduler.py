@@ -65,7 +65,7 @@ class World(Workers, Protocol):
     def fence(self, request: Fence, then: Callable[..., None], ask: Callable[..., None]) -> None: ...
     def receive(self, worker: Process, request: Execute) -> Reply: ...
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[..., None]) -> None: ...
-    def take(self, run: RunRecord, log: list[Done]) -> None: ...
+    def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None: ...
     def shard_of(self, key: str) -> int: ...
     def forget(self, run: str) -> None: ...
     def on_ledger(self, request: Request, reply: Reply | None) -> None: ...
@@ -185,7 +185,7 @@ class Scheduler(Process):
 
         def note(reply: Reply) -> Reply:
             if isinstance(message, Ended) and run is not None and run.state == DONE and reply == Ok():
-                self.world.take(run, list(log))
+                self.world.take(self, run, list(log))
             return reply
 
         run = self.table.get(getattr(message, "run", ""))
@@ -239,7 +239,7 @@ class Scheduler(Process):
             case effects.Log(_, text):
                 world.cluster.say(f"{self.name}: {text}")
             case effects.RunEnded(RunRecord() as ended) if ended.state != DONE:
-                world.take(ended, [])
+                world.take(self, ended, [])
             case Release(run):
                 world.forget(run)
 
