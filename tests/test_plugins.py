@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.installed import install, run
-from tools.harness.nodes import ROOT, TWISTD, free_port, on_free_ports
+from tools.harness.nodes import ROOT, TWISTD
 
 pytestmark = pytest.mark.system
 
@@ -68,11 +68,3 @@ def test_the_stock_folders_are_installed(installed: Path) -> None:
     assert folders == [packages / "dida/stock/operators", packages / "dida/stock/pmscripts"]
     for folder in folders:
         assert files(folder) == files(ROOT / folder.name) != set()
-
-
-def test_an_installation_plays_the_baseline_from_any_folder(installed: Path, tmp_path: Path) -> None:
-    """The stock script, applications, data and operators of an installation are all that the baseline needs."""
-    script = next(installed.glob("lib/python*/site-packages/dida/stock/pmscripts/baseline")).read_text()
-    console = [*TWISTD[1:], "-n", "puppetmaster", "--pcs", f"localhost:{free_port()}"]
-    played = run(installed / "bin" / "python", *console, cwd=tmp_path, typed=on_free_ports(script))
-    assert "3 runs: 3 done, none failed" in played

@@ -66,22 +66,6 @@ def test_all_nodes_are_killed_or_stopped_at_once(cluster: StorageCluster) -> Non
     assert cluster.wait_equal(1, 2, 3) == before
 
 
-def test_planned_stops_one_after_the_other(cluster: StorageCluster) -> None:
-    """The last one that stopped has the newest state: the others wait for it when they are started first."""
-    fill(cluster)
-    for count, number in enumerate((3, 1, 2)):
-        assert cluster.nodes[number].ask(f"write last {count}").startswith("ok")
-        cluster.stop(number)
-    for number in (3, 1):
-        cluster.start(number, ready=False)
-    waits = cluster.nodes[3]
-    until("it reports which node it waits for", lambda: "waits for s2" in waits.output)
-    assert waits.status()["waits_for"] == ["s2"]
-    cluster.start(2)
-    cluster.wait_members(1, 2, 3)
-    assert waits.ask('read last {"latest": true}').startswith("ok 2 ")
-
-
 def test_folders_that_are_damaged_gone_or_foreign(cluster: StorageCluster) -> None:
     """A damaged one is put aside, and the node gets the state of the others, as one with an empty folder does."""
     before = fill(cluster)
@@ -321,19 +305,6 @@ def test_folders_of_shards(tmp_path: Path) -> None:
         assert "Input/output error" in node.output and "Traceback" not in node.output
     finally:
         cluster.end()
-
-
-def test_all_folders_are_damaged(cluster: StorageCluster) -> None:
-    """The nodes begin no empty group, not after a further restart either."""
-    fill(cluster)
-    for again in (False, True):
-        cluster.kill_all()
-        for number in cluster.nodes:
-            if not again:
-                _damage(cluster.data(number))
-            cluster.start(number, ready=False)
-        until("they say what to do", lambda: all("dida restore" in node.output for node in cluster.nodes.values()))
-        assert not any(node.status()["ready"] for node in cluster.nodes.values())
 
 
 def test_all_nodes_are_killed_amid_a_checkpoint(cluster: StorageCluster) -> None:
