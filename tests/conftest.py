@@ -8,7 +8,7 @@ import gc
 import inspect
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,18 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     gc.set_threshold(20_000)  # as in a node
     if secured.SECURED:
         secured.begin()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Importing the tests makes millions of objects that stay, so a search for garbage meanwhile is wasted."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def _reset_inherited_state() -> None:
