@@ -29,7 +29,15 @@ pytestmark = pytest.mark.smoke
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[StorageCluster]:
-    """Three nodes with disks, of which a file `data-N.faulty` makes one fail."""
+    """Three nodes with disks."""
+    found = StorageCluster(tmp_path, 3, "--disk-timeout", "2", disks=True)
+    yield found
+    found.end()
+
+
+@pytest.fixture
+def faulty_cluster(tmp_path: Path) -> Iterator[StorageCluster]:
+    """The same, where a file `data-N.faulty` makes a disk fail. These nodes cannot be forked, so they start slowly."""
     more = {"PYTHONPATH": f"{ROOT / 'tests' / 'support' / 'faulty'}:{ROOT}"}
     found = StorageCluster(tmp_path, 3, "--disk-timeout", "2", disks=True, more=more)
     yield found
@@ -119,8 +127,9 @@ def test_a_folder_that_somebody_removes(cluster: StorageCluster) -> None:
     assert "Traceback" not in cluster.nodes[1].output
 
 
-def test_syncs_that_fail_or_take_long(cluster: StorageCluster) -> None:
+def test_syncs_that_fail_or_take_long(faulty_cluster: StorageCluster) -> None:
     """Nobody hears of anything that may be lost: the node ends, and its folder is as good as before."""
+    cluster = faulty_cluster
     before = fill(cluster)
     for word, line in (("EIO", "Input/output error"), ("60", "a sync has taken 2 s")):
         fault = Path(f"{cluster.data(1)}.faulty")

@@ -56,10 +56,10 @@ def test_one_seed_one_trace() -> None:
         done = subprocess.run(words, cwd=ROOT, env=there, capture_output=True, text=True, timeout=120, check=True)
         return done.stdout.split()[0]
 
-    assert len({printed(3, "0"), printed(3, "1"), printed(3, "77")}) == 1
-    assert printed(3, "0") != printed(4, "0")
-    durable = next(seed for seed in range(100) if plan_of(seed).durable)
-    assert printed(durable, "0") == printed(durable, "77")
+    durable = next(seed for seed in range(4, 100) if plan_of(seed).durable)
+    assert printed(3, "0") == printed(3, "77")
+    assert printed(durable, "0") == printed(durable, "1")
+    assert printed(3, "0") != printed(durable, "0")
 
 
 @pytest.mark.smoke

@@ -5,16 +5,18 @@ from pathlib import Path
 
 import pytest
 
+from dida.testing.simulator import __main__ as simulator
 from tools.seeds import main
 
-pytestmark = pytest.mark.smoke
 
-
-def test_it_goes_on_where_it_was_stopped(tmp_path: Path) -> None:
+def test_it_goes_on_where_it_was_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file says which seed comes next, and on which commit the others ran; what lies before a range is left out."""
+    played: list[int] = []
+    monkeypatch.setattr(simulator, "play", lambda seeds, given: played.extend(seeds) or simulator.Played(len(seeds)))
     state = tmp_path / "state.json"
     for seeds, following in (("0-1", 2), ("0-2", 3), ("0-2", 3), ("5-5", 6)):
         assert main(["--seeds", seeds, "--state", str(state), "--jobs", "1"]) == 0
         found = json.loads(state.read_text())
         assert (found["next"], found["failed"]) == (following, [])
     assert list(found["commits"].values()) == [5]
+    assert played == [0, 1, 2, 5]
