@@ -27,7 +27,7 @@ DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
-.PHONY: mutants release-check
+.PHONY: mutants release-check test-release
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -68,7 +68,10 @@ test: $(if $(TESTS),$(READY),check)
 	@$(pytest) -m "not long$(if $(TESTS),, and $(QUICK))" $(TESTS)
 
 test-rest: $(READY)
-	@$(pytest) -m "smoke or (not long and not $(QUICK))" $(TESTS)
+	@$(pytest) -m "(smoke or (not long and not $(QUICK))) and not release" $(TESTS)
+
+test-release: $(READY)
+	@$(pytest) -m release $(TESTS)
 
 test-all: check
 	@$(pytest) -m "not long" $(TESTS)
@@ -93,6 +96,7 @@ mutants: $(READY)
 
 # What .ci/run has no time for. The seeds begin at a number that the commit decides, so each release gets fresh ones.
 release-check: $(READY)
+	@$(MAKE) engine test-release secured django6
 	@$(MAKE) manifests lowest parity-5.5 celery
 	@$(MAKE) evaluate EVALUATE="--quick --folder build/quick-evaluation"
 	@$(MAKE) bugs
@@ -108,7 +112,7 @@ chaos:
 	@awk -F ':.* ## ' '/^[a-z]+:.* ## / { printf "%-10s %s\n", $$1, $$2 }' Makefile
 endif
 
-smoke: $(READY) ## short runs of most scenarios, and the tests of the simulator and benchmarks, as in CI
+smoke: $(READY) ## short runs of most scenarios, and the tests of the simulator and benchmarks
 	@$(pytest) --dist load -m smoke
 
 torture: $(READY) ## crash, pause and add storage nodes for a minute, then check the history
@@ -290,7 +294,7 @@ django6:
 	    -m venv --clear build/django6
 	@build/django6/bin/python -m pip install -q --disable-pip-version-check -e . 'django>=6,<7' 'django-tasks>=0.12' \
 	    'psycopg[binary,pool]' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
-	@build/django6/bin/pytest -q $(if $(STRICT),--fail-on-skip) tests/system/test_django.py
+	@build/django6/bin/pytest -q $(if $(STRICT),--fail-on-skip) $(or $(TESTS),tests/system/test_django.py)
 
 # The development environment lacks the many libraries that an MCP client and server need.
 mcp:

@@ -185,6 +185,7 @@ def test_rows_are_chosen_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert "there are no rows 'nothing'" in capsys.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium (Debian: chromium)")
 @pytest.mark.smoke
 def test_open_pages_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,6 +217,7 @@ def test_all_of_a_run_is_accounted_for() -> None:
     assert nodes.resident(1) > 0
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 def test_two_clones_are_compared(capsys: pytest.CaptureFixture[str]) -> None:
     """Both sides are measured by their own processes; the table has rates and CPU seconds, and the limit is checked."""
@@ -231,6 +233,7 @@ def test_a_clone_without_an_environment_is_refused(tmp_path: Path, capsys: pytes
     assert f"missing environment in {tmp_path}: expected --with FOLDER" in capsys.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
     """Flows are still measured, beginning with one that has to wait for the first election."""

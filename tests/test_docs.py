@@ -503,6 +503,7 @@ def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
         by_hand.run(block)
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="it takes Debian's prometheus")
 @pytest.mark.system
 def test_watching_a_system(place: Place) -> None:
@@ -620,6 +621,7 @@ def test_the_script_that_is_a_test(place: Place) -> None:
     assert "played   12 commands, 2 runs: 1 done, none failed" in output
 
 
+@pytest.mark.release
 @pytest.mark.system
 def test_the_seeds(place: Place) -> None:
     """The commands of the guide to seeds are taken, and find nothing."""

@@ -74,6 +74,7 @@ def test_an_example_does_what_its_page_shows(name: str, played: dict[str, Played
     assert _shown(name, played[name]) == "twistd -n puppetmaster < script"
 
 
+@pytest.mark.release
 def test_the_example_with_a_cluster(tmp_path: Path) -> None:
     """The same with a Dask cluster of two workers."""
     pytest.importorskip("distributed", reason="no Dask here: make engine")
@@ -102,6 +103,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
         yield place
 
 
+@pytest.mark.release
 @pytest.mark.skipif(SECURED, reason="the examples run without TLS")
 @pytest.mark.parametrize("name", [*NAMES, "pi"])
 def test_the_commands_that_a_page_begins_with(name: str, project: Place) -> None:

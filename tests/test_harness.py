@@ -23,6 +23,7 @@ def python(*arguments, cwd=None):
     return subprocess.run(command, cwd=cwd, env=environment(), capture_output=True, text=True, timeout=120).stdout
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("options", "summary"), [((), "4 skipped"), (("--fail-on-skip",), "1 failed, 1 skipped, 2 errors")]
 )

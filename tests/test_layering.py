@@ -148,6 +148,7 @@ def violations(rule, paths):
     return found
 
 
+@pytest.mark.release
 @pytest.mark.system
 def test_a_planted_import_is_found(tmp_path: Path) -> None:
     """The contracts of pyproject.toml hold, and a module that imports from above is named."""

@@ -10,7 +10,7 @@ import pytest
 from tests.support.installed import install, run
 from tools.harness.nodes import ROOT, TWISTD
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.release, pytest.mark.system]
 
 COMMANDS = ["dida-pcs", "dida-scheduler", "dida-storage", "dida-worker", "puppetmaster"]
 

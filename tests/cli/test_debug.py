@@ -56,6 +56,7 @@ def client(root):
         yield client
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("durable", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_step_keeps_its_seeds_and_changes_nothing(root, client, durable):
     client.state.set("stock", 5)

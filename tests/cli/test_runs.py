@@ -176,6 +176,7 @@ def test_files_saved_by_notepad(url, tmp_path, monkeypatch):
     assert run("", "get", "stock") == (2, f"dida: {profile}: unknown setting 'URL': did you mean url?\n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["run @", "run - <", "map ", "run x --app "])
 def test_a_huge_input_is_refused_in_one_line(url, tmp_path, command):
     with (tmp_path / "huge").open("wb") as file:

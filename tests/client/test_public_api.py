@@ -51,7 +51,10 @@ def test_the_exports_need_no_twisted():
 @pytest.mark.system
 @pytest.mark.parametrize(
     "checker",
-    [("mypy", "--strict", "--follow-imports=silent"), ("pyright", "--pythonpath", sys.executable)],
+    [
+        pytest.param(("mypy", "--strict", "--follow-imports=silent"), marks=pytest.mark.release),
+        ("pyright", "--pythonpath", sys.executable),
+    ],
     ids=["mypy", "pyright"],
 )
 def test_an_application_passes_strict_type_checks(checker, tmp_path):

@@ -87,6 +87,7 @@ def test_map_takes_a_concurrency(d):
             list(d.map("a", [check], **options))
 
 
+@pytest.mark.release
 @pytest.mark.system
 def test_a_running_run_is_found_behind_ten_thousand_newer_ones(tmp_path):
     whole = Whole(tmp_path, scheduler=("--keep-runs", "20000"))

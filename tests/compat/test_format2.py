@@ -17,7 +17,7 @@ DATA = Path(__file__).with_name("format2")
 RUNS = json.loads((DATA / "runs.json").read_text())
 
 
-@pytest.fixture(scope="module", params=["directory", "backup"])
+@pytest.fixture(scope="module", params=["directory", pytest.param("backup", marks=pytest.mark.release)])
 def system(request, tmp_path_factory):
     folder = shutil.copytree(DATA, tmp_path_factory.mktemp("format2") / "copy")
     if request.param == "backup":

@@ -47,6 +47,6 @@ def run_on_sample(sample, source, program, tmp_path):
         place.shell("dida down")
 
 
-@pytest.mark.parametrize("source", ["data", "backups"])
+@pytest.mark.parametrize("source", ["data", pytest.param("backups", marks=pytest.mark.release)])
 def test_a_deployed_flow_a_chord_and_a_retry_finish(source, tmp_path):
     assert run_on_sample(DATA, source, FINISH, tmp_path) == "[1, 2, 13, 3] 7 again\n1\n"

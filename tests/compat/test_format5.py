@@ -41,7 +41,7 @@ with dida.connect() as d:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("source", ["data", "backups"])
+@pytest.mark.parametrize("source", ["data", pytest.param("backups", marks=pytest.mark.release)])
 def test_runs_finish_and_keep_their_recorded_outcomes_hooks_and_causes(source, tmp_path):
     lines = run_on_sample(DATA, source, FINISH, tmp_path).splitlines()
     assert lines == ["opened", "credited", "replayed", "['divide']", "unknown yearly", "opened"]

@@ -289,6 +289,7 @@ def test_the_clients_without_twisted_do_not_load_it() -> None:
     assert done.stdout.strip() in ("", "twisted")
 
 
+@pytest.mark.release
 def test_a_scheduler_that_is_restarted(tmp_path: Path) -> None:
     """1,000 runs go on at once: each has its outcome, and none was executed twice."""
     whole = Whole(tmp_path)

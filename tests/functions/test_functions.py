@@ -185,6 +185,7 @@ def test_importing_functions_does_not_import_twisted():
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
 
 
+@pytest.mark.release
 @real_only
 def test_the_web_example(tmp_path):
     shutil.copytree(ROOT / "examples/web", tmp_path, dirs_exist_ok=True)

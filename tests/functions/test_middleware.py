@@ -130,6 +130,7 @@ PROJECT = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.system
 def test_the_fixture_follows_the_app(tmp_path):
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]

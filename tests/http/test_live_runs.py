@@ -100,6 +100,7 @@ def test_superseded_items_are_named(http, d, cli):
     assert (bare.stdout, "superseded: 1" in bare.stderr) == ("attempt 1\nattempt 2\n", True)
 
 
+@pytest.mark.release
 def test_a_reader_that_never_reads_is_disconnected_and_others_go_on(http, port, d, tally):
     run = d.submit("floods", 200)
     run.result(30)

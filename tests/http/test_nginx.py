@@ -84,6 +84,7 @@ def test_streams_are_not_buffered(http):
         assert next(events.iter_lines()).startswith("event: ")
 
 
+@pytest.mark.release
 @needs("chromium")
 def test_the_dashboard_stays_under_the_prefix(http):
     pytest.importorskip("playwright.sync_api")

@@ -62,6 +62,7 @@ def test_other_problems_clients_and_routes_keep_their_status():
     assert respond(TimedOut("no reply"), "/v1/runs/r/published/stream", BROWSER)[0] == 504
 
 
+@pytest.mark.release
 @pytest.mark.system
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
 @pytest.mark.skipif(SECURED, reason="the browser has no certificate")

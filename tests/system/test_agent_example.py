@@ -63,6 +63,7 @@ def wait_for_text(page, text):
         assert page.locator("#answer").text_content() == text, page.get_by_role("status").text_content()
 
 
+@pytest.mark.release
 def test_a_chat_survives_its_worker_the_leader_and_a_full_restart(tmp_path):
     """No recorded call is repeated, and the page ends with exactly the model's text."""
     shutil.copytree(EXAMPLE, tmp_path, ignore=shutil.ignore_patterns(".dida", "data"), dirs_exist_ok=True)

@@ -204,6 +204,7 @@ def test_a_change_of_the_settings_or_the_env_file_reloads(system, d):
         d.call("about")
 
 
+@pytest.mark.release
 def test_deploys_and_rollbacks_under_load_mix_no_versions(system, d, tmp_path):
     first = d.deploy(shop(tmp_path / "1", 1))
     flow, results, done = d.submit("waits"), [], threading.Event()
@@ -319,6 +320,7 @@ def isolated(): return prices()
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("own", [True, False])
 def test_a_plain_folder_imports_its_own_version_by_any_name(tmp_path, own):
     def save(version):

@@ -93,6 +93,7 @@ def assert_ended(pids):
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.release
 def test_a_reload_ends_the_processes_of_the_old_code_unless_they_have_their_own_session(system, d):
     pids, daemon = d.call("children"), d.call("daemon")
     try:
@@ -112,6 +113,7 @@ def test_a_killed_worker_leaves_no_process_of_its_application(tmp_path):
         assert_ended(pids)
 
 
+@pytest.mark.release
 def test_a_deployed_folder_keeps_its_background_programs_but_not_its_pools(d, tmp_path):
     d.deploy(write(tmp_path, {"tasks.py": TASKS + "# idle"}))
     pool, program = d.call("children")
@@ -142,12 +144,14 @@ def test_a_forked_child_ends_when_it_leaves_the_operator(d, name):
     assert [d.call(name, how) for how in ("exit", "raise", "return")] == [4, 1, 0]
 
 
+@pytest.mark.release
 def test_a_python_program_that_a_step_starts_imports_the_same_version(d, tmp_path):
     assert d.call("script") == "v0\n"
     d.deploy(shop(tmp_path, 7))
     assert d.call("script") == "v7\n"
 
 
+@pytest.mark.release
 def test_a_prompt_on_the_workers_terminal_does_not_stop_the_runner(tmp_path, monkeypatch, fresh_interpreters):
     master, terminal = pty.openpty()
     take = f"import os; os.open('{os.ttyname(terminal)}', os.O_RDWR); "  # a session's leader gets it by opening it
@@ -158,6 +162,7 @@ def test_a_prompt_on_the_workers_terminal_does_not_stop_the_runner(tmp_path, mon
         assert runners(worker) == before
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "top",
     [

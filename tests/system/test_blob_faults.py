@@ -166,6 +166,7 @@ def assert_waits_out(d, letter, problem, repair):
     assert flow.value(60) == d.call("length", content) == MIB
 
 
+@pytest.mark.release
 def test_values_over_the_limit(own_disk):
     """Each is freed when it is refused, or the next one would not fit."""
     d, size, before = own_disk.d, 257 * MIB, own_disk.pids()
@@ -178,6 +179,7 @@ def test_values_over_the_limit(own_disk):
     assert own_disk.pids() == before
 
 
+@pytest.mark.release
 def test_inputs_that_the_gateway_cannot_take(own_disk):
     for mib, problem in (230, "too little memory"), *[(90, "is full")] * 3:
         body = chain([b'{"operators": ["length"], "input": "'], repeat(b"x" * MIB, mib), [b'"}'])
@@ -226,12 +228,14 @@ def test_missing_and_damaged_blobs(own_disk):
         assert step.retry().value(60) == flow.value(60) == MIB
 
 
+@pytest.mark.release
 def test_an_unreachable_bucket(tmp_path):
     pytest.importorskip("obstore")
     with FakeS3() as s3, system_in(tmp_path, 'data = "data"\nblobs = "s3://media/a"', s3.variables) as system:
         assert_waits_out(system.d, "s", f"cannot connect to {s3.url}", s3.listen)
 
 
+@pytest.mark.release
 def test_a_store_that_cannot_be_swept_degrades_the_system(tmp_path):
     with system_in(tmp_path, 'blobs = "disk/blobs"\n[scheduler]\nblob-grace = 1') as system:
         system.d.blobs.put(b"x", keep=True)
@@ -242,6 +246,7 @@ def test_a_store_that_cannot_be_swept_degrades_the_system(tmp_path):
         until("it is healthy", lambda: system.d.health().verdict == "healthy")
 
 
+@pytest.mark.release
 def test_a_disk_that_blobs_and_records_share(tmp_path):
     """Blobs leave room for records. If something else takes it, all goes on later. At last only kept blobs remain."""
     with system_in(tmp_path, 'data = "disk/data"\n[scheduler]\nblob-grace = 1\nkeep-runs = 2') as system:

@@ -63,6 +63,7 @@ def test_outputs_that_fit_a_line_only_singly_go_to_the_store(d, durable, text):
     d.delete_runs(all=True)  # else their results stay in the store
 
 
+@pytest.mark.release
 def test_a_waiting_flow_keeps_its_blobs_and_waits_for_a_damaged_one(system, d):
     run, digest = d.submit("holds", "a"), sha256(b"a" * 2_000_000).hexdigest()
     until("it has the value", lambda: run.published("made"))

@@ -82,6 +82,7 @@ def test_a_cancellation_kills_the_task(system, app, tmp_path):
     until("its process has ended", lambda: not is_alive(lines(file)[0].split()[0]))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "unwound"), [("SIGTERM", ["finally"]), ("SIGKILL", [])])
 def test_a_terminated_task_may_unwind_but_not_for_ever(app, tmp_path, name, unwound):
     result = begun(app, "jobs.stubborn", file := tmp_path / "log")
@@ -129,6 +130,7 @@ def test_the_example(tmp_path):
         machine.power_off()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("package", ["", "from .celery import app"])
 def test_up_ends_with_what_keeps_a_django_site_from_sending_its_tasks(tmp_path, package):
     files = {
@@ -144,6 +146,7 @@ def test_up_ends_with_what_keeps_a_django_site_from_sending_its_tasks(tmp_path, 
     assert ("shop.tasks.job is imported without the application" in end) == (not package)
 
 
+@pytest.mark.release
 def test_up_bounds_its_warnings_and_prints_them_even_if_it_fails(tmp_path):
     queues = "[kombu.Queue(f'{n}\\udcff', expires=1) for n in range(6)]"
     files = {

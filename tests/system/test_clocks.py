@@ -16,6 +16,7 @@ from tools.stepping import Stepping
 pytestmark = pytest.mark.smoke
 
 
+@pytest.mark.release
 def test_a_system_whose_clocks_are_stepped(tmp_path: Path) -> None:
     """Six seconds of runs and updates while the clocks of one node, or of all, go an hour forward and back: nobody is
     removed, no run fails, time-outs fire, and the checkers of the torture are content."""
@@ -44,6 +45,7 @@ def _shows(output: Path, text: str) -> bool:
     return text in output.read_text()
 
 
+@pytest.mark.release
 def test_the_puppetmaster_whose_clock_is_stepped(tmp_path: Path) -> None:
     """An hour back before its first `wait`, an hour forward before the second: the script ends as it should, and so
     do the nodes, the PCS and the runs, whose clocks go with it."""

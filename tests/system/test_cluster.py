@@ -82,6 +82,7 @@ def test_a_joiner_gets_the_settings_and_the_records(cluster):
     assert not (cluster.worker.folder / ".dida/cluster/ca.key").exists()
 
 
+@pytest.mark.release
 def test_a_failed_join_says_why_and_changes_nothing(cluster, other, tmp_path):
     first, roster = cluster.first, cluster.first.folder / ".dida/cluster/roster.json"
     before, server = roster.read_bytes(), f"{first.name}:{cluster.port + 3}"
@@ -156,6 +157,7 @@ def test_tokens_hold_on_every_server(cluster):
     until("it is revoked everywhere", lambda: status(cluster.first) == 401)
 
 
+@pytest.mark.release
 def test_a_removed_machine_is_refused_and_can_join_again(cluster, other):
     line = f"{cluster.first('invite --role worker')} --host {other.name} --detach"
     other(line)
@@ -188,6 +190,7 @@ def test_a_removed_machine_is_refused_and_can_join_again(cluster, other):
     assert other.name not in cluster.first("workers")
 
 
+@pytest.mark.release
 def test_a_project_becomes_a_cluster_and_keeps_everything(cluster, tmp_path):
     all = first, second = [Machine(tmp_path / name, f"127.0.46.{name}") for name in ("11", "12")]
     try:

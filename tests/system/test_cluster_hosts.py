@@ -132,6 +132,7 @@ class Load:
         assert kind is not None or status == 0, self.errors
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 @pytest.mark.timeout(900)
 def test_machines_fail_and_nothing_is_lost(cluster):

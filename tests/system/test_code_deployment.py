@@ -140,6 +140,7 @@ def test_the_command_names_both_files_of_a_duplicate(cluster, d, tmp_path):
     assert "warning: tag is defined in ops.py and old/ops.py" in done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 def test_thousands_of_files_keep_their_signatures(d, tmp_path):
     for number in range(2500):

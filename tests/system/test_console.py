@@ -75,6 +75,7 @@ def test_typing(start: Start, tmp_path: Path) -> None:
     assert again.mode == again.found
 
 
+@pytest.mark.release
 def test_a_run_ends_while_a_line_is_being_typed(start: Start) -> None:
     """What is said meanwhile leaves the line and the cursor as they were; tables fit a window of 60 columns."""
     typed = start(60)
@@ -108,6 +109,7 @@ def test_a_run_ends_while_a_line_is_being_typed(start: Start) -> None:
     assert typed.mode == typed.found
 
 
+@pytest.mark.release
 def test_a_script_on_a_terminal(start: Start, tmp_path: Path) -> None:
     """The last line shows what is being waited for, as long as it is; in the end nothing of it is left."""
     script = tmp_path / "script"

@@ -180,6 +180,7 @@ class Scenario:
             assert not any(secret in container.logs() for secret in self.secrets.values())
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 @pytest.mark.timeout(600)
 def test_the_short_scenario_on_kubernetes(runtime, secrets):

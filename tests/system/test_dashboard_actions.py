@@ -114,6 +114,7 @@ def test_a_waiting_flow_is_found_and_signalled(system, visit):
     expect(button(page, "Send signal")).to_have_count(0)
 
 
+@pytest.mark.release
 def test_a_live_flow_is_watched_and_asked(system, visit):
     run = system.client.options(unique="till").submit("tally", f"{MARKUP}\x1b\u2028\n\nevent: end")
     page = visit(f"/runs/{run.id}")
@@ -133,6 +134,7 @@ def test_a_live_flow_is_watched_and_asked(system, visit):
     run.cancel()
 
 
+@pytest.mark.release
 def test_superseded_items_and_gaps_are_marked(system, visit):
     durable = system.client.options(durable=True)
     page = visit(f"/runs/{durable.submit('stutters').id}", "viewer")
@@ -146,6 +148,7 @@ def test_superseded_items_and_gaps_are_marked(system, visit):
     )
 
 
+@pytest.mark.release
 def test_viewers_read_runners_ask_and_admins_upgrade(system, visit):
     run = system.client.submit("tally", "a")
     until("it waits", lambda: "signals" in run.status())
@@ -202,6 +205,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     check_accessibility(page)
 
 
+@pytest.mark.release
 def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_path):
     run = system.client.submit("publish", f"{tmp_path}/late")
     assert run.outcome(10).reason
@@ -216,6 +220,7 @@ def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_
     assert system.client.find(run.id).value(10) == "published"
 
 
+@pytest.mark.release
 def test_queues_and_schedules_are_paused(system, visit):
     page = visit("/queues", "admin")
     button(page, "Pause mail").click()
@@ -270,6 +275,7 @@ def test_a_running_step_is_shown_and_cancelled(system, visit, durable):
     expect(page.get_by_role("row", name="export")).to_contain_text("cancelled")
 
 
+@pytest.mark.release
 def test_a_run_is_started_from_its_schema(visit):
     page = visit("/operators")
     button(page, "Start quote").click()
@@ -286,6 +292,7 @@ def test_a_run_is_started_from_its_schema(visit):
     assert order == {"customer": MARKUP, "cents": 2**53 + 1, "items": {"tea": 2}, "shipping": "express"}
 
 
+@pytest.mark.release
 def test_the_one_failure_in_a_large_flow_is_a_click_away(system, visit):
     run = system.client.submit("restock", CHILDREN)
     page = visit(f"/runs/{run.id}")

@@ -15,6 +15,7 @@ from tools.harness.nodes import until
 from tools.harness.secured import SECURED
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.system,
     pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)"),
     pytest.mark.skipif(SECURED, reason="the browser has no certificate"),

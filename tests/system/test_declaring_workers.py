@@ -55,6 +55,7 @@ def system(tmp_path_factory):
         yield made
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scheduler", ["sc1", "sc2"])
 def test_the_leader_and_the_standby_refuse_the_worker_while_code_is_deployed(system, tmp_path, scheduler):
     refusal = tmp_path / "refusal"

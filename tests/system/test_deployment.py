@@ -50,6 +50,7 @@ def on_private_network(script, directory, more=None):
     return done.stdout
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("more", [{}, POSIX_ONLY], ids=["linux", "posix"])
 def test_the_systemd_units(more, tmp_path):
     """Off loopback they form a system that runs an isolated operator, and has its write after a restart."""
@@ -88,6 +89,7 @@ def test_a_host_name_on_loopback(host, warned, tmp_path):
     assert ("resolves to 127.0.1.1" in output) == warned
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sandbox", ["landlock", "bwrap"])
 def test_sandboxes_need_linux(sandbox, port):
     """Elsewhere the worker refuses to start, in one line."""

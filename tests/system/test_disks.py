@@ -127,6 +127,7 @@ def test_a_folder_that_somebody_removes(cluster: StorageCluster) -> None:
     assert "Traceback" not in cluster.nodes[1].output
 
 
+@pytest.mark.release
 def test_syncs_that_fail_or_take_long(faulty_cluster: StorageCluster) -> None:
     """Nobody hears of anything that may be lost: the node ends, and its folder is as good as before."""
     cluster = faulty_cluster
@@ -152,6 +153,7 @@ def test_syncs_that_fail_or_take_long(faulty_cluster: StorageCluster) -> None:
     assert "without s2" not in cluster.nodes[3].output
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("strace") is None or os.getuid() != 0, reason="it takes strace, and root to attach it")
 def test_system_calls_that_fail_or_take_long(cluster: StorageCluster) -> None:
     """The same where the kernel's answers are changed, and no line of Python."""
@@ -201,6 +203,7 @@ def test_promises_are_kept_though_all_are_killed_at_once(tmp_path: Path) -> None
         torture.end()
 
 
+@pytest.mark.release
 def test_hosts_are_stopped_and_started_in_other_orders() -> None:
     """Nothing that was confirmed is lost, and nobody begins without the others that need not: the short form of
     `python -m tools.stop_orders`."""
@@ -230,6 +233,7 @@ class Move(Torture):
         self.black_out()
 
 
+@pytest.mark.release
 def test_a_group_moves_to_disks_one_node_at_a_time(tmp_path: Path) -> None:
     """Under load nothing that was confirmed is lost, neither meanwhile nor when all are killed right after that."""
     move = Move(tmp_path, seconds=1, nodes=3, clients=4, seed=1)
@@ -327,6 +331,7 @@ def test_all_nodes_are_killed_amid_a_checkpoint(cluster: StorageCluster) -> None
     assert [node.status()["records"] for node in cluster.nodes.values()] == [count] * 3
 
 
+@pytest.mark.release
 def test_rot_under_a_running_node(cluster: StorageCluster) -> None:
     """The next checkpoint finds it. The node ends, for no start could read what it confirms, and is healed by one."""
     fill(cluster)
@@ -338,6 +343,7 @@ def test_rot_under_a_running_node(cluster: StorageCluster) -> None:
     assert cluster.start(1).ask("read counter").startswith("ok 6 ")
 
 
+@pytest.mark.release
 def test_rot_under_the_last_living_node(cluster: StorageCluster) -> None:
     """Its memory has the only good copy: it refuses writes, saves a backup, and ends once another node has joined."""
     fill(cluster)

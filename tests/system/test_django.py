@@ -54,6 +54,7 @@ def test_the_tests_of_the_project(system, variables, file):
     assert status == 0, output
 
 
+@pytest.mark.release
 def test_dida_client_sets_django_up_if_nobody_has(variables, tmp_path):
     site_in(tmp_path)
     code = "import dida.testing, os; del os.environ['DJANGO_SETTINGS_MODULE']"
@@ -61,6 +62,7 @@ def test_dida_client_sets_django_up_if_nobody_has(variables, tmp_path):
     assert python(tmp_path, variables[1], "-c", f"{code}; {call}")[1].startswith("Hello Ada Hello Ada\n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("defaults", "is_limited"), [("", "True"), ("0.6", "False")])
 def test_the_new_defaults_take_the_time_limit_off_tasks(variables, defaults, is_limited):
     code = f"""
@@ -218,6 +220,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.release
 def test_a_web_process_outlives_its_system(tmp_path):
     """It follows the record of `dida up` to other ports, and says when a task may have been stored."""
     more = site_in(tmp_path) | {"DJANGO_SETTINGS_MODULE": "mysite.settings"}

@@ -4,10 +4,13 @@ import json
 import os
 import signal
 
+import pytest
+
 from tests.system.test_up import dida
 from tools.harness.nodes import free_port, until
 
 
+@pytest.mark.release
 def test_an_unwritable_roster_degrades_the_status_even_after_the_pcs_is_replaced(tmp_path):
     def status():
         return json.loads(dida(tmp_path, "status", "-o", "json")[1].splitlines()[0])

@@ -144,6 +144,7 @@ def test_versions_share_no_interpreter_and_subtasks_get_their_steps(system, d, t
     assert len({each[2] for each in found}) == 3
 
 
+@pytest.mark.release
 def test_a_deployed_folder_stays_in_its_version(system, d, tmp_path):
     jobs = f"""
 import importlib, dida, app.cfg
@@ -161,6 +162,7 @@ def job(): return [importlib.import_module("app.cfg").PRICE, *spread_out(subtask
         assert d.call("job") == [version] * 2
 
 
+@pytest.mark.release
 def test_requirements_apply_to_the_step_and_subtasks_are_refused(system, d, tmp_path):
     for version in ("1.0.0", "2.0.0"):
         wheel(tmp_path / "wheels", "pricing", version)
@@ -171,6 +173,7 @@ def test_requirements_apply_to_the_step_and_subtasks_are_refused(system, d, tmp_
         d.call("spread")
 
 
+@pytest.mark.release
 def test_an_import_that_fails_on_the_cluster_says_where_and_is_tried_again(system, d, tmp_path):
     d.deploy(shop(tmp_path, system.engine, 7))
     write(system.there, {"trouble.py": "import absent"})
@@ -180,6 +183,7 @@ def test_an_import_that_fails_on_the_cluster_says_where_and_is_tried_again(syste
     assert d.call("price")[0] == 7
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("system", ["dask"], indirect=True)
 def test_a_child_of_dask_imports_outside_the_timeout_is_replaced_and_ends_with_its_parent(system, d, tmp_path):
     write(system.there, {"trouble.py": "time.sleep(2)"})

@@ -91,6 +91,7 @@ def check_needs(d, cluster):
     until("status notices the dead cluster", lambda: not state(d).startswith("connected"))
 
 
+@pytest.mark.release
 def test_dask(stack, tmp_path):
     cluster = cluster_of("dask", tmp_path, workers=0)
     d = client_of(stack, tmp_path, cluster)

@@ -71,6 +71,7 @@ def system(tmp_path: Path, cluster: Cluster) -> Iterator[System]:
     made.end()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(SECURED, reason="workers with TLS refuse a cluster without")
 def test_processes_of_the_engine_are_killed(system: System, cluster: Cluster) -> None:
     """A worker of the cluster is killed every 2 s, or sooner, and Dask's scheduler once: each run ends, and has counted
@@ -118,6 +119,7 @@ def test_a_dask_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(threads) == 1
 
 
+@pytest.mark.release
 def test_a_dask_worker_that_hangs(tmp_path: Path) -> None:
     """The others are enough, and it is not waited for longer than a connection may take."""
     cluster = cluster_of("dask", tmp_path)

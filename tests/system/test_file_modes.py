@@ -11,7 +11,7 @@ from tools.harness.daemons import Daemon, end
 from tools.harness.nodes import free_port, until
 from tools.harness.secured import SECURED
 
-pytestmark = pytest.mark.skipif(SECURED, reason="a cluster has certificates of its own")
+pytestmark = [pytest.mark.release, pytest.mark.skipif(SECURED, reason="a cluster has certificates of its own")]
 
 OPERATORS = """
 import pathlib

@@ -109,6 +109,7 @@ def test_a_killed_parent_counts_as_a_lost_worker(site):
     assert not any(map(is_alive, old))
 
 
+@pytest.mark.release
 def test_a_task_that_is_sent_during_a_broken_save_runs_after_the_repair(site):
     before = site.worker.status()
     write(site.folder, {"settings.py": "def broken("})

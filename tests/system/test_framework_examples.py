@@ -70,6 +70,7 @@ def copy(example, folder):
     shutil.copytree(ROOT / "examples" / example.name, folder, ignore=left_by_readers, dirs_exist_ok=True)
 
 
+@pytest.mark.release
 @each_example
 def test_an_example_runs_reloads_deploys_and_rolls_back(example, installed, tmp_path):
     copy(example, tmp_path)
@@ -162,6 +163,7 @@ async def waits(flow) -> list[int]:
 """
 
 
+@pytest.mark.release
 @each_example
 def test_deploys_and_rollbacks_under_load_fail_no_run_and_mix_no_versions(example, tmp_path):
     rounds = MAX_IDLE + 3  # more versions than a worker keeps

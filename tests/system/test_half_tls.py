@@ -8,6 +8,8 @@ from tests.support.apps import write
 from tests.support.installed import install
 from tools.harness.nodes import free_port
 
+pytestmark = pytest.mark.release
+
 TASKS = """
 import dida
 from OpenSSL import SSL

@@ -54,6 +54,7 @@ def test_any_node_that_is_killed_comes_back(here):
     here.await_silence()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
 def test_every_page_shows_the_verdict(here):
     here.up("--storage-nodes 1 --restart never")
@@ -125,6 +126,7 @@ def test_a_group_that_comes_back_empty_is_data_loss(here):
     assert "data loss" in (here.folder / ".dida/up.log").read_text()
 
 
+@pytest.mark.release
 def test_a_node_that_cannot_start_is_reported_with_its_error(here):
     here.up(f"{SMALL} --data data")
     ask((nodes := here.nodes())["pcs"], "crash w1")
@@ -140,6 +142,7 @@ def test_a_node_that_cannot_start_is_reported_with_its_error(here):
     here.await_silence()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("with_pcs", [False, True])
 def test_up_after_its_own_process_was_killed(here, with_pcs):
     here.up(f"{SMALL} --data data")

@@ -187,6 +187,7 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     assert ids(d) == [waiting]
 
 
+@pytest.mark.release
 def test_the_charts_survive_a_failover_and_a_restart(tmp_path, stack):
     system = System(tmp_path, stack)
     d = system.connect()
@@ -233,6 +234,7 @@ def test_runs_go_on_with_a_damaged_archive_and_are_archived_later(tmp_path, stac
     assert Archive(file.parent, 0, 0).get(run).id == run
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
 def test_a_run_is_found_by_its_tag_after_the_leaders_machine_was_replaced(tmp_path, stack):
     from playwright.sync_api import expect

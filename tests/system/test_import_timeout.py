@@ -43,6 +43,7 @@ def test_a_command_gives_up_and_names_the_setting(tmp_path, command):
     assert (status != 0, TOO_SLOW in text) == (True, True), text
 
 
+@pytest.mark.release
 def test_up_shows_progress_and_reloads_and_restarts_follow_a_changed_setting(tmp_path):
     with running(project(tmp_path, "2m", 4)) as printed:
         assert "waiting  for w1 to import the application (" in printed
@@ -57,6 +58,7 @@ def test_up_warns_of_any_other_import_error_and_goes_on(tmp_path):
         assert "warning: w1 cannot import the application: tasks.py line 3: TypeError" in text.splitlines()[-1]
 
 
+@pytest.mark.release
 def test_a_deployment_brings_its_own_time(tmp_path):
     """Without the setting, this worker would allow six seconds. An isolated step's timeout begins after it."""
     with System(tmp_path) as system, system.connect() as d:
@@ -71,6 +73,7 @@ def test_a_deployment_brings_its_own_time(tmp_path):
             hangs.value()
 
 
+@pytest.mark.release
 def test_a_request_with_too_little_time_does_not_blame_the_setting(tmp_path):
     files = {
         ".dida-app.json": '{"modules": ["tasks"], "import-timeout": 300}',

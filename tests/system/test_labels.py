@@ -69,6 +69,7 @@ def test_a_step_waits_for_its_label_and_runs_nowhere_else(tmp_path, deployed, na
         assert durable.call("anywhere") == "done"
 
 
+@pytest.mark.release
 def test_a_step_outlasts_the_loss_of_its_only_worker(tmp_path):
     slow = TASKS.replace('return os.environ.get("CARD"', 'import time; time.sleep(2); return os.environ.get("CARD"')
     with System(write(tmp_path, APP | {"shop/tasks.py": slow})) as system, system.connect() as d:

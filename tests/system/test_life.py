@@ -168,6 +168,7 @@ run()
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("wait", [(), ("--wait", "50")])
 def test_a_daemon_that_dies_while_it_starts(daemon: Daemon, wait: tuple[str, ...]) -> None:
     """The command ends, too, whether or not it is to wait for the node to be ready."""

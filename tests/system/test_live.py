@@ -83,6 +83,7 @@ def d(system):
         yield client
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("guests", [60, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(600)])])
 def test_a_semaphore_holds_across_a_failover(system, d, guests):
     d.state.set(name := f"free/{guests}", 0)

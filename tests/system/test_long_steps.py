@@ -71,6 +71,7 @@ def d(whole):
         yield client
 
 
+@pytest.mark.release
 def test_a_step_that_holds_the_gil_runs_once_on_a_lone_worker(whole, d, tmp_path):
     """So do the steps that were running beside it or were sent meanwhile, and the log says what to do."""
     before, holder, during = (tmp_path / name for name in ("before", "holder", "during"))

@@ -104,6 +104,7 @@ def test_an_isolated_step_needs_secrets_only_for_a_bucket(place):
                 d.call("without_secrets")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("recording_mib", "clip_mib"), [(48, 4), pytest.param(1024, 50, marks=pytest.mark.long)])
 @pytest.mark.timeout(900)
 def test_workers_are_killed_midway(place, recording_mib, clip_mib):

@@ -11,7 +11,7 @@ from tests.support.apps import is_alive
 from tests.support.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.release, pytest.mark.system]
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import until
 
-pytestmark = [pytest.mark.smoke, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.release, pytest.mark.smoke, pytest.mark.timeout(3600)]
 
 ROUNDS = int(os.environ.get("DIDA_ROUNDS", "1"))
 """Rounds in a row: `make orders` has fifty."""

@@ -190,6 +190,7 @@ def test_the_list_of_runs(system: System, page: Page) -> None:
     page.get_by_text("1 of ").wait_for()
 
 
+@pytest.mark.release
 def test_the_focus_stays_at_its_run(system: System, page: Page) -> None:
     """Who has chosen a run, and scrolls it out of sight, chooses no other one by the next key."""
     begun = time_of_day()
@@ -207,6 +208,7 @@ def test_the_focus_stays_at_its_run(system: System, page: Page) -> None:
     assert page.get_by_role("checkbox", checked=True).count() == 0
 
 
+@pytest.mark.release
 def test_by_keyboard_alone(system: System, page: Page) -> None:
     """The first key leads past the menu; Tab and Enter lead through all pages."""
 
@@ -273,6 +275,7 @@ def test_chosen_runs_are_cancelled(system: System, page: Page) -> None:
     assert waiting[2].cancel(), "the third had ended"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_axe_finds_nothing(system: System, page: Page, scheme: Literal["light", "dark"]) -> None:
     """Names, roles, contrast: what https://github.com/dequelabs/axe-core can see on each page."""
@@ -300,6 +303,7 @@ def test_axe_finds_nothing(system: System, page: Page, scheme: Literal["light", 
     assert {path: wrong for path, wrong in found.items() if wrong} == {}
 
 
+@pytest.mark.release
 def test_the_list_has_all_runs_after_a_rush(system: System, page: Page) -> None:
     """More have ended at once than an event holds."""
     page.goto("/runs?text=rush&state=failed")
@@ -322,6 +326,7 @@ def test_a_worker_is_drained(system: System, page: Page) -> None:
     assert all(step["worker"] == "w2" for each in steps for step in each)
 
 
+@pytest.mark.release
 def test_a_worker_that_dies_is_seen(system: System, page: Page) -> None:
     """And so is the gateway's own end: the page goes on when there is one again."""
     page.goto("/nodes")

@@ -114,6 +114,7 @@ def test_majority_never_forks(partitioned: Callable[..., Partitioned]) -> None:
     assert len({nodes.ask(number, "versions key") for number in nodes.hosts.numbers}) == 1
 
 
+@pytest.mark.release
 def test_available_goes_on_and_reports_what_it_discards(partitioned: Callable[..., Partitioned]) -> None:
     """`--membership available`: both sides go on; on healing the lower side discards its divergence, says so in
     status and log, and a client that has seen it hears lost-update once."""

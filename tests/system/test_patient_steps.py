@@ -67,6 +67,7 @@ def test_a_waiting_step_leaves_the_pool_to_others_and_can_be_cancelled(system, d
         until("it is cancelled", lambda: run.status()["phase"] == "cancelled")
 
 
+@pytest.mark.release
 def test_they_outlast_the_default_deadline_and_the_leader(system, tmp_path):
     with system.connect() as d:
         until("the worker has its operators", lambda: despite_outages(d.operators))

@@ -120,6 +120,7 @@ def test_a_timeout_or_a_crash_costs_only_that_process(limited, tmp_path, name, r
     assert neighbour.value(30) == pid
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["pooled", "shared"])
 def test_a_runner_is_replaced_at_its_limits(limited, name):
     system, client = limited

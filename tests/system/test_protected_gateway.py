@@ -140,6 +140,7 @@ def test_all_ports_are_on_loopback(system: System) -> None:
     assert len(hosts) >= len(pids) and set(hosts) == {"0100007F"}
 
 
+@pytest.mark.release
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium (Debian: chromium)")
 def test_the_page_asks_for_a_token_once_and_an_admin_ends_a_node(system: System) -> None:
     with chromium() as browser:

@@ -58,7 +58,7 @@ def environments(folder):
     return sorted((folder / "environments").glob(f"*/{READY}"))
 
 
-@pytest.fixture(scope="module", params=["uv", "pip"])
+@pytest.fixture(scope="module", params=["uv", pytest.param("pip", marks=pytest.mark.release)])
 def system(request, tmp_path_factory):
     """Two workers on one machine."""
     with System(tmp_path_factory.mktemp(request.param)) as made:
@@ -93,6 +93,7 @@ def test_two_live_versions_use_different_versions_of_a_library(system, d, tmp_pa
     assert any(each.read_text().strip() == system.installer for it in built for each in it.parent.rglob("INSTALLER"))
 
 
+@pytest.mark.release
 def test_a_rebuilt_wheel_with_hashes_gets_another_environment(d, tmp_path):
     for code in ("VERSION = 'a'", "VERSION = 'b'"):
         built = wheel(shop(tmp_path, "3") / "wheels", "pricing", "3", ["dida"], code)
@@ -101,6 +102,7 @@ def test_a_rebuilt_wheel_with_hashes_gets_another_environment(d, tmp_path):
         assert d.call("shared")[0] == code[-2]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("file", ["options-first.txt", "options-last.txt"])
 def test_several_options_in_one_line(d, tmp_path, file):
     wheel(tmp_path / "wheels", "six", "1.16.0")
@@ -110,6 +112,7 @@ def test_several_options_in_one_line(d, tmp_path, file):
     assert d.call("shared")[0] == "1.16.0"
 
 
+@pytest.mark.release
 def test_a_deploy_names_the_installer_even_if_the_environment_exists(system, d, tmp_path):
     assert d.deploy(shop(tmp_path, "1.0")).installers == {"w1": system.installer, "w2": system.installer}
     done = system.cli("deploy", folder=shop(tmp_path, "1.0", code="# other code"))
@@ -133,6 +136,7 @@ def build_wheel(directory, config_settings=None, metadata_directory=None):
 """
 
 
+@pytest.mark.release
 def test_the_guides_export_of_a_uv_workspace_deploys(system, d, tmp_path):
     """One member needs another, which needs a library that has a hash."""
     links = wheel(tmp_path / "index", "leaf", "1").parent
@@ -156,6 +160,7 @@ def test_the_guides_export_of_a_uv_workspace_deploys(system, d, tmp_path):
     assert d.call("shared")[0] == "7"
 
 
+@pytest.mark.release
 def test_unpinned_packages_are_named(d, tmp_path):
     wheel(tmp_path / "wheels", "loose", "1", ["indirect", "held"])
     for name in ("indirect", "held"):
@@ -164,6 +169,7 @@ def test_unpinned_packages_are_named(d, tmp_path):
     assert found.warning == "requirements.txt has unpinned packages, so machines may differ: pin indirect==2, loose==1"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("more", "error"),
     [
@@ -197,6 +203,7 @@ def test_a_failed_deploy_can_be_repeated_at_once(d, tmp_path):
     assert d.call("shared")[0] == "6"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sandbox", ["landlock", "bwrap"])
 def test_a_sandbox_sees_the_environment(tmp_path, sandbox):
     if sandbox == "landlock" and landlock_version() < 4:
@@ -229,6 +236,7 @@ class Gate:
         return [int(each) for each in self._calls.read_text().split()]
 
 
+@pytest.mark.release
 def test_steps_and_flows_wait_for_an_environment_that_is_lost_and_a_kill_leaves_none_half_built(tmp_path):
     gate = Gate(tmp_path)
     with System(tmp_path) as system, system.connect() as d:
@@ -262,6 +270,7 @@ def test_an_installation_has_a_deadline(tmp_path):
         assert not d.deployments() and not environments(tmp_path)
 
 
+@pytest.mark.release
 def test_the_verb_and_the_route_install_too(tmp_path):
     def files(version):
         found = unpack(bundle_of(shop(tmp_path / version, version)))

@@ -22,6 +22,7 @@ def rolling(*words: str) -> None:
     assert "nothing lost, no run failed" in done.stdout
 
 
+@pytest.mark.release
 @pytest.mark.smoke
 def test_one_turn() -> None:
     """Three storage nodes and two workers, each restarted once by the recipe, under load."""

@@ -40,6 +40,7 @@ def machines(tmp_path, s3):
         machine.power_off()
 
 
+@pytest.mark.release
 def test_a_detached_founder_makes_a_scheduled_backup_that_can_be_recovered(machines, s3):
     """Founding uses the blob store before the supervisor detaches, and the S3 client does not survive a fork."""
     founder, replacement = machines

@@ -114,6 +114,7 @@ def test_a_copy_of_the_directory_leaves_the_original_alone(server, tmp_path):
     assert f"release {dida.__version__} on all nodes" in server("status")
 
 
+@pytest.mark.release
 def test_vanished_data_is_not_called_healthy(server):
     server("down")
     shutil.rmtree(server.folder / "data")

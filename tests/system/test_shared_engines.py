@@ -117,6 +117,7 @@ def test_a_worker_finds_ray_again_after_a_restart(start):
     assert d.submit("pid").value(60)
 
 
+@pytest.mark.release
 def test_other_tasks_of_a_dask_worker_print_and_log_as_before(start, tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     cluster, d = start("dask", workers=1)

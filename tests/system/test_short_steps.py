@@ -218,6 +218,7 @@ def test_a_retried_call_does_not_also_run_ahead(d, tmp_path):
     assert [line.text for line in run.logs()] == ["found"]
 
 
+@pytest.mark.release
 def test_a_flow_that_never_waits_can_be_upgraded(d):
     run = d.submit("endless")
     until("it has a long history", lambda: d.state.get("ticks", int, default=0) > 1500, 60)

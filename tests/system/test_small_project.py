@@ -14,6 +14,8 @@ from dida.storage.disk.folder import storage_folders
 from tests.support.machines import DIDA, Machine
 from tools.harness.nodes import free_port, until
 
+pytestmark = pytest.mark.release
+
 HOLD = """
 import pathlib, time, dida
 

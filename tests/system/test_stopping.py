@@ -64,6 +64,7 @@ def project(tmp_path):
     made.power_off()
 
 
+@pytest.mark.release
 def test_a_stop_awaits_durable_steps_which_find_their_system_throughout(project):
     project.up('defaults = "0.6"', "tls = true")
     awaited, plain = project.begin("durable"), project.begin("plain", durable=False)

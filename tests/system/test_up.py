@@ -32,6 +32,7 @@ def dida(folder: Path, *words: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fresh_interpreters")
 def test_one_system_in_a_folder(tmp_path: Path) -> None:
     """A second one is refused while the first still starts; and that can be ended already, at any moment."""
@@ -156,6 +157,7 @@ def test_a_new_project_is_persistent(tmp_path):
         assert dida(tmp_path, "get", "k") == (0, "v\n")
 
 
+@pytest.mark.release
 def test_commands_do_not_reach_another_project(tmp_path, monkeypatch):
     """Not through a stale state file, a dead node's port, or the default address."""
     mine, other, port = tmp_path / "mine", tmp_path / "other", free_port()
@@ -210,6 +212,7 @@ def test_a_bad_script_starts_nothing(tmp_path, line):
     assert status == 2 and text.startswith(f"dida: bad line 2: {line}: ")
 
 
+@pytest.mark.release
 def test_a_slow_reader_gets_all_output_of_a_script(tmp_path):
     (tmp_path / "script").write_text("help\n" * 100)
     with subprocess.Popen([*DIDA, "play", "script"], cwd=tmp_path, env=environment(), stdout=subprocess.PIPE) as play:
@@ -219,6 +222,7 @@ def test_a_slow_reader_gets_all_output_of_a_script(tmp_path):
         assert play.stdout.read().splitlines()[-1].startswith(b"played ")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("fresh_interpreters")
 def test_populate_from_a_script(tmp_path):
     """Without --csv a quoted value keeps its quotes, with a note; escape codes are not echoed."""

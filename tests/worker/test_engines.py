@@ -120,6 +120,7 @@ async def test_files_are_read_beside_the_reactor(stage: Stage, monkeypatch: pyte
     assert threading.main_thread() not in threads
 
 
+@pytest.mark.release
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_process_that_dies(stage: Stage, engine: LocalEngine) -> None:
@@ -178,6 +179,7 @@ async def test_a_task_that_is_lost_before_it_begins_is_sent_again_on_the_same_co
     assert connections == []
 
 
+@pytest.mark.release
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_a_step_past_its_time(stage: Stage, engine: LocalEngine) -> None:

@@ -31,6 +31,7 @@ def forks(tmp_path: Path) -> Iterator[Stage]:
     stage.close()
 
 
+@pytest.mark.release
 @pytest_twisted.ensureDeferred
 async def test_many_processes(forks: Stage) -> None:
     """They have one parent, and no descriptor of another one."""

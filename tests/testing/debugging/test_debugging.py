@@ -237,6 +237,7 @@ def test_it(dida_client):
 """
 
 
+@pytest.mark.release
 @pytest.mark.system
 def test_pytests_debugger_stops_in_the_step(tmp_path):
     (tmp_path / "test_it.py").write_text(FAILING_TEST)
