@@ -69,11 +69,18 @@ def _executions(draw, kind):
 
 
 def _instances(kind: type[Any], **given: Strategy) -> Strategy:
+    fields = _field_types(kind).items()
+    return st.builds(kind, **{name: given[name] if name in given else _of_type(hint) for name, hint in fields})
+
+
+@cache
+def _field_types(kind: type[Any]) -> dict[str, Any]:
     names = [a.name for a in attrs.fields(kind)] if attrs.has(kind) else [f.name for f in msgspec.structs.fields(kind)]
     hints = get_type_hints(kind, include_extras=True)
-    return st.builds(kind, **{name: given[name] if name in given else _of_type(hints[name]) for name in names})
+    return {name: hints[name] for name in names}
 
 
+@cache
 def _of_type(hint: Any, limits: msgspec.Meta | None = None) -> Strategy:
     """Any value of a type, within the limits that msgspec has."""
     limits = limits or msgspec.Meta()
