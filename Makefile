@@ -65,13 +65,13 @@ demo: $(INSTALLED)
 
 QUICK := (essential or not system)
 test: $(if $(TESTS),$(READY),check)
-	@$(pytest) -m "not long$(if $(TESTS),, and $(QUICK))" $(TESTS)
+	@$(pytest) -m "not long$(if $(TESTS),, and not release and $(QUICK))" $(TESTS)
 
 test-rest: $(READY)
 	@$(pytest) -m "(smoke or (not long and not $(QUICK))) and not release" $(TESTS)
 
 test-release: $(READY)
-	@$(pytest) -m release $(TESTS)
+	@$(pytest) -m "release and (smoke or not long)" $(TESTS)
 
 test-all: check
 	@$(pytest) -m "not long" $(TESTS)

@@ -17,6 +17,8 @@ import pytest
 
 from tests.models.explorer import explore
 
+pytestmark = pytest.mark.release
+
 DIVERGES = "the history does not replay"
 LATE = "a step runs after its compensation"
 NEVER_ENDS = "the run never ends"

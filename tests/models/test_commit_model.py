@@ -14,6 +14,8 @@ import pytest
 
 from tests.models.explorer import explore
 
+pytestmark = pytest.mark.release
+
 MEMBERS = (0, 1, 2)
 HOMES = {"x": 0, "y": 1}
 """The coordinator of each key before the switch."""

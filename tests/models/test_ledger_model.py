@@ -13,6 +13,8 @@ import pytest
 
 from tests.models.explorer import explore
 
+pytestmark = pytest.mark.release
+
 FIRST = (0, 0)
 """An epoch is (term, number)."""
 

@@ -17,6 +17,8 @@ import pytest
 
 from tests.models.explorer import explore
 
+pytestmark = pytest.mark.release
+
 KEYS = {"first": "x", "second": "y", "rival": "x"}
 """The key that each step reads and writes."""
 PREDECESSORS = {"second": "first"}

@@ -11,6 +11,8 @@ import pytest
 
 from tests.models.explorer import explore
 
+pytestmark = pytest.mark.release
+
 RULES = {
     "the leaver's vote is on its disk before it counts": "two groups serve",
     "a server that has joined starts no empty group": "two groups serve",

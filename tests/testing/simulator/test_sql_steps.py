@@ -9,6 +9,7 @@ from tools.bugs.simulated import BUGS
 LONG = pytest.mark.long
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "seed", "complaint"),
     [
