@@ -112,6 +112,15 @@ def test_an_idle_relay_notices_a_server_that_is_demoted_after_its_start(db, sche
         assert scheduler.relay.is_database_failing
 
 
+@pytest.mark.parametrize(("orm", "backend"), [("sqlalchemy", "sqlite")])
+def test_frequent_polls_do_not_put_off_the_check_for_a_demoted_server(db, scheduler, monkeypatch):
+    checks = []
+    monkeypatch.setattr(db, "check_writable", lambda: checks.append(scheduler.now - NOW))
+    for seconds in [0] + [WRITE_CHECK_INTERVAL / 4] * 8:
+        scheduler.round_after(seconds)
+    assert checks == [0, WRITE_CHECK_INTERVAL, 2 * WRITE_CHECK_INTERVAL]
+
+
 @pytest.mark.parametrize("orm", ["sqlalchemy"])
 def test_a_late_commit_is_neither_awaited_nor_skipped(site, db, scheduler):
     row = row_of("late", id=1)

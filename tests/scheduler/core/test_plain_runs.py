@@ -2,8 +2,9 @@
 
 import pytest
 
-from dida.errors import Unavailable
+from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable, Unreachable
 from dida.protocols.wire.chains import Completed, Execute
+from dida.protocols.wire.messages import FIRST, Error
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import FenceRun, RunEnded, SaveRun
 from dida.scheduler.runs import kept_run, placement, recovery, reported
@@ -109,3 +110,17 @@ def test_no_run_starts_while_none_can_be_saved(leader):
     with pytest.raises(Unavailable, match="no room"):
         leader.machine.submit(Run("in", ("a",)), obstacle="no room")
     assert not leader.asked(Execute)
+
+
+@pytest.mark.parametrize("refusal", [Unreachable("w1 is gone"), Error(UNAVAILABLE, ("it is leaving",))])
+@pytest.mark.parametrize("has_timed_out", [False, True])
+def test_a_refused_step_gets_a_new_epoch_if_an_earlier_offer_may_have_arrived(leader, refusal, has_timed_out):
+    run = leader.runs[leader.machine.submit(Run("in", ("a",))).words[0]]
+    if has_timed_out:
+        workers = dict(leader.workers.reachable)
+        leader.workers.silent.update(workers)
+        leader.workers.reachable.clear()
+        leader.tasks.resume(leader.asked(Execute)[-1], DidaError(TIMED_OUT))
+        leader.workers.reachable.update(workers)
+    leader.tasks.resume(leader.asked(Execute)[-1], refusal)
+    assert (run.epoch > FIRST) is has_timed_out

@@ -722,3 +722,11 @@ def test_a_later_leader_can_verify_what_its_predecessor_has_verified(lives, term
         run.parent = Parent("r1", term)
         seals.append(epochs.seal(runs, run))
     assert seals[0] < seals[1]
+
+
+@pytest.mark.parametrize(("ago", "late", "is_doubted"), [(0.0, 5.0, True), (5.0, 0.0, False)])
+def test_an_adopted_step_is_doubted_by_when_a_worker_last_had_it(ago, late, is_doubted) -> None:
+    runs, successor = table(), Runs(LeastActive(), "y")
+    request = placement.next_request(runs, start(runs), "localhost:2000", (), 0, 1.0)
+    adoption.adopt(successor, request, 10.0, ago=ago, late=late)
+    assert bool(recovery.doubtful_runs(successor, {}, 12.0)) is is_doubted

@@ -221,3 +221,15 @@ def test_an_abandoned_snapshot_does_not_hold_the_checkpoint_back(tmp_path: Path)
         assert file.advance(log.start)
         file.close()
     log.close()
+
+
+def test_a_checkpoint_keeps_every_number_that_versions_must_exceed(tmp_path: Path) -> None:
+    """A version that came back would let a stale compare-and-swap succeed."""
+    floors = {"highest_deleted": 5, "highest_deleted_row": 7, "version_floor": 9}
+    recovered = replay([Began("1:x", 10)], Config(), ME, 0.0)
+    for name, number in floors.items():
+        setattr(recovered.state, name, number)
+    with closing(Checkpoint(tmp_path, Config(), ME, 0.0)) as file:
+        file.replace(recovered, {})
+    with closing(Checkpoint(tmp_path, Config(), ME, 0.0, changes=False)) as file:
+        assert {name: getattr(file.recovery.recovered.state, name) for name in floors} == floors

@@ -1,6 +1,7 @@
 """Two of three servers go on. tests/models/test_tie_break_model.py shows that they do so safely."""
 
 import pytest
+from attrs import evolve
 from msgspec.structs import replace
 
 from dida.protocols.wire.messages import Error, Ok, Write
@@ -227,3 +228,13 @@ def test_members_agree_on_who_leads_when_a_disk_fills_during_an_abandoned_change
         group.run(0.001)
     group.fill(second, True)
     assert group.serve(second, *others, within=5.0)
+
+
+@pytest.mark.parametrize("was_lazy", [False, True])
+def test_whether_a_restarted_half_may_lack_updates_depends_on_how_it_synced_before(was_lazy):
+    cluster = Model(lazy=was_lazy)
+    cluster.play(["wait"])
+    cluster.network = evolve(cluster.network, lazy=not was_lazy)
+    cluster.step("restart 13")
+    cluster.connect("13")
+    assert bool(cluster.run(cluster.now + 8.0, cluster.serving)) is not was_lazy
