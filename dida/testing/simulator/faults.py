@@ -19,7 +19,7 @@ DOWN_FOR = (0.01, 0.03, 0.2)
 DRAIN = 100.0
 """Time that such a node waits for others to take over, in seconds: longer than a simulation."""
 SHORT_DRAIN = 15.0
-"""The same with resizing or outages. The other members may then be leaving or gone, so the wait has to run out."""
+"""The same where the wait may have to run out, since the other members are leaving, gone or too few for a majority."""
 PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
 """Times of a pause, in seconds: shorter and longer than the lease."""
 FULL_FOR = (0.05, 0.5, 2.0)
@@ -274,7 +274,8 @@ class Faults:
 
     def _halt_one(self, node: Node) -> None:
         if node.name in self._halting:
-            self.cluster.stop(node, DRAIN)
+            needs_both = self.plan.majority and len(self.cluster.nodes) == 2  # the other one may be back first
+            self.cluster.stop(node, SHORT_DRAIN if needs_both else DRAIN)
 
     def left(self, node: Node) -> None:
         """Start a node again that has shut down."""
