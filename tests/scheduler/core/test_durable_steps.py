@@ -1,14 +1,17 @@
 """The order of commits, dispatches and fences around a durable step."""
 
 import pytest
+from msgspec.structs import replace
 
-from dida.protocols.wire.chains import Adopt, Execute, Failed, Reassign
+from dida.base.versions import Version
+from dida.errors import DidaError
+from dida.protocols.wire.chains import Adopt, Execute, Failed, Postponement, Reassign
 from dida.protocols.wire.durable import ChangeQueue
-from dida.protocols.wire.messages import FIRST, Journal, LedgerCommit, Ok, Write
+from dida.protocols.wire.messages import FIRST, Commit, Epoch, Journal, LedgerCommit, Ok, Write
 from dida.protocols.wire.runs import Cancel, Run
-from dida.scheduler.core.effects import AskLedger, FenceRun
+from dida.scheduler.core.effects import AskLedger, FenceRun, ReadVersion
 from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.leadership import HEARTBEAT, TAKEOVER
+from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
 from tests.support.leaders import LeadingScheduler
 
 LEASE = TAKEOVER - HEARTBEAT
@@ -157,3 +160,100 @@ def test_an_adopted_step_keeps_the_label_of_its_queue_and_the_build_of_its_flow(
     leader.report(Adopt(request=request))
     adopted = leader.runs[request.meta.run]
     assert (adopted.adopted, adopted.label, adopted.build) == (True, "eu", "blue")
+
+
+def test_an_atomic_step_that_has_committed_is_done_although_it_is_cancelled(leader):
+    job, request = running(leader)
+    journal = Journal(request.epoch.number, request.epoch.by, 1, 7, "t", '[["o",1,"out",false]]')
+    leader.storage.node.answer(Commit(writes={"key": "value"}, id=f"{request.meta.run}:1", journal=journal))
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    assert (job.phase, [step.output for step in job.steps]) == ("done", ["out"])
+
+
+def test_a_failure_is_recorded_although_the_journal_of_its_step_has_expired(leader):
+    job, request = running(leader)
+    leader.delay(FenceRun)
+    leader.report(failure_of(request))
+    leader.answer(leader.to_storage[0], DidaError("session-expired"))
+    assert job.phase == "failed"
+
+
+def test_a_fence_that_is_refused_is_repeated_above_the_epoch_that_the_storage_names(leader):
+    _, request = running(leader)
+    leader.delay(FenceRun)
+    leader.report(failure_of(request))
+    later = Epoch(10 * leader.to_storage[0].epoch.number, "other")
+    leader.result_of(FenceRun(request.meta.run, later, 1.0))
+    refusal = write(leader, request)
+    leader.answer(leader.to_storage[0], DidaError(refusal.code, object=refusal.object))
+    leader.tick(POLL)
+    assert leader.to_storage[0].epoch > later
+
+
+def test_a_step_whose_updates_are_lost_runs_again_above_its_fence(leader):
+    job, request = running(leader)
+    leader.runs[job.child].since = {"2:other": 5}
+    leader.delay(FenceRun)
+    leader.report(replace(failure_of(request), lost={"2:other": 5}))
+    leader.ledger.depend({"2:other": 5})
+    fence = leader.to_storage[0]
+    leader.answer(fence)
+    leader.release()
+    assert leader.asked(Execute)[-1].request.epoch > fence.epoch
+    leader.ledger.depend({"2:other": 5})
+    assert "2:other" not in leader.ledger.after
+    leader.restart()
+    assert leader.ledger.jobs.all[job.id].epoch == fence.epoch.number
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_step_that_waits_for_a_record_runs_again_when_that_changes(leader, fails_over):
+    _, request = running(leader)
+    leader.report(replace(failure_of(request), awaited={"key": None}))
+    if fails_over:
+        leader.restart()
+        leader.tick()
+    leader.effects, reads = [], leader.performed(ReadVersion)
+    leader.tasks.resume(reads[-1], Version(1, 1))
+    assert not leader.asked(Execute)
+    leader.tick()
+    assert len(leader.asked(Execute)) == 1
+
+
+@pytest.mark.parametrize("wait", [{"awaited": {"key": None}}, {"postponement": Postponement(60, "later")}])
+def test_a_step_that_is_cancelled_while_it_is_fenced_does_not_begin_to_wait(leader, wait):
+    job, request = running(leader)
+    leader.delay(FenceRun)
+    leader.report(replace(failure_of(request), **wait))
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    leader.release()
+    assert job.phase == "cancelled"
+
+
+def test_a_step_that_has_made_updates_cannot_wait_for_a_record(leader):
+    """Its next execution would begin a new journal, and repeat them."""
+    job, request = running(leader)
+    write(leader, request)
+    leader.report(replace(failure_of(request), awaited={"key": None}))
+    assert job.phase == "failed"
+
+
+def test_a_new_leader_completes_a_cancellation_without_sending_the_step_again(leader):
+    job, _ = running(leader)
+    leader.delay(FenceRun)
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    leader.restart()
+    leader.tick()
+    assert (leader.ledger.jobs.all[job.id].phase, leader.asked(Execute)) == ("cancelled", [])
+
+
+def test_a_leader_that_has_resigned_forgets_its_steps(leader):
+    running(leader)
+    leader.machine.election.resign()
+    assert not leader.runs.children
+
+
+def test_a_chain_ends_with_the_step_that_stops_it(leader):
+    job = leader.submit("a", "b")
+    leader.end(leader.reply(leader.asked(Execute)[-1]), stop=True)
+    assert (job.phase, len(job.steps), len(leader.asked(Execute))) == ("done", 1, 1)

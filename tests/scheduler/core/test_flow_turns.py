@@ -3,12 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
+from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import Signal
 from dida.protocols.wire.flows import Command, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Upgrade
+from dida.protocols.wire.messages import No
+from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.step_times import StepTimes
+from dida.scheduler.ledger.turns import DEADLINE, MAX_LOSSES
 from tests.support.leaders import LeadingScheduler
 
 CALL_A, CALL_B = Command("call", "a"), Command("call", "b")
@@ -98,3 +102,94 @@ def test_a_new_leader_ends_a_sleep_that_began_under_its_predecessor(leader):
     leader.tick(60)
     assert history_of(leader, job).events[-1].kind == "timeout"
     assert len(leader.asked(Turn)) == 1
+
+
+def test_a_flow_whose_session_is_gone_is_replayed_from_its_start(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    signal(leader, job)
+    leader.tasks.resume(leader.asked(Turn)[-1], No())
+    leader.settle()
+    assert [(each.request.number, len(each.request.events)) for each in leader.asked(Turn)[1:]] == [(1, 1), (0, 2)]
+
+
+def test_the_turn_of_a_lost_worker_goes_to_another_one_and_its_late_reply_does_not_count(leader):
+    job = leader.submit("main")
+    (first,) = leader.asked(Turn)
+    del leader.workers.there[first.worker]
+    leader.tick()
+    leader.reply(first, Turned([CALL_A]))
+    answer_turn(leader, CALL_B)
+    assert [each.name for each in history_of(leader, job).commands] == ["b"]
+
+
+def test_a_turn_from_before_a_replay_does_not_count(leader):
+    job = leader.submit("main")
+    leader.ledger.jobs.flows.replay(job)
+    leader.tick()
+    answer_turn(leader, CALL_A)
+    answer_turn(leader, CALL_B)
+    assert [each.name for each in history_of(leader, job).commands] == ["b"]
+
+
+@pytest.mark.parametrize(("error", "phase"), [(Unavailable("broken"), "parked"), (Unreachable("refused"), "running")])
+def test_a_flow_is_parked_only_if_workers_die_during_its_turns(leader, error, phase):
+    job = leader.submit("main")
+    for _ in range(MAX_LOSSES):
+        leader.tasks.resume(leader.asked(Turn)[-1], error)
+        leader.tick()
+    assert job.phase == phase
+
+
+@pytest.mark.parametrize(("has_begun", "phase"), [(False, "failed"), (True, "parked")])
+def test_code_that_cannot_be_loaded_fails_a_flow_only_before_its_first_command(leader, has_begun, phase):
+    job = leader.submit("main")
+    if has_begun:
+        answer_turn(leader, Command("wait", "go"))
+        signal(leader, job)
+    answer_turn(leader, problem="could not be imported")
+    assert job.phase == phase
+
+
+def test_a_flow_whose_replay_leaves_out_a_command_is_parked(leader):
+    job, _ = calling(leader)
+    leader.restart()
+    signal(leader, job)
+    answer_turn(leader)
+    assert leader.ledger.jobs.all[job.id].phase == "parked"
+
+
+def test_a_cancelled_flow_ends_although_its_code_cannot_be_loaded(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    answer_turn(leader, problem="could not be imported")
+    assert job.phase == "cancelled"
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_paused_flow_gets_its_turn_when_it_is_resumed_or_the_pause_expires(leader, is_resumed):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    leader.ledger.turns.pause(job)
+    signal(leader, job)
+    leader.tick()
+    assert len(leader.asked(Turn)) == 1
+    if is_resumed:
+        leader.ledger.turns.resume(job)
+    leader.tick(0 if is_resumed else DEADLINE)
+    assert len(leader.asked(Turn)) == 2
+
+
+def test_no_turn_travels_with_a_step_that_is_not_the_last_of_its_call(leader):
+    leader.submit("main")
+    answer_turn(leader, Command("call", "a b"))
+    assert leader.asked(Execute)[-1].request.parent.turn is None
+
+
+def test_a_waiting_flow_can_be_replayed(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    leader.ledger.jobs.flows.replay(job)
+    leader.tick()
+    assert [each.request.number for each in leader.asked(Turn)] == [0, 0]

@@ -124,3 +124,45 @@ def test_a_refused_step_gets_a_new_epoch_if_an_earlier_offer_may_have_arrived(le
         leader.workers.reachable.update(workers)
     leader.tasks.resume(leader.asked(Execute)[-1], refusal)
     assert (run.epoch > FIRST) is has_timed_out
+
+
+def offered(leader):
+    """Return a run, and the offer of its step, which its worker has not answered."""
+    run = leader.runs[leader.machine.submit(Run("in", ("a",))).words[0]]
+    return run, leader.asked(Execute)[-1]
+
+
+@pytest.mark.parametrize(
+    ("reply", "may_have_begun"),
+    [(Error("unavailable", ("leaving",)), False), (Unreachable("refused"), False), (Unavailable("broken"), True)],
+)
+def test_a_step_that_is_not_accepted_goes_to_another_worker(leader, reply, may_have_begun):
+    """It gets a new epoch if the first one may have begun it."""
+    _, first = offered(leader)
+    leader.tasks.resume(first, reply)
+    leader.tick()
+    _, again = leader.asked(Execute)
+    assert (again.worker != first.worker, again.request.epoch > first.request.epoch) == (True, may_have_begun)
+
+
+def test_a_step_that_is_refused_for_good_fails_its_run(leader):
+    run, offer = offered(leader)
+    leader.tasks.resume(offer, Error("bad-request", ("no",)))
+    assert run.state == "failed"
+
+
+def test_a_step_that_may_have_begun_gets_a_new_epoch_although_no_worker_is_left(leader):
+    run, offer = offered(leader)
+    leader.workers.reachable = {}
+    leader.tasks.resume(offer, Unavailable("broken"))
+    assert run.epoch > offer.request.epoch
+
+
+def test_a_new_execution_is_sent_once_the_offer_of_the_old_one_is_answered(leader):
+    run, first = offered(leader)
+    recovery.on_lost(leader.runs, run, leader.workers.reachable, leader.now())
+    leader.tick()
+    assert len(leader.asked(Execute)) == 1
+    leader.reply(first)
+    leader.tick()
+    assert [each.request.epoch for each in leader.asked(Execute)] == [first.request.epoch, run.epoch]

@@ -2,13 +2,15 @@
 
 import pytest
 
-from dida.errors import UnknownOutcome
+from dida.base.versions import Version
+from dida.errors import DidaError, UnknownOutcome
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.durable import Signal
+from dida.protocols.wire.durable import ChangeQueue, Signal
 from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
 from dida.protocols.wire.messages import LedgerCommit
-from dida.protocols.wire.runs import Run
+from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger import leadership
+from dida.scheduler.ledger.atomic import Proposal
 from tests.support.leaders import START, LeadingScheduler
 
 
@@ -112,3 +114,73 @@ def test_the_second_attempt_at_a_batch_is_not_taken_for_the_first_when_its_reply
     leader.release()
     leader.tick(leadership.POLL)
     assert (calls_of(leader, job), leader.asked(Execute)) == ([], [])
+
+
+def test_a_flow_goes_on_in_its_session_after_its_steps(leader):
+    run_ahead(leader, job := leader.submit("main"))
+    leader.end(leader.reply(leader.asked(Execute)[-1]))
+    turn = leader.asked(Turn)[-1].request
+    assert (turn.number, [each.target for each in turn.events]) == (2, [1])
+    assert sum(each.parent == job.id for each in leader.ledger.jobs.all.values()) == 2
+
+
+@pytest.mark.parametrize("cause", ["conflict", "pause"])
+def test_a_flow_whose_steps_are_dropped_is_replayed(leader, cause):
+    job = leader.submit("main")
+    if cause == "conflict":
+        leader.storage.write("key", "theirs")
+    else:
+        leader.ledger.answer(ChangeQueue("pause", "default"))
+    run_ahead(leader, job)
+    turns = [each.request for each in leader.asked(Turn)]
+    assert ([each.number for each in turns], turns[-1].ahead) == ([0, 0], None)
+
+
+def test_a_batch_is_committed_although_all_its_steps_are_dropped(leader):
+    job = leader.submit("main")
+    leader.ledger.answer(ChangeQueue("pause", "default"))
+    run_ahead(leader, job)
+    leader.restart()
+    assert leader.ledger.jobs.backlogs["default"].settings.paused
+
+
+@pytest.mark.parametrize(
+    ("checks", "written", "conflicts"),
+    [
+        ({"read": None}, set(), False),
+        ({"read": Version(1, 1)}, set(), True),
+        ({}, {"read"}, True),
+        ({}, {"written"}, True),
+        ({"written": None}, set(), True),
+    ],
+)
+def test_only_equal_reads_of_a_key_share_a_batch(checks, written, conflicts):
+    steps = AtomicSteps([], {"read": None}, {"written": ["value"]}, {}, Turned())
+    assert Proposal(None, None, steps).conflicts(checks, written) is conflicts
+
+
+def test_a_batch_whose_steps_the_storage_cannot_take_is_sent_again_without_them(leader):
+    ledger, job = leader.ledger, leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job)
+    leader.answer(leader.to_storage[0], DidaError("line-too-long"))
+    leader.release()
+    assert (leader.ledger, leader.storage.values, calls_of(leader, job)) == (ledger, {}, [])
+
+
+def test_the_steps_of_a_flow_that_has_ended_meanwhile_have_no_effect(leader):
+    job = leader.submit("main")
+    gather(leader)
+    run_ahead(leader, job)
+    leader.ledger.answer(Cancel(job.id))
+    leader.release()
+    assert (job.phase, leader.storage.values) == ("cancelled", {})
+
+
+def test_a_flow_that_ends_during_the_commit_of_its_steps_makes_no_further_call(leader):
+    job = leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job)
+    leader.ledger.jobs.flows.fail(job, "has reached its deadline")
+    leader.release()
+    assert (job.phase, leader.asked(Execute)) == ("failed", [])

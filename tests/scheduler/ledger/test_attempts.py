@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.protocols.wire.live import COMMITTED, DECISION, IN_DOUBT, Emit, Once
+from dida.protocols.wire.live import BEGUN, COMMITTED, DECISION, IN_DOUBT, Emit, Once
 from dida.protocols.wire.messages import FIRST
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.rows import Chunk, Failure
@@ -78,3 +78,54 @@ def test_an_interrupted_step_in_doubt_is_tried_until_a_cancellation_comes_after_
         step.jobs.on_failure(step.job, Failure("the database is down"), 1, 0)
     step.answer(Cancel(step.job.id))
     assert step.job.phase == "cancelled"
+
+
+def test_the_attempt_at_an_earlier_step_may_not_emit_or_decide():
+    step = Running()
+    step.job = step.jobs.all[step.submit(operators=("a", "b"))]
+    step.advance()
+    late = Once(run=step.job.child, epoch=FIRST, attempt=1, name=DECISION, value="success")
+    step.finish(step.job.id)
+    assert step.jobs.attempts.once(late, True) == (False, None)
+
+
+def test_a_step_that_is_cancelled_may_not_begin(step):
+    step.answer(Cancel(step.job.id))
+    assert step.once(BEGUN, "yes") == (False, None)
+
+
+def test_a_new_leader_knows_the_records_the_doubt_and_the_settlement(step):
+    for change in (
+        lambda: step.once("name", "first"),
+        lambda: step.once(IN_DOUBT, "token"),
+        lambda: step.jobs.on_failure(step.job, Failure("its worker is lost"), 1, 0),
+    ):
+        change()
+        step.advance()
+        step.fail_over()
+        step.job, before = step.jobs.all[step.job.id], step.job
+        assert (step.job.doubt, step.job.settling) == (before.doubt, before.settling)
+    assert step.once("name", "second") == (True, "first")
+
+
+@pytest.mark.parametrize(("traceback", "phase"), [("", "running"), ("raised by the step", "failed")])
+def test_a_step_that_has_decided_is_settled_after_a_timeout_but_not_after_its_own_error(step, traceback, phase):
+    step.once(DECISION, "success")
+    step.jobs.on_failure(step.job, Failure("late", traceback=traceback, error=("TimeoutError", "")), 1, 0)
+    assert step.job.phase == phase
+
+
+def test_a_chain_goes_on_after_a_lost_step_is_settled(step):
+    step.job = step.jobs.all[step.submit(operators=("a", "b"))]
+    step.advance()
+    step.once(DECISION, "success")
+    step.jobs.on_failure(step.job, Failure("its worker is lost"), 1, 0)
+    step.advance()
+    step.finish(step.job.id)
+    assert step.advance() == [step.job.id]
+
+
+def test_items_without_room_leave_a_gap(step):
+    step.jobs.attempts.emit(Emit(run=step.job.child, epoch=FIRST, attempt=1, values=["a", "b"]), False)
+    step.emit(2, "c")
+    assert step.stream == [2, ["c"]]

@@ -221,3 +221,62 @@ def test_a_leader_reloads_and_goes_on_when_an_update_that_the_ledger_depends_on_
     storage.run(2, leader)
     assert leader.certain
     assert (leader.ledger is ledger, leader.inputs) == (False, ["x"])
+
+
+def test_a_slow_load_does_not_cost_the_leadership():
+    storage, leader, _ = elected()
+    for number in range(30):
+        leader.submit(str(number))
+    storage.run(1, leader)
+    heir, standby = Scheduler(storage, "a:1"), Scheduler(storage, "b:1")
+    while heir.ledger is None:
+        heir.step()
+        storage.run(0.9, standby)
+        assert standby.ledger is None
+
+
+def test_a_row_that_a_staged_batch_deletes_is_gone_for_the_leader_that_applies_it():
+    storage, _, standby = elected()
+    storage.records |= {"Queue/q": '{"id":"q"}', f"{STAGED}0": '{"Queue/q":null}'}
+    storage.records[LEADER] = storage.records[LEADER].replace("{", '{"staged":1,', 1)
+    storage.run(2 * TAKEOVER, standby)
+    assert list(standby.ledger.jobs.backlogs) == ["default"]
+
+
+def test_a_request_without_a_reply_is_repeated_with_a_longer_deadline():
+    """A storage that always needs more than the usual one would otherwise commit nothing."""
+    storage, leader, _ = elected()
+    answer = storage.answer
+    storage.answer = lambda request: (
+        answer(request) if request.deadline == leadership.SLOW_DEADLINE else DidaError(errors.UNKNOWN_OUTCOME)
+    )
+    leader.submit("x")
+    storage.run(2, leader)
+    assert leader.acknowledged == ["x"]
+
+
+def test_a_leader_whose_commits_are_all_slow_stays_certain():
+    storage, leader, _ = elected()
+    for _ in range(3):
+        leader.submit("x")
+        storage.run(10, leader, commits=1)
+        storage.now = leader.wakes = leader.wakes + TAKEOVER
+        leader.step()
+    assert leader.certain
+
+
+def test_no_commit_exceeds_the_size_of_a_line(monkeypatch):
+    monkeypatch.setattr(table, "PART", 200)
+    monkeypatch.setattr(leadership, "MAX_BYTES", 1000)
+    storage, leader, _ = elected()
+    answer, sizes = storage.answer, []
+
+    def measure(request):
+        sizes.append(sum(len(text or "") for key, text in request.writes.items() if key != LEADER))
+        return answer(request)
+
+    storage.answer = measure
+    leader.submit("x" * 3000)
+    storage.run(1, leader)
+    assert leader.acknowledged
+    assert max(sizes) <= 1000

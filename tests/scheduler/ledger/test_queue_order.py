@@ -8,7 +8,7 @@ import pytest
 
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.chains import Permit
-from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeQueueIf, ChangeSchedule
 from dida.protocols.wire.runs import Cancel
 from tests.support.ledgers import StoredLedger
 
@@ -144,3 +144,37 @@ def test_a_retry_that_keeps_asking_keeps_the_rate_and_goes_before_queued_runs():
         assert it.advance(1) == []
     assert 60 <= it.now + float(reply.words[0]) <= 62
     assert (it.advance(60), it.advance(3)) == ([], [second])
+
+
+@pytest.mark.parametrize("user", ["queued run", "running run", "schedule"])
+def test_a_queue_is_deleted_only_once_nothing_uses_it(user):
+    it = with_queue()
+    if user == "schedule":
+        it.answer(ChangeSchedule("set", "s", operators=("a",), every=60, queue="q"))
+    else:
+        run = it.submit(queue="q", delay=60 if user == "queued run" else 0)
+    it.advance()
+    with pytest.raises(BadRequest):
+        it.answer(ChangeQueue("delete", "q"))
+    it.answer(ChangeSchedule("delete", "s")) if user == "schedule" else it.finish(run)
+    it.answer(ChangeQueue("delete", "q"))
+    with pytest.raises(BadRequest, match="no queue q"):
+        it.submit(queue="q")
+
+
+def test_a_change_of_its_queue_does_not_start_a_delayed_run():
+    it = with_queue()
+    run = it.submit(queue="q", delay=60)
+    it.answer(ChangeQueue("set", "q", concurrency=5))
+    assert (it.advance(59), it.advance(1)) == ([], [run])
+
+
+def test_a_conditional_change_can_be_repeated_but_does_not_undo_a_later_one():
+    it = with_queue()
+    etag = it.answer(ChangeQueue("resume", "q")).object["etag"]
+    pause = ChangeQueueIf("pause", "q", if_match=(etag,), id="once")
+    assert [it.answer(pause).words for _ in range(2)] == [(), ()]
+    it.answer(ChangeQueue("resume", "q"))
+    it.answer(ChangeQueue("set", "q", concurrency=1))
+    assert it.answer(pause).words == (UNMET,)
+    assert [it.submit(queue="q")] == it.advance()

@@ -251,3 +251,26 @@ def test_a_daily_time_does_not_run_again_if_its_schedule_is_resumed_in_the_repea
     it.advance(2400)
     it.answer(ChangeSchedule("resume", "s"))
     assert times(it, 3600) == []
+
+
+def test_a_schedule_with_a_new_period_does_not_wait_for_its_old_time():
+    it = scheduled(every=3600)
+    it.answer(ChangeSchedule("set", "s", operators=("a",), every=60))
+    assert times(it, 60) == [START + 60]
+
+
+def test_a_time_does_not_run_again_if_its_schedule_is_set_anew_under_an_earlier_clock():
+    it = scheduled(cron="* * * * *")
+    assert len(it.advance(60)) == 1
+    it.answer(ChangeSchedule("delete", "s"))
+    it.wall -= 30
+    it.answer(ChangeSchedule("set", "s", operators=("a",), cron="* * * * *", overlap="allow"))
+    assert it.advance(30) == []
+
+
+def test_a_run_ends_although_its_schedule_is_deleted():
+    it = scheduled(every=60)
+    (run,) = it.advance(60)
+    it.answer(ChangeSchedule("delete", "s"))
+    it.finish(run)
+    assert it.jobs.all[run].phase == "done"
