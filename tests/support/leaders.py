@@ -38,6 +38,8 @@ class Workers:
 class LeadingScheduler:
     """Its workers have the operators `a` and `b`, and the flow `main`."""
 
+    tolerates_bugs = False
+
     def __init__(self, on_disk=False):
         self.storage, self._on_disk, self._lives = MemoryStorage(), on_disk, count(1)
         self.restart()
@@ -82,7 +84,7 @@ class LeadingScheduler:
                 self.clock.callLater(seconds, self.tasks.resume, effect)
             case effects.Respond(replies, result):
                 replies.append(result)
-            case effects.Log(_, _, Exception() as bug):
+            case effects.Log(_, _, Exception() as bug) if not self.tolerates_bugs:
                 raise bug
 
     def result_of(self, query):

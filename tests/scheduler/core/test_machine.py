@@ -7,18 +7,20 @@ from msgspec.structs import replace
 from twisted.internet.task import Clock
 
 from dida.base.addresses import Address, NodeAddress
-from dida.errors import Unavailable
+from dida.errors import Unavailable, UnknownOutcome
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.effects import AskScheduler, FenceRun
+from dida.scheduler.core.election import RESTART_DELAY, NotLeading
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
-from dida.scheduler.ledger.leadership import Leader
+from dida.scheduler.ledger.leadership import TAKEOVER, Leader
 from dida.scheduler.runs import recovery
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.leaders import LeadingScheduler
 
 LEAVING = Error("unavailable", ("w1 is leaving",))
 
@@ -108,3 +110,37 @@ def test_waiting_for_a_worker_uses_up_no_attempts(refused_step):
     for _ in range(5):
         offer_again(LEAVING)
     assert run.current.attempt == 1
+
+
+def test_a_leader_without_a_recent_commit_takes_no_requests():
+    leader = LeadingScheduler()
+    leader.delay()
+    leader.clock.advance(TAKEOVER)
+    with pytest.raises(NotLeading):
+        leader.machine.submit(Run("in", ("a",), durable=True))
+
+
+@pytest.mark.parametrize(("id", "error"), [("key", NotLeading), (None, UnknownOutcome)])
+def test_a_client_that_waits_for_a_commit_hears_that_the_term_has_ended(id, error):
+    leader = LeadingScheduler()
+    leader.delay()
+    replies = leader.start(leader.machine.submit(Run("in", ("a",), durable=True, id=id)))
+    leader.machine.election.resign()
+    assert [type(each) for each in replies] == [error]
+
+
+def test_half_a_change_is_not_committed_after_a_bug_and_the_scheduler_leads_again():
+    leader = LeadingScheduler()
+    election, job = leader.machine.election, leader.submit("a")
+
+    def change():
+        leader.ledger.answer(Run("half", ("a",), durable=True))
+        raise KeyError
+
+    leader.tolerates_bugs = True
+    election.guarded(change)
+    for seconds in (RESTART_DELAY, 0):
+        with pytest.raises(NotLeading):
+            election.ledger()
+        leader.tick(seconds)
+    assert list(election.ledger().jobs.all) == [job.id]

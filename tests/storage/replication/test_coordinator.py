@@ -30,12 +30,13 @@ from dida.protocols.wire.messages import (
 from dida.storage.replication import coordinator as commit_module
 from dida.storage.replication import executed as executed_module
 from dida.storage.replication import participant as locks_module
-from dida.storage.replication.executed import not_applied
+from dida.storage.replication.executed import answered, not_applied
 from dida.storage.replication.messages import (
     Ended,
     Gossip,
     Grant,
     Granted,
+    Heartbeat,
     Level,
     Prepare,
     Range,
@@ -2042,3 +2043,126 @@ def test_a_prepared_record_ends_with_its_commit() -> None:
     hand, key = cluster()
     assert isinstance(hand.answer(KEY_AT, update(key, "a", "b")), Ok)
     assert [replica.state.prepared for replica in hand.replicas.values()] == [{}] * 3
+
+
+# --- what must not disturb other requests -------------------------------------------------------------
+
+
+def test_a_retry_keeps_the_place_of_an_update_whose_deadline_passes() -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    request = update(key, "b", "c")
+    late, retry = hand.ask(2, replace(request, deadline=0.05)), hand.ask(2, replace(request, retry=True))
+    hand.tick(2, seconds=0.06)
+    assert isinstance(hand.replies.pop(late), Error)
+    assert hand.run(2.0, hand.quiet)
+    assert (hand.replies[retry].words, late in hand.replies) == (("3.2",), False)
+
+
+def test_a_write_that_has_given_up_at_a_lock_is_never_applied() -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    hand.deliver(*of_kind(hand, "prepare"))
+    late = hand.ask(1, Write(key, "late", deadline=0.05))
+    hand.tick(1, seconds=0.06)
+    assert isinstance(hand.replies.pop(late), Error)
+    assert hand.run(2.0, hand.quiet)
+    assert (hand.stored(1, key), late in hand.replies) == (["b", "a"], False)
+
+
+def test_an_update_that_gives_up_during_a_view_change_does_not_begin_again() -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    late = hand.ask(2, update(key, "b", "late", deadline=0.1))
+    hand.crash(3)
+    hand.tick(1)
+    hand.deliver(*hand.under_way("flush"))
+    hand.tick(2, seconds=0.1)
+    assert isinstance(hand.replies.pop(late), Error)
+    assert hand.run(2.0, hand.quiet)
+    assert (hand.stored(1, key), late in hand.replies) == (["b", "a"], False)
+
+
+@pytest.mark.parametrize(("run", "epoch"), [("r2-x", Epoch(0, "")), ("r1-x", Epoch(1, "w2"))])
+def test_a_fence_spares_the_queued_updates_of_other_runs_and_of_its_own_epoch(run: str, epoch: Epoch) -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    journal = Journal(epoch.number, epoch.by, 1, 101, "c", "")
+    token = hand.ask(2, UpdateIf(key, "b", "c", id=f"{run}:1", retry=False, journal=journal))
+    hand.ask(2, Fence("r1-x", epoch=Epoch(1, "w2")))
+    assert hand.run(2.0, hand.quiet)
+    assert hand.replies[token].words == ("3.2",)
+
+
+@pytest.mark.parametrize(("knower", "retry"), [(2, False), (2, True), (3, True)])
+def test_an_update_is_refused_if_any_member_knows_that_its_session_has_ended(knower: int, retry: bool) -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "z", "first"))
+    token = hand.ask(2, update(key, "a", "b", retry=retry))
+    hand.replicas[knower].state.executed.forget("b")
+    assert hand.run(2.0, hand.quiet)
+    assert code(hand.replies[token]) == "session-expired"
+    assert hand.stored(2, key) == ["a"]
+
+
+@pytest.mark.parametrize("first", [answered(("7.3",), {}), not_applied(("7.3", "x"), {})], ids=["ok", "no"])
+def test_a_retry_gets_the_reply_that_only_another_member_remembers(first: Reply) -> None:
+    hand, key = cluster()
+    hand.replicas[3].state.executed.note("b:1", 0, first, hand.now)
+    again = hand.answer(2, update(key, "a", "b", retry=True))
+    assert (type(again), again.words, hand.stored(2, key)) == (type(first), first.words, ["a"])
+
+
+def test_a_single_replica_remembers_a_refusal() -> None:
+    hand = Hand(1)
+    hand.answer(1, Write("key", "a"))
+    request = update("key", "b", "c")
+    assert isinstance(hand.answer(1, request), No)
+    hand.answer(1, Write("key", "b"))
+    assert isinstance(hand.answer(1, replace(request, retry=True)), No)
+
+
+@pytest.mark.parametrize("message", ["late release", "heartbeat of the home", "heartbeat of another"])
+def test_a_lock_outlasts_messages_about_other_transactions(message: str) -> None:
+    hand, key = cluster()
+    hand.answer(2, update(key, "z", "b"))
+    hand.ask(2, update(key, "z", "c"))
+    (letter,) = of_kind(hand, "lock", target=3)
+    hand.deliver(letter)
+    txn = prepare(letter).keys[0].txn
+    home, other = (hand.replicas[number].context.stamp() for number in (2, 1))
+    messages = {
+        "late release": Release(**home, keys=(Ended(txn - 1, key),)),
+        "heartbeat of the home": Heartbeat(**home, oldest=txn),
+        "heartbeat of another": Heartbeat(**other, oldest=txn + 1),
+    }
+    hand.replicas[3].on_peer("token", messages[message], hand.now)
+    assert key in hand.replicas[3].locks.keys
+
+
+def test_a_member_logs_no_commit_before_those_that_precede_it() -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    (letter,) = of_kind(hand, "prepare", target=3)
+    hand.deliver(letter)
+    ahead = Prepare(**hand.replicas[2].context.stamp(), base=1, commits=(prepare(letter).keys[0].txn,))
+    hand.replicas[3].on_peer("token", ahead, hand.now)
+    assert hand.stored(3, key) == ["a"]
+
+
+def test_the_reply_to_a_forwarded_update_does_not_commit_the_record_of_another() -> None:
+    hand, key = cluster()
+    hand.ask(2, update(key, "a", "b"))
+    hand.deliver(*of_kind(hand, "prepare", target=3))
+    hand.replicas[3].locks.on_committed(hand.replicas[2].context.incarnation, key, "other:1", 2, 1, hand.now)
+    assert hand.stored(3, key) == ["a"]
+
+
+def test_a_lost_release_is_sent_again() -> None:
+    """It carries the refusal, which a retry must hear after the home is gone."""
+    hand, key = cluster()
+    hand.ask(2, update(key, "z", "b"))
+    one_round(hand, "lock")
+    hand.lose(*hand.under_way("release"))
+    hand.tick(2)
+    assert len(hand.under_way("release")) == 2

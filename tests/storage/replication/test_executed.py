@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dida.protocols.wire.messages import Epoch, No, Ok
+from dida.protocols.wire.messages import Epoch, Journal, No, Ok
 from dida.storage.replication import executed
 from dida.storage.replication.executed import ReplyCache, answered, split, whole
 
@@ -207,3 +207,28 @@ def test_a_forgotten_run_keeps_its_last_epoch_for_nodes_that_join():
     joined.load([], cache.expired_sessions, 0.0)
     assert [joined.refusal(run).object for run in ("r1-a", "r2-b")] == [{"last": 2}, {}]
     assert joined.sessions == 2
+
+
+@pytest.mark.parametrize("use", ["update", "retain", "fence"])
+def test_a_session_that_is_used_outlives_an_idle_one(use: str) -> None:
+    table = ReplyCache(ttl=10.0)
+    for name in ("used", "idle"):
+        table.note(f"{name}:1", 0, answered(("1.1",), {}), 0.0)
+    if use == "update":
+        table.note("used:2", 0, answered(("2.1",), {}), 5.0)
+    elif use == "retain":
+        table.retain(("used",), 5.0)
+    else:
+        table.promise("used", Epoch(1, "w1"), 5.0)
+    assert (table.tick(12.0), table.tick(15.0)) == (["idle"], ["used"])
+
+
+def test_forgotten_replies_give_all_their_room_back() -> None:
+    """Otherwise the table would fill up for good, and refuse every update."""
+    table, sizes = ReplyCache(), set()
+    for number in range(2, 5):
+        for each in (number, 1):
+            table.note(f"run:{each}", each, answered(("1.1",), {}), 0.0, "key", Journal(0, "", 1, 1, "w"))
+        sizes.add((table.size, table.bytes))
+    assert len(sizes) == 1
+    assert table.answer("run:1") is None

@@ -6,12 +6,14 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dida.protocols.wire.messages import Error, Home, ListRecords, Ok, Read, Reply, Request, UpdateIf, Versions, Write
 from dida.storage.replication.config import Config
 from dida.storage.replication.messages import (
     Flush,
     Gossip,
+    Has,
     Heartbeat,
     Install,
     Join,
@@ -19,6 +21,7 @@ from dida.storage.replication.messages import (
     Load,
     Member,
     PeerMessage,
+    Prepared,
     Range,
     Record,
     View,
@@ -672,3 +675,69 @@ def test_the_first_view_waits_for_all_named_nodes_until_the_deadline() -> None:
     hand.start(1)
     assert not hand.run(0.9, lambda: hand.replicas[1].context.serving)
     assert hand.run(0.2, lambda: hand.replicas[1].context.serving)
+
+
+def test_a_refused_connection_that_is_noticed_late_removes_nobody() -> None:
+    """The node was paused meanwhile, and the member may have begun to listen since."""
+    hand = Hand(3)
+    view = hand.replicas[1].context.view_name
+    hand.act(1, hand.replicas[1].on_refused(hand.url(3), hand.now - 1.0, hand.now))
+    hand.run(1.0)
+    assert hand.replicas[1].context.view_name == view
+
+
+def test_a_node_promises_nothing_to_a_change_that_leaves_it_out() -> None:
+    hand = Hand(3)
+    flush = _flush(hand, 1, 9)
+    assert isinstance(_reply(hand, 3, replace(flush, members=flush.members[:2])), Error)
+    assert hand.replicas[3].context.serving
+
+
+@pytest.mark.parametrize("whose", ["an earlier ballot", "a later life"])
+def test_a_reply_to_a_flush_counts_only_for_its_ballot_and_its_incarnation(whose: str) -> None:
+    hand = Hand(3)
+    hand.crash(3)
+    hand.tick(1)
+    (letter,) = hand.under_way("flush")
+    flush, peer, leader = letter.send.message, letter.send.peer, hand.replicas[1]
+    if whose == "an earlier ballot":
+        leader.membership.on_flushed(peer, replace(flush, number=flush.number - 1), Has({}, peer), hand.now)
+    else:
+        leader.membership.on_flushed(peer, flush, Has({}, "2:2"), hand.now)
+    assert _members(hand, 1) == _members(hand, 2)
+
+
+def test_a_joiner_drops_what_an_earlier_leader_has_made_it_prepare() -> None:
+    hand = Hand(2)
+    hand.crash(2)
+    hand.run(1.0)
+    hand.start(2)
+    while not (letters := hand.under_way("flush", answers=False)):
+        hand.deliver(*hand.letters[:1])
+        hand.tick()
+    flush, giver = letters[0].send.message, hand.replicas[1].context
+    assert isinstance(_reply(hand, 2, flush), Ok)
+    record = Record(giver.commits, 0, {}, "key", 1, 1, "value")
+    level = Level(**giver.stamp(), number=flush.number, prepared=(Prepared(giver.incarnation, 1, 1, record),))
+    assert _reply(hand, 2, level).object["prepared"]
+    assert not _reply(hand, 2, replace(flush, number=flush.number + 1)).object["prepared"]
+
+
+def test_a_snapshot_with_a_missing_part_is_not_taken() -> None:
+    hand = Hand(2)
+    hand.start(3)
+    first, last = _copy(1, "value")
+    assert isinstance(_reply(hand, 3, first), Ok)
+    assert isinstance(_reply(hand, 3, replace(last, part=2)), Error)
+
+
+def test_the_reply_to_another_part_does_not_confirm_a_snapshot() -> None:
+    hand = Hand(1)
+    member = Member("2:1", 2, "s2", hand.url(2))
+    _ask_to_join(hand, 1, member)
+    hand.tick(1)
+    (letter,) = hand.under_way("load")
+    load, joiners = letter.send.message, hand.replicas[1].joining.joiners
+    for _ in range(10):
+        joiners.on_loaded(member.component, replace(load, copy=load.copy + 1), True, hand.now)
+    assert not joiners.ready()

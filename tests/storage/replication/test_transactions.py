@@ -314,3 +314,27 @@ def test_a_ledger_commit_is_refused_at_once_if_a_users_key_is_locked():
     token = hand.ask(1, shared({"a": V1}, a=["3"]))
     assert token in hand.replies
     assert list(hand.replies[token].object["stale"]) == ["a"]
+
+
+def test_a_record_that_one_ledger_commit_deletes_and_writes_again_has_the_new_value():
+    hand = opened()
+    hand.answer(1, LedgerCommit(writes={"row": "x"}, user_writes={"a": [None, "2"]}))
+    assert hand.answer(1, Read("a")).words == ("2", "3.1")
+
+
+def test_all_commits_that_wait_for_the_keys_of_another_one_go_on():
+    hand = opened()
+    hand.ask(1, Commit(writes={"a": "2", "b": "2"}))
+    tokens = [hand.ask(1, Commit(writes={key: "3"})) for key in "ab"]
+    assert hand.run(1, hand.quiet)
+    assert [hand.replies[token].object["versions"] for token in tokens] == [{"a": "3.1"}, {"b": "3.1"}]
+
+
+def test_a_commit_keeps_waiting_when_one_behind_it_gives_up():
+    hand = opened()
+    first = hand.ask(1, Commit({"a": V1}, {"a": "2"}))
+    second = hand.ask(1, Commit({"a": V2}, {"a": "3", "b": "3"}))
+    hand.ask(1, Commit(writes={"b": "late"}, deadline=0.05))
+    hand.tick(1, seconds=0.06)
+    assert hand.run(1, hand.quiet)
+    assert [hand.replies[token].object["versions"]["a"] for token in (first, second)] == ["2.1", "3.1"]
