@@ -7,9 +7,10 @@ from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.protocols.wire.chains import Adopt, Execute, Failed, Postponement, Reassign
 from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.live import DECISION, Once
 from dida.protocols.wire.messages import FIRST, Commit, Epoch, Journal, LedgerCommit, Ok, Write
 from dida.protocols.wire.runs import Cancel, Run
-from dida.scheduler.core.effects import AskLedger, FenceRun, ReadVersion
+from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce, ReadVersion, RunEnded, TellWorkers
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
 from tests.support.leaders import LeadingScheduler
@@ -257,3 +258,79 @@ def test_a_chain_ends_with_the_step_that_stops_it(leader):
     job = leader.submit("a", "b")
     leader.end(leader.reply(leader.asked(Execute)[-1]), stop=True)
     assert (job.phase, len(job.steps), len(leader.asked(Execute))) == ("done", 1, 1)
+
+
+def test_a_new_leader_sends_no_inherited_step_before_all_workers_have_reported(leader):
+    running(leader)
+    leader.restart()
+    assert leader.performed(Introduce)
+    leader.workers.all_reported = False
+    leader.tick()
+    assert not leader.asked(Execute)
+
+
+def test_the_end_of_a_run_is_announced_once_it_is_committed(leader):
+    job, request = running(leader)
+    leader.delay()
+    leader.end(request)
+    assert not leader.performed(RunEnded)
+    leader.release()
+    assert [each.run for each in leader.performed(RunEnded)] == [job]
+
+
+def test_the_workers_are_told_to_stop_a_cancelled_step(leader):
+    job, request = running(leader)
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    assert [each.request.run for each in leader.performed(TellWorkers)] == [request.meta.run]
+
+
+def test_the_commit_of_a_failure_depends_on_the_updates_that_its_fence_has_found(leader):
+    _, request = running(leader)
+    leader.delay(FenceRun)
+    leader.report(failure_of(request))
+    (fence,) = leader.to_storage
+    leader.delay()
+    leader.answer(fence, [replace(each, after={"2:other": 5}) for each in leader.result_of(fence)])
+    leader.settle()
+    assert leader.asked(LedgerCommit)[-1].request.after.get("2:other") == 5
+
+
+def test_a_postponed_step_resumes_its_journal_above_its_fence(leader):
+    _, request = running(leader)
+    write(leader, request)
+    leader.report(replace(failure_of(request), postponement=Postponement(1, "later")))
+    leader.tick(1)
+    again = leader.asked(Execute)[-1].request
+    assert (again.meta.run, again.parent.updates) == (request.meta.run, 1)
+    assert again.epoch > leader.performed(FenceRun)[-1].epoch
+
+
+def test_the_next_step_does_not_inherit_the_attempts_of_a_postponed_one(leader):
+    job = leader.submit("a", "b")
+    request = leader.reply(leader.asked(Execute)[-1])
+    leader.report(replace(failure_of(request), postponement=Postponement(1, "later", failures=1)))
+    leader.tick(1)
+    leader.end(leader.reply(leader.asked(Execute)[-1]))
+    assert (len(job.steps), job.attempts, leader.ledger.jobs.postponed.latest(job)) == (1, (0, 0), None)
+
+
+def test_a_step_that_is_settled_has_no_deadline(leader):
+    job = leader.submit("a", run_deadline=10)
+    request = leader.reply(leader.asked(Execute)[-1])
+    step = request.assignment
+    leader.report(Once(run=request.meta.run, epoch=request.epoch, attempt=step.attempt, name=DECISION, value="done"))
+    for _ in range(3):
+        leader.tick(10)
+    leader.end(leader.reply(leader.asked(Execute)[1]))
+    assert job.phase == "done"
+
+
+def test_a_step_that_waits_for_a_label_does_not_hold_up_other_inherited_steps(leader):
+    for _ in range(2):
+        running(leader)
+    leader.submit("b")
+    running(leader)
+    leader.restart()
+    leader.runs.catalog.on_labels("w1", [], {"b": "gpu"})
+    leader.tick()
+    assert [each.request.assignment.operator for each in leader.asked(Execute)] == ["a"] * 3

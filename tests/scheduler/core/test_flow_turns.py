@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.durable import Signal
+from dida.protocols.wire.durable import ChangeQueue, Signal
 from dida.protocols.wire.flows import Command, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Upgrade
@@ -193,3 +193,46 @@ def test_a_waiting_flow_can_be_replayed(leader):
     leader.ledger.jobs.flows.replay(job)
     leader.tick()
     assert [each.request.number for each in leader.asked(Turn)] == [0, 0]
+
+
+def test_a_flow_has_one_turn_at_a_time(leader):
+    signal(leader, leader.submit("main"))
+    leader.tick()
+    assert len(leader.asked(Turn)) == 1
+
+
+def test_the_timer_of_a_flow_that_has_ended_does_not_fire(leader):
+    job = leader.submit("main", run_deadline=60)
+    answer_turn(leader, Command("return", value="out"))
+    leader.tick(60)
+    assert job.phase == "done"
+
+
+def test_a_flow_gives_its_slot_to_its_calls(leader):
+    leader.ledger.answer(ChangeQueue("set", "default", concurrency=1))
+    leader.submit("main")
+    answer_turn(leader, CALL_A)
+    assert len(leader.asked(Execute)) == 1
+
+
+def test_no_turn_travels_with_one_of_several_open_calls(leader):
+    leader.submit("main")
+    answer_turn(leader, CALL_A, CALL_B)
+    assert [each.request.parent.turn for each in leader.asked(Execute)] == [None, None]
+
+
+def test_only_losses_in_a_row_park_a_flow(leader):
+    job = leader.submit("main")
+    for _ in range(MAX_LOSSES):
+        leader.tasks.resume(leader.asked(Turn)[-1], Unavailable("broken"))
+        leader.tick()
+        answer_turn(leader, Command("wait", "never"))
+        signal(leader, job)
+    assert job.phase == "running"
+
+
+def test_a_flow_that_is_cancelled_during_its_first_turn_makes_no_call(leader):
+    job = leader.submit("main")
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    answer_turn(leader, CALL_A)
+    assert (job.phase, leader.asked(Execute)) == ("cancelled", [])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable, Unreachable
+from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, TimedOut, Unavailable, Unreachable
 from dida.protocols.wire.chains import Completed, Execute
 from dida.protocols.wire.messages import FIRST, Error
 from dida.protocols.wire.runs import Run
@@ -166,3 +166,26 @@ def test_a_new_execution_is_sent_once_the_offer_of_the_old_one_is_answered(leade
     leader.reply(first)
     leader.tick()
     assert [each.request.epoch for each in leader.asked(Execute)] == [first.request.epoch, run.epoch]
+
+
+def test_an_offer_without_a_reply_is_repeated_only_to_a_silent_worker_that_alone_has_the_operator(leader):
+    leader.runs.catalog.on_list("w2", ["b"])
+    run, offer = offered(leader)
+    del leader.workers.reachable["w1"]
+    leader.workers.silent.add("w1")
+    leader.tasks.resume(offer, TimedOut("no reply"))
+    again = leader.asked(Execute)[-1]
+    assert (again.request.repeated, run.epoch) == (True, offer.request.epoch)
+    leader.tasks.resume(again, Unavailable("broken"))
+    assert run.epoch > offer.request.epoch
+
+
+def test_a_step_is_sent_again_if_the_worker_before_it_is_lost_while_handing_it_on(leader):
+    run, request = running(leader, "a", "b")
+    first = request.assignment.worker
+    leader.report(Completed(run=run.id, position=0, operator="a", worker=first, ms=1.0))
+    assert run.current.worker != first
+    del leader.workers.reachable[first]
+    leader.workers.lost_at[first] = leader.now()
+    leader.tick(1.1)
+    assert [each.request.assignment.operator for each in leader.asked(Execute)] == ["a", "b"]

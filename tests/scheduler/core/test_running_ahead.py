@@ -1,13 +1,14 @@
 """What the leader makes of atomic steps that a worker has run ahead."""
 
 import pytest
+from msgspec.structs import replace
 
 from dida.base.versions import Version
 from dida.errors import DidaError, UnknownOutcome
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Signal
 from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
-from dida.protocols.wire.messages import LedgerCommit
+from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.ledger import leadership
 from dida.scheduler.ledger.atomic import Proposal
@@ -19,13 +20,13 @@ def leader():
     return LeadingScheduler()
 
 
-def run_ahead(leader, job, key="key"):
+def run_ahead(leader, job, key="key", **changes):
     """Answer a flow's first turn: its call of `a` has created a record, and it then calls `b`."""
     (query,) = (each for each in leader.asked(Turn) if each.request.run == job.id)
     assert query.request.ahead
     step = AtomicStep(Command("call", "a", atomic=True), Event("result", START, 0, "out"), 1.0, (), written=(key,))
     steps = AtomicSteps([step], {key: None}, {key: [job.id]}, {}, Turned([Command("call", "b")]))
-    leader.reply(query, Turned(more=True, atomic=steps))
+    leader.reply(query, Turned(more=True, atomic=replace(steps, **changes)))
 
 
 def calls_of(leader, job):
@@ -184,3 +185,42 @@ def test_a_flow_that_ends_during_the_commit_of_its_steps_makes_no_further_call(l
     leader.ledger.jobs.flows.fail(job, "has reached its deadline")
     leader.release()
     assert (job.phase, leader.asked(Execute)) == ("failed", [])
+
+
+def test_a_new_leader_finds_the_steps_in_the_history_as_soon_as_their_writes_are_committed(leader):
+    job = leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job)
+    leader.result_of(leader.to_storage[0])
+    leader.restart()
+    assert (leader.storage.values, calls_of(leader, job)) == ({"key": job.id}, ["a"])
+
+
+@pytest.mark.parametrize("first", [{"checks": {}}, {"writes": {}}], ids=["only writes", "only reads"])
+def test_a_flow_does_not_write_a_key_in_the_batch_in_which_another_one_uses_it(leader, first):
+    jobs = leader.submit("main"), leader.submit("main")
+    gather(leader)
+    run_ahead(leader, jobs[0], **first)
+    run_ahead(leader, jobs[1])
+    leader.release()
+    assert [calls_of(leader, job) for job in jobs] == [["a", "b"], []]
+
+
+def test_the_commit_of_the_steps_depends_on_what_they_have_seen(leader):
+    job = leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job, after={"2:other": 5})
+    assert leader.asked(LedgerCommit)[-1].request.after.get("2:other") == 5
+
+
+def test_a_flow_gets_no_turn_during_the_commit_of_its_steps(leader):
+    job = leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job)
+    assert len(leader.asked(Turn)) == 1
+
+
+def test_no_flow_runs_ahead_unless_the_storage_takes_records_in_a_batch(leader):
+    leader.machine.election.on_presence(Ok((), {"membership": "majority"}))
+    leader.submit("main")
+    assert leader.asked(Turn)[-1].request.ahead is None

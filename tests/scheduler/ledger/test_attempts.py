@@ -129,3 +129,37 @@ def test_items_without_room_leave_a_gap(step):
     step.jobs.attempts.emit(Emit(run=step.job.child, epoch=FIRST, attempt=1, values=["a", "b"]), False)
     step.emit(2, "c")
     assert step.stream == [2, ["c"]]
+
+
+def test_the_next_step_inherits_neither_the_records_nor_the_doubt_of_a_settled_one(step):
+    step.job = step.jobs.all[step.submit(operators=("a", "b"))]
+    step.advance()
+    step.once(IN_DOUBT, "token")
+    step.once(DECISION, "success")
+    step.jobs.on_failure(step.job, Failure("its worker is lost"), 1, 0)
+    step.finish(step.job.id)
+    assert (step.job.doubt, step.job.settling, step.once(DECISION)) == (None, None, (True, None))
+
+
+def test_a_cancellation_that_a_settlement_has_put_off_ends_the_rest_of_the_chain(step):
+    step.job = step.jobs.all[step.submit(operators=("a", "b"))]
+    step.advance()
+    step.once(DECISION, "success")
+    step.answer(Cancel(step.job.id))
+    step.jobs.on_failure(step.job, Failure("raised", error=("Cancelled", "")), 1, 0)
+    assert step.job.phase == "running"
+    step.finish(step.job.id)
+    assert (step.job.phase, len(step.job.steps)) == ("cancelled", 1)
+
+
+def test_a_step_in_doubt_is_settled_after_a_loss_although_it_has_committed(step):
+    step.once(IN_DOUBT, "token")
+    step.once(COMMITTED, "token")
+    step.jobs.on_failure(step.job, Failure("its worker is lost"), 1, 0)
+    assert step.job.phase == "running"
+
+
+def test_a_cancelled_step_can_still_record_that_its_sql_has_committed(step):
+    step.once(IN_DOUBT, "token")
+    step.answer(Cancel(step.job.id))
+    assert step.once(COMMITTED, "token") == (True, "token")

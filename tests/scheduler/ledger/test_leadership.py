@@ -280,3 +280,37 @@ def test_no_commit_exceeds_the_size_of_a_line(monkeypatch):
     storage.run(1, leader)
     assert leader.acknowledged
     assert max(sizes) <= 1000
+
+
+def test_a_new_leader_loads_only_after_it_has_fenced_its_predecessor():
+    storage, leader, standby = elected()
+    answer = storage.answer
+
+    def commit_after_the_listing(request):
+        reply = answer(request)
+        if isinstance(request, LedgerList) and leader.ledger and not leader.inputs:
+            leader.submit("x")
+            storage.run(1, leader)
+        return reply
+
+    storage.answer = commit_after_the_listing
+    storage.run(2 * TAKEOVER, standby)
+    assert (standby.certain, leader.acknowledged) == (True, [])
+
+
+def test_a_new_leader_depends_on_all_that_its_predecessor_depended_on():
+    storage, leader, standby = elected()
+    leader.ledger.depend({"2:b": 1})
+    storage.run(2, leader)
+    storage.run(2 * TAKEOVER, standby)
+    assert standby.ledger.after == {"2:b": 1}
+
+
+@pytest.mark.parametrize("has_seen_it_commit", [False, True])
+def test_on_storage_that_can_split_only_a_leader_that_was_never_seen_alive_is_replaced(has_seen_it_commit):
+    storage, leader, _ = elected()
+    standby = Scheduler(storage, "c:1")
+    standby._environment.splittable = True
+    storage.run(2 * has_seen_it_commit, leader, standby)
+    storage.run(2 * TAKEOVER, standby)
+    assert standby.certain is not has_seen_it_commit

@@ -274,3 +274,13 @@ def test_a_run_ends_although_its_schedule_is_deleted():
     it.answer(ChangeSchedule("delete", "s"))
     it.finish(run)
     assert it.jobs.all[run].phase == "done"
+
+
+def test_a_single_time_that_is_long_past_is_missed():
+    it = scheduled(every=3600, catch_up="none")
+    assert times(it, 3600 + 60) == []
+
+
+def test_a_scheduled_run_has_the_options_of_its_schedule():
+    it = scheduled(every=60, priority=5)
+    assert [it.jobs.all[run].priority for run in it.advance(60)] == [5]
