@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from dida.base.addresses import Address, NodeAddress
 from dida.errors import DidaError
 from dida.protocols.wire import grammar
-from dida.protocols.wire.chains import Ended
+from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core import effects
@@ -19,6 +19,11 @@ from dida.scheduler.runs.scheduling import LeastActive
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
 
 START = 1_000_000.0
+
+
+def failure_of(request):
+    step = request.assignment
+    return Failed(run=request.meta.run, position=0, operator="a", worker=step.worker, reason="no", attempt=step.attempt)
 
 
 class Workers:

@@ -5,15 +5,15 @@ from msgspec.structs import replace
 
 from dida.base.versions import Version
 from dida.errors import DidaError
-from dida.protocols.wire.chains import Adopt, Execute, Failed, Postponement, Reassign
+from dida.protocols.wire.chains import Adopt, Execute, Holding, Postponement, Reassign
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.live import DECISION, Once
 from dida.protocols.wire.messages import FIRST, Commit, Epoch, Journal, LedgerCommit, Ok, Write
-from dida.protocols.wire.runs import Cancel, Run
+from dida.protocols.wire.runs import Cancel, Continuation, Run
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce, ReadVersion, RunEnded, TellWorkers
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
-from tests.support.leaders import LeadingScheduler
+from tests.support.leaders import LeadingScheduler, failure_of
 
 LEASE = TAKEOVER - HEARTBEAT
 
@@ -33,11 +33,6 @@ def write(leader, request):
     """Make an update as the execution of that request, and return the storage's reply."""
     journal = Journal(request.epoch.number, request.epoch.by, 1, 7, "w")
     return leader.storage.node.answer(Write("key", "value", id=f"{request.meta.run}:1", journal=journal))
-
-
-def failure_of(request):
-    step = request.assignment
-    return Failed(run=request.meta.run, position=0, operator="a", worker=step.worker, reason="no", attempt=step.attempt)
 
 
 def lose_touch(leader):
@@ -334,3 +329,31 @@ def test_a_step_that_waits_for_a_label_does_not_hold_up_other_inherited_steps(le
     leader.runs.catalog.on_labels("w1", [], {"b": "gpu"})
     leader.tick()
     assert [each.request.assignment.operator for each in leader.asked(Execute)] == ["a"] * 3
+
+
+def test_the_attempts_that_a_worker_reports_outlive_the_leader(leader):
+    job, request = running(leader)
+    run = request.meta.run
+    leader.report(Holding(request.assignment.worker, retries=((run, 0, 3, "raised"),), failures={run: 2}))
+    leader.tick(HEARTBEAT)
+    leader.restart()
+    assert leader.ledger.jobs.all[job.id].attempts == (3, 2)
+
+
+def test_a_durable_step_that_passes_its_deadline_fails_its_run(leader):
+    job = leader.submit("a", run_deadline=10)
+    leader.reply(leader.asked(Execute)[-1])
+    for _ in range(3):
+        leader.tick(10)
+    assert job.phase == "failed"
+
+
+def test_a_step_that_moves_to_another_queue_takes_its_key_along(leader):
+    for name in ("default", "other"):
+        leader.ledger.answer(ChangeQueue("set", name, per_key=1))
+    leader.submit("a", queue_key="key")
+    request = leader.reply(leader.asked(Execute)[-1])
+    move = Postponement(60, "later", continuation=Continuation("in", "other"))
+    leader.report(replace(failure_of(request), postponement=move))
+    phases = [leader.submit("a", queue=name, queue_key="key").phase for name in ("default", "other")]
+    assert phases == ["running", "queued"]

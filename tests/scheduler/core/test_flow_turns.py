@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.durable import ChangeQueue, Signal
-from dida.protocols.wire.flows import Command, Output, Turn, Turned
+from dida.protocols.wire.durable import ChangeQueue, Retry, Signal
+from dida.protocols.wire.flows import Command, Event, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Upgrade
-from dida.protocols.wire.messages import No
+from dida.protocols.wire.messages import Error, No
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.step_times import StepTimes
 from dida.scheduler.ledger.turns import DEADLINE, MAX_LOSSES
@@ -236,3 +236,45 @@ def test_a_flow_that_is_cancelled_during_its_first_turn_makes_no_call(leader):
     leader.start(leader.machine.requests.change(Cancel(job.id)))
     answer_turn(leader, CALL_A)
     assert (job.phase, leader.asked(Execute)) == ("cancelled", [])
+
+
+def test_a_retry_keeps_the_signals_that_came_after_the_event_that_has_failed_its_flow(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    signal(leader, job)
+    answer_turn(leader, Command("raise", value="failed", rewind=(1, 1), cleanup=()))
+    leader.start(leader.machine.requests.change(Retry(job.id)))
+    assert [each.kind for each in leader.asked(Turn)[-1].request.events] == ["start", "signal"]
+
+
+def test_a_parked_flow_can_be_cancelled(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"))
+    leader.ledger.jobs.flows.park(job, "has diverged")
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    assert job.phase == "cancelled"
+
+
+def test_a_turn_that_its_worker_refuses_for_good_is_not_repeated(leader):
+    job = leader.submit("main")
+    leader.tasks.resume(leader.asked(Turn)[-1], Error("bad-request", ("no",)))
+    leader.tick()
+    assert job.phase == "failed"
+
+
+def test_a_reply_of_a_flow_outlives_its_leader(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go"), outputs=[Output("reply", "request", ["1"])])
+    leader.restart()
+    assert leader.ledger.jobs.answers.replies[job.id]["request"].value == "1"
+
+
+def test_a_wait_that_a_held_signal_has_kept_open_times_out_once_that_is_gone(leader):
+    job = leader.submit("main")
+    answer_turn(leader, Command("wait", "go", seconds=10), Command("wait", "go"))
+    history = history_of(leader, job)
+    history.inbox.add(Event("signal", leader.wall(), -1, "1", "go", "held"))
+    leader.tick(10)
+    answer_turn(leader, Command("take", "held", target=1))
+    leader.tick()
+    assert [(each.kind, each.target) for each in history.events[1:]] == [("signal", -1), ("timeout", 0)]

@@ -144,3 +144,11 @@ def test_half_a_change_is_not_committed_after_a_bug_and_the_scheduler_leads_agai
             election.ledger()
         leader.tick(seconds)
     assert list(election.ledger().jobs.all) == [job.id]
+
+
+def test_a_standby_drops_a_run_that_the_leader_has_taken(rig):
+    machine, tasks, effects, run = rig
+    run.incarnation = "earlier"
+    machine.plain.hand_over(Leader("sc2:1", "life", 1, urls=(machine.context.url,)), 0.0)
+    tasks.resume(effects[-1], Ok())
+    assert run.id not in machine.runs

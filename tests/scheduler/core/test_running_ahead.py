@@ -224,3 +224,12 @@ def test_no_flow_runs_ahead_unless_the_storage_takes_records_in_a_batch(leader):
     leader.machine.election.on_presence(Ok((), {"membership": "majority"}))
     leader.submit("main")
     assert leader.asked(Turn)[-1].request.ahead is None
+
+
+def test_the_history_after_refused_steps_outlives_its_leader(leader):
+    job = leader.submit("main")
+    leader.storage.write("key", "theirs")
+    run_ahead(leader, job)
+    leader.reply(leader.asked(Turn)[-1], Turned([Command("call", "a")]))
+    leader.restart()
+    assert calls_of(leader, job) == ["a"]

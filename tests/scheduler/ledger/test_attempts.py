@@ -163,3 +163,17 @@ def test_a_cancelled_step_can_still_record_that_its_sql_has_committed(step):
     step.once(IN_DOUBT, "token")
     step.answer(Cancel(step.job.id))
     assert step.once(COMMITTED, "token") == (True, "token")
+
+
+def test_a_cancellation_during_a_settlement_is_stored_and_applies_afterwards(step):
+    run = step.submit(operators=("a", "b"))
+    step.job = step.jobs.all[run]
+    step.advance()
+    step.once(DECISION, "success")
+    step.jobs.on_failure(step.job, Failure("its worker is lost"), 1, 0)
+    step.advance()
+    step.answer(Cancel(run))
+    step.advance()
+    step.fail_over()
+    step.finish(run)
+    assert step.jobs.all[run].phase == "cancelled"

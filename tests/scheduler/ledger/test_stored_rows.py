@@ -4,8 +4,9 @@ from random import Random
 
 import pytest
 
-from dida.errors import DidaError
+from dida.errors import BadRequest, DidaError
 from dida.protocols.wire.durable import Retry
+from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger import retention, table
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
@@ -158,3 +159,16 @@ def test_the_ledger_depends_on_what_the_client_of_a_run_has_seen():
     it = StoredLedger()
     it.submit(after={"2:other": 5})
     assert it.ledger.after == {"2:other": 5}
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_a_run_that_is_going_on_or_done_is_not_retried(is_done):
+    it = StoredLedger()
+    run = finished(it) if is_done else it.submit()
+    with pytest.raises(BadRequest, match="only a failed or cancelled run"):
+        it.answer(Retry(run))
+
+
+def test_a_cancellation_after_the_end_says_that_it_is_too_late():
+    it = StoredLedger()
+    assert it.answer(Cancel(finished(it))).words == ("ended",)
