@@ -233,17 +233,14 @@ class Locks:
         """Return True if plain writes are queued behind a lock on these keys, or were just released."""
         return bool(self.resumed) or any(self.keys[key].queue for key in keys if key in self.keys)
 
-    def queue_write(self, waiting: PendingRequest) -> bool:
-        """Hold a plain write back while its key is locked; False when it is not locked."""
-        lock = self.keys.get(waiting.op.key)
-        if lock is None:
-            return False
+    def queue_write(self, waiting: PendingRequest) -> None:
+        """Hold a plain write back until its key, which is locked, is free."""
+        lock = self.keys[waiting.op.key]
         if len(lock.queue) >= MAX_QUEUE:
             text = f"{MAX_QUEUE} writes are already queued for this key: try again later"
             self.context.answer(waiting.token, refused(waiting, text))
         else:
             lock.queue.append(waiting)
-        return True
 
     def observe(self) -> None:
         """Follow what replication did: a commit that was applied ends the lock of its transaction."""
