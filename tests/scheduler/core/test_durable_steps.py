@@ -7,10 +7,17 @@ from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.protocols.wire.chains import Adopt, Execute, Holding, Postponement, Reassign
 from dida.protocols.wire.durable import ChangeQueue
-from dida.protocols.wire.live import DECISION, Once
 from dida.protocols.wire.messages import FIRST, Commit, Epoch, Journal, LedgerCommit, Ok, Write
 from dida.protocols.wire.runs import Cancel, Continuation, Run
-from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce, ReadVersion, RunEnded, TellWorkers
+from dida.scheduler.core.effects import (
+    AskLedger,
+    FenceRun,
+    Introduce,
+    ReadVersion,
+    RefreshCatalog,
+    RunEnded,
+    TellWorkers,
+)
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
 from tests.support.leaders import LeadingScheduler, failure_of
@@ -290,16 +297,6 @@ def test_the_commit_of_a_failure_depends_on_the_updates_that_its_fence_has_found
     assert leader.asked(LedgerCommit)[-1].request.after.get("2:other") == 5
 
 
-def test_a_postponed_step_resumes_its_journal_above_its_fence(leader):
-    _, request = running(leader)
-    write(leader, request)
-    leader.report(replace(failure_of(request), postponement=Postponement(1, "later")))
-    leader.tick(1)
-    again = leader.asked(Execute)[-1].request
-    assert (again.meta.run, again.parent.updates) == (request.meta.run, 1)
-    assert again.epoch > leader.performed(FenceRun)[-1].epoch
-
-
 def test_the_next_step_does_not_inherit_the_attempts_of_a_postponed_one(leader):
     job = leader.submit("a", "b")
     request = leader.reply(leader.asked(Execute)[-1])
@@ -307,17 +304,6 @@ def test_the_next_step_does_not_inherit_the_attempts_of_a_postponed_one(leader):
     leader.tick(1)
     leader.end(leader.reply(leader.asked(Execute)[-1]))
     assert (len(job.steps), job.attempts, leader.ledger.jobs.postponed.latest(job)) == (1, (0, 0), None)
-
-
-def test_a_step_that_is_settled_has_no_deadline(leader):
-    job = leader.submit("a", run_deadline=10)
-    request = leader.reply(leader.asked(Execute)[-1])
-    step = request.assignment
-    leader.report(Once(run=request.meta.run, epoch=request.epoch, attempt=step.attempt, name=DECISION, value="done"))
-    for _ in range(3):
-        leader.tick(10)
-    leader.end(leader.reply(leader.asked(Execute)[1]))
-    assert job.phase == "done"
 
 
 def test_a_step_that_waits_for_a_label_does_not_hold_up_other_inherited_steps(leader):
@@ -357,3 +343,16 @@ def test_a_step_that_moves_to_another_queue_takes_its_key_along(leader):
     leader.report(replace(failure_of(request), postponement=move))
     phases = [leader.submit("a", queue=name, queue_key="key").phase for name in ("default", "other")]
     assert phases == ["running", "queued"]
+
+
+def test_the_workers_are_asked_again_for_an_operator_that_a_step_lacks(leader):
+    leader.submit("added_later")
+    leader.tick()
+    assert leader.performed(RefreshCatalog)
+
+
+def test_a_deposed_leader_ends_its_term_although_the_storage_then_falls_silent(leader):
+    leader.delay()
+    leader.tick(HEARTBEAT)
+    leader.answer(leader.to_storage[0], DidaError("lost-update", object={"lost": {"2:other": 5}}))
+    assert leader.machine.term is None

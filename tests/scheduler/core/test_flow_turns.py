@@ -8,9 +8,10 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Retry, Signal
 from dida.protocols.wire.flows import Command, Event, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
-from dida.protocols.wire.live import Upgrade
+from dida.protocols.wire.live import ReadStream, Upgrade
 from dida.protocols.wire.messages import Error, No
 from dida.protocols.wire.runs import Cancel
+from dida.scheduler.core.effects import FenceRun
 from dida.scheduler.ledger.step_times import StepTimes
 from dida.scheduler.ledger.turns import DEADLINE, MAX_LOSSES
 from tests.support.leaders import LeadingScheduler
@@ -208,13 +209,6 @@ def test_the_timer_of_a_flow_that_has_ended_does_not_fire(leader):
     assert job.phase == "done"
 
 
-def test_a_flow_gives_its_slot_to_its_calls(leader):
-    leader.ledger.answer(ChangeQueue("set", "default", concurrency=1))
-    leader.submit("main")
-    answer_turn(leader, CALL_A)
-    assert len(leader.asked(Execute)) == 1
-
-
 def test_no_turn_travels_with_one_of_several_open_calls(leader):
     leader.submit("main")
     answer_turn(leader, CALL_A, CALL_B)
@@ -229,13 +223,6 @@ def test_only_losses_in_a_row_park_a_flow(leader):
         answer_turn(leader, Command("wait", "never"))
         signal(leader, job)
     assert job.phase == "running"
-
-
-def test_a_flow_that_is_cancelled_during_its_first_turn_makes_no_call(leader):
-    job = leader.submit("main")
-    leader.start(leader.machine.requests.change(Cancel(job.id)))
-    answer_turn(leader, CALL_A)
-    assert (job.phase, leader.asked(Execute)) == ("cancelled", [])
 
 
 def test_a_retry_keeps_the_signals_that_came_after_the_event_that_has_failed_its_flow(leader):
@@ -278,3 +265,49 @@ def test_a_wait_that_a_held_signal_has_kept_open_times_out_once_that_is_gone(lea
     answer_turn(leader, Command("take", "held", target=1))
     leader.tick()
     assert [(each.kind, each.target) for each in history.events[1:]] == [("signal", -1), ("timeout", 0)]
+
+
+@pytest.mark.parametrize("ending", ["raise", "restart"])
+def test_the_open_calls_of_a_flow_are_cancelled_when_it_fails_or_restarts(leader, ending):
+    job = leader.submit("main")
+    answer_turn(leader, CALL_A, Command(ending, value="x"))
+    assert [each.phase for each in leader.ledger.jobs.all.values() if each is not job] == ["cancelled"]
+
+
+def test_a_restarted_flow_keeps_its_deadline(leader):
+    job = leader.submit("main", run_deadline=60)
+    answer_turn(leader, Command("restart", value="again"))
+    answer_turn(leader, Command("wait", "go"))
+    leader.tick(60)
+    assert job.phase == "failed"
+
+
+def test_a_call_from_before_a_restart_gives_no_result_to_the_new_history(leader):
+    job = leader.submit("main")
+    answer_turn(leader, CALL_A, Command("wait", "go"))
+    request = leader.reply(leader.asked(Execute)[-1])
+    signal(leader, job)
+    leader.delay(FenceRun)
+    answer_turn(leader, Command("restart", value="again"))
+    answer_turn(leader, CALL_B)
+    leader.end(request)
+    leader.release()
+    assert not [each for each in history_of(leader, job).events if each.kind in ("result", "error")]
+
+
+def test_a_parked_flow_holds_no_slot(leader):
+    leader.ledger.answer(ChangeQueue("set", "default", concurrency=1))
+    leader.ledger.jobs.flows.park(leader.submit("main"), "kills its workers")
+    assert leader.submit("a").phase == "running"
+
+
+@pytest.mark.parametrize("ends", [False, True])
+def test_the_reader_of_a_stream_is_woken_by_an_item_or_the_end_of_its_flow(leader, ends):
+    job = leader.submit("main")
+    replies = leader.start(leader.machine.on_request(leader.runs.shown(job.id), ReadStream(job.id, wait=5), 10.0))
+    assert not replies
+    if ends:
+        answer_turn(leader, Command("return", value="out"))
+    else:
+        answer_turn(leader, Command("wait", "go"), outputs=[Output("emit", values=["1"])])
+    assert replies

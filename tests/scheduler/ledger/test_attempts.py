@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.protocols.wire.live import BEGUN, COMMITTED, DECISION, IN_DOUBT, Emit, Once
+from dida.protocols.wire.live import BEGUN, COMMITTED, DECISION, IN_DOUBT, ROLLED_BACK, Emit, Once
 from dida.protocols.wire.messages import FIRST
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.rows import Chunk, Failure
@@ -177,3 +177,11 @@ def test_a_cancellation_during_a_settlement_is_stored_and_applies_afterwards(ste
     step.fail_over()
     step.finish(run)
     assert step.jobs.all[run].phase == "cancelled"
+
+
+def test_the_interruption_stands_if_the_settlement_finds_no_receipt(step):
+    step.once(IN_DOUBT, "token")
+    step.jobs.on_failure(step.job, lost := Failure("its worker is lost"), 1, 0)
+    step.once(ROLLED_BACK, "token")
+    step.jobs.on_failure(step.job, Failure("there is no receipt"), 1, 0)
+    assert (step.job.phase, step.job.failure) == ("failed", lost)

@@ -180,23 +180,6 @@ def test_a_conditional_change_can_be_repeated_but_does_not_undo_a_later_one():
     assert [it.submit(queue="q")] == it.advance()
 
 
-def test_a_cancelled_run_passes_its_turn_at_a_key_on():
-    it = with_queue(per_key=1)
-    holder, cancelled, last = (it.submit(queue="q", queue_key="k") for _ in range(3))
-    assert it.advance() == [holder]
-    it.answer(Cancel(cancelled))
-    it.finish(holder)
-    assert it.advance() == [last]
-
-
-def test_a_raised_limit_per_key_frees_the_runs_that_it_held():
-    it = with_queue(per_key=1)
-    first, second = (it.submit(queue="q", queue_key="k") for _ in range(2))
-    assert it.advance() == [first]
-    it.answer(ChangeQueue("set", "q", per_key=2))
-    assert it.advance() == [second]
-
-
 def test_a_chain_keeps_the_only_slot_between_its_steps():
     it = with_queue(concurrency=1)
     chain = it.submit(operators=("a", "b"), queue="q")

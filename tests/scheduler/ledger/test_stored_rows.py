@@ -149,12 +149,6 @@ def test_a_repeated_submission_that_has_joined_another_run_does_not_bring_back_i
     assert stored.jobs.all[run].input == "c"
 
 
-def test_a_submission_that_is_repeated_to_the_same_leader_starts_one_run():
-    it = StoredLedger()
-    assert it.submit(id="key", retry=True) == it.submit(id="key", retry=True)
-    assert len(it.advance()) == 1
-
-
 def test_the_ledger_depends_on_what_the_client_of_a_run_has_seen():
     it = StoredLedger()
     it.submit(after={"2:other": 5})

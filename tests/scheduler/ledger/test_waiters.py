@@ -103,3 +103,13 @@ def test_a_record_can_be_awaited_again_and_by_others_after_a_line_has_emptied(it
     it.answer(Cancel(it.waiter({"key": V1})))
     again = it.waiter({"key": V1})
     assert it.change("key", V2) == [other, again]
+
+
+def test_a_woken_step_keeps_its_key_under_a_new_leader(it):
+    it.answer(ChangeQueue("set", "default", concurrency=1, per_key=1))
+    waiter, other = it.waiter({"key": V1}, queue_key="k"), it.submit()
+    it.submit(queue_key="k")
+    assert (it.advance(), it.change("key", V2)) == ([other], [])
+    it.fail_over()
+    it.answer(ChangeQueue("set", "default", concurrency=5))
+    assert it.advance() == [waiter]

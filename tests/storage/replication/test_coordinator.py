@@ -2045,7 +2045,7 @@ def test_a_prepared_record_ends_with_its_commit() -> None:
     assert [replica.state.prepared for replica in hand.replicas.values()] == [{}] * 3
 
 
-# --- what must not disturb other requests -------------------------------------------------------------
+# --- deadlines, retries and stray messages ------------------------------------------------------------
 
 
 def test_a_retry_keeps_the_place_of_an_update_whose_deadline_passes() -> None:

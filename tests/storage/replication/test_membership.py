@@ -8,7 +8,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dida.protocols.wire.messages import Error, Home, ListRecords, Ok, Read, Reply, Request, UpdateIf, Versions, Write
+from dida.protocols.wire.messages import (
+    Epoch,
+    Error,
+    Home,
+    ListRecords,
+    Ok,
+    Read,
+    Reply,
+    Request,
+    UpdateIf,
+    Versions,
+    Write,
+)
 from dida.storage.replication.config import Config
 from dida.storage.replication.messages import (
     Flush,
@@ -741,3 +753,63 @@ def test_the_reply_to_another_part_does_not_confirm_a_snapshot() -> None:
     for _ in range(10):
         joiners.on_loaded(member.component, replace(load, copy=load.copy + 1), True, hand.now)
     assert not joiners.ready()
+
+
+def test_a_flush_can_be_repeated() -> None:
+    hand = Hand()
+    assert [type(_reply(hand, 2, _flush(hand, 1, number=2))) for _ in range(2)] == [Ok, Ok]
+
+
+def test_a_leader_follows_no_change_below_its_own() -> None:
+    hand = Hand()
+    assert isinstance(_reply(hand, 2, _flush(hand, 1, number=5)), Ok)
+    hand.crash(1)
+    hand.tick(2)
+    assert hand.replicas[2].membership.leads
+    assert isinstance(_reply(hand, 2, _flush(hand, 3, number=5)), Error)
+
+
+def test_a_leader_outbids_a_change_that_a_member_has_promised_to_follow() -> None:
+    hand = Hand(4)
+    assert isinstance(_reply(hand, 2, _flush(hand, 4, number=50)), Ok)
+    hand.crash(4)
+    assert hand.run(0.2, lambda: hand.replicas[2].context.view_name == "51@1:1")
+
+
+def test_entering_a_view_does_not_take_back_the_promise_to_a_higher_change() -> None:
+    hand = Hand()
+    context = hand.replicas[2].context
+    view = View(5, "1:1", context.view.members, context.view_name)
+    assert isinstance(_reply(hand, 2, _flush(hand, 3, number=9)), Ok)
+    assert isinstance(_reply(hand, 2, Install(**hand.replicas[1].context.stamp(), installs=view, base={})), Ok)
+    assert isinstance(_reply(hand, 2, _flush(hand, 2, number=7)), Error)
+
+
+def test_a_member_takes_no_updates_for_the_state_of_another_view() -> None:
+    hand = Hand()
+    assert isinstance(_reply(hand, 2, _flush(hand, 1, number=2)), Ok)
+    level = Level(**hand.replicas[1].context.stamp() | {"view": "9@1:1"}, number=2, ranges=A_WRITE_OF_3)
+    assert isinstance(hand.replicas[2].membership.on_level(level, hand.now), Error)
+
+
+def test_a_member_that_has_missed_the_install_is_sent_it_again() -> None:
+    hand = Hand()
+    hand.crash(3)
+    while not (installs := hand.under_way("install")):
+        hand.deliver(hand.letters[0]) if hand.letters else hand.tick()
+    hand.lose(*installs)
+    leader, behind = hand.replicas[1], hand.replicas[2].context
+    leader.membership.on_other_view(behind.incarnation, behind.view, behind.base, True, hand.now)
+    hand.act(1, leader.flush(hand.now))
+    hand.pass_on("install")
+    assert behind.view_name == leader.context.view_name
+
+
+def test_a_fence_is_kept_for_a_joiner_although_an_earlier_one_has_no_snapshot_yet() -> None:
+    hand = Hand(1)
+    for number in (2, 3):
+        _ask_to_join(hand, 1, Member(f"{number}:1", number, f"s{number}", hand.url(number)))
+    joiners = hand.replicas[1].joining.joiners
+    joiners.give_snapshot(joiners.by_replica[3], hand.now)
+    joiners.note_promise("run", Epoch(1, "w1"))
+    assert joiners.promises()["3:1"] == {"run": Epoch(1, "w1")}
