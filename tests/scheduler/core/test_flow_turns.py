@@ -311,3 +311,22 @@ def test_the_reader_of_a_stream_is_woken_by_an_item_or_the_end_of_its_flow(leade
     else:
         answer_turn(leader, Command("wait", "go"), outputs=[Output("emit", values=["1"])])
     assert replies
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_an_upgrade_wakes_a_parked_flow_unless_it_is_a_dry_run(leader, dry_run):
+    job, wait = leader.submit("main"), Command("wait", "go")
+    answer_turn(leader, wait)
+    leader.ledger.jobs.flows.park(job, "has diverged")
+    leader.start(leader.machine.on_request(leader.runs.shown(job.id), Upgrade(job.id, dry_run=dry_run), 10.0))
+    answer_turn(leader, wait)
+    assert (job.phase == "parked") is dry_run
+
+
+def test_an_upgrade_does_not_revive_a_flow_that_has_ended_during_its_replay(leader):
+    job, wait = leader.submit("main"), Command("wait", "go")
+    answer_turn(leader, wait)
+    replies = leader.start(leader.machine.on_request(leader.runs.shown(job.id), Upgrade(job.id), 10.0))
+    leader.ledger.jobs.flows.fail(job, "has reached its deadline")
+    answer_turn(leader, wait)
+    assert (job.phase, replies[0].object["upgraded"]) == ("failed", False)

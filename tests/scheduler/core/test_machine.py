@@ -10,6 +10,7 @@ from dida.base.addresses import Address, NodeAddress
 from dida.errors import Unavailable, UnknownOutcome
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.messages import Error, Ok
+from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.effects import AskScheduler, FenceRun
@@ -152,3 +153,16 @@ def test_a_standby_drops_a_run_that_the_leader_has_taken(rig):
     machine.plain.hand_over(Leader("sc2:1", "life", 1, urls=(machine.context.url,)), 0.0)
     tasks.resume(effects[-1], Ok())
     assert run.id not in machine.runs
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_stored_result_is_read_as_soon_as_it_is_committed(is_waiting):
+    leader = LeadingScheduler()
+    results, reading = leader.machine.results, GetResults({"key": 0}, wait=1.0)
+    leader.delay()
+    replies = leader.start(results.get(reading)) if is_waiting else None
+    leader.start(results.put(PutResult("key", "value")))
+    replies = replies if is_waiting else leader.start(results.get(reading))
+    assert not replies
+    leader.release()
+    assert list(replies[0].object["results"]) == ["key"]

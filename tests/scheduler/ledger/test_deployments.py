@@ -11,13 +11,14 @@ from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.bundles import MAX_UNPACKED, unpack, version_of
 from dida.protocols.wire.deployments import MAX_BUNDLE, Deploy, Manifest
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.deployments import MAX_HISTORY
-from dida.scheduler.ledger.effects import LedgerEnvironment
+from dida.scheduler.ledger.deployments import MAX_HISTORY, UPLOAD_TIMEOUT
+from dida.scheduler.ledger.effects import Deployed, LedgerEnvironment
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.runs import placement
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.ledgers import StoredLedger
 
 
 @pytest.fixture
@@ -107,3 +108,30 @@ def test_pinned_runs_go_only_to_workers_that_announce_support():
     runs.catalog.engines.update(new=[], dask=["dask"])
     steps = [step for name in "aaaabbbb" for step in placement.start_run(runs, "", [name], {}, workers, 0.0).chain]
     assert {(step.operator, step.worker) for step in steps} == {("a", "new"), ("a", "dask"), ("b", "dask")}
+
+
+def test_a_deployment_is_announced_with_its_commit_and_outlives_its_leader():
+    it = StoredLedger()
+    version = deploy(it.ledger, 1)
+    it.advance()
+    assert it.effects == [Deployed(version, it.wall)]
+    it.fail_over()
+    assert it.jobs.code == version
+
+
+def test_a_deployed_bundle_is_not_discarded_after_a_failed_upload(ledger):
+    version = deploy(ledger, 1)
+    ledger.deployments.discard(version)
+    assert ledger.deployments.parts(version) == [b"\1"]
+
+
+def test_an_upload_is_dropped_only_once_it_is_abandoned():
+    it = StoredLedger()
+    deployments = it.ledger.deployments
+    for version in ("abandoned", "kept"):
+        deployments.upload(version, 0, b"part")
+    it.advance(UPLOAD_TIMEOUT)
+    deployments.keep("kept")
+    it.advance(1)
+    deployments.collect([])
+    assert [deployments.parts(version) for version in ("abandoned", "kept")] == [[], [b"part"]]
