@@ -233,3 +233,15 @@ def test_the_history_after_refused_steps_outlives_its_leader(leader):
     leader.reply(leader.asked(Turn)[-1], Turned([Command("call", "a")]))
     leader.restart()
     assert calls_of(leader, job) == ["a"]
+
+
+@pytest.mark.parametrize(("limit", "room"), [("MAX_BYTES", 80_000), ("MAX_KEYS", 40)])
+def test_the_steps_of_all_flows_in_a_batch_share_its_room(leader, monkeypatch, limit, room):
+    monkeypatch.setattr(leadership, limit, room)
+    jobs = leader.submit("main"), leader.submit("main")
+    gather(leader)
+    for key, job in zip("xy", jobs, strict=True):
+        checks = dict.fromkeys([key, *(f"{key}{number}" for number in range(20))])
+        run_ahead(leader, job, key, checks=checks, writes={key: ["v" * 10_000]})
+    leader.release()
+    assert [calls_of(leader, job) for job in jobs] == [["a", "b"], []]

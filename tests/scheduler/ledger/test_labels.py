@@ -233,3 +233,61 @@ def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_
     catalog.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
     stored.jobs.code = "v2"
     assert list(children.resume(CPU)) == [child] and child.code == "v2"
+
+
+def test_a_step_whose_label_has_returned_stays_first_in_line_for_a_slot():
+    stored = Labelled(1)
+    stored.answer(ChangeQueue("set", "q", concurrency=1))
+    _, plain, _ = (stored.submit(operators=(name,), queue="q") for name in ("gpu", "cpu", "cpu"))
+    stored.advance()
+    children, (child,) = launched(stored, CPU)
+    assert not list(children.resume(CPU))
+    assert stored.advance() == [plain]
+    assert not list(children.resume(CPU | GPU))
+    assert stored.advance() == []
+    stored.finish(plain)
+    assert stored.advance() == []
+    assert list(children.resume(CPU | GPU)) == [child]
+
+
+def test_the_next_step_of_a_started_run_does_not_wait_for_the_rate_of_its_queue():
+    stored = Labelled()
+    stored.answer(ChangeQueue("set", "q", rate=0.01))
+    run = stored.submit(operators=("cpu", "gpu"), queue="q")
+    assert stored.advance() == [run]
+    stored.finish(run)
+    stored.gpu_threads = 1
+    assert stored.advance() == [run]
+
+
+def test_a_launched_step_counts_as_stranded_while_its_operator_is_gone():
+    """It frees its slot, but the backlog must not follow it and fail too."""
+    stored = Labelled()
+    stored.ledger.environment.workers = lambda: CPU
+    stored.answer(ChangeQueue("set", "q", concurrency=1))
+    first, _ = (stored.submit(operators=("cpu",), queue="q") for _ in range(2))
+    assert stored.advance() == [first]
+    stored.runs.catalog.on_list("w1", ["other"])
+    children, (child,) = launched(stored, CPU)
+    assert not list(children.resume(CPU))
+    assert stored.advance() == []
+    stored.runs.catalog.on_list("w1", ["cpu"])
+    assert list(children.resume(CPU)) == [child]
+    assert not stored.jobs.labels.stranded_in("q")
+
+
+def test_a_step_takes_no_thread_of_its_label_while_it_awaits_its_operator():
+    stored = Labelled(1)
+    stored.ledger.environment.workers = lambda: GPU
+    stored.answer(ChangeQueue("set", "q", on="gpu"))
+    patient = stored.submit(operators=("cpu",), queue="q", call=CallInfo(awaits_operator=True))
+    second, _ = (stored.submit(operators=("gpu",), queue="q") for _ in range(2))
+    assert stored.advance() == [patient]
+    stored.runs.catalog.on_list("g1", ["gpu"])
+    children, (child,) = launched(stored, GPU)
+    assert not list(children.resume(GPU))
+    assert stored.advance() == [second]
+    stored.finish(second)
+    stored.runs.catalog.on_list("g1", ["cpu", "gpu"])
+    assert list(children.resume(GPU)) == [child]
+    assert stored.advance() == []

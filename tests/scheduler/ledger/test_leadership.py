@@ -314,3 +314,19 @@ def test_on_storage_that_can_split_only_a_leader_that_was_never_seen_alive_is_re
     storage.run(2 * has_seen_it_commit, leader, standby)
     storage.run(2 * TAKEOVER, standby)
     assert standby.certain is not has_seen_it_commit
+
+
+def test_a_long_lease_ends_as_soon_as_a_standby_may_have_seen_a_shorter_one():
+    """Slow commits have extended it. The commit that shortens it is applied, but its reply does not arrive."""
+    storage, leader, standby = elected()
+    for seconds in (10, 10, 0):
+        commits = storage.commits
+        while storage.commits == commits:
+            storage.now = max(storage.now, leader.wakes)
+            leader.step()
+        storage.now += seconds
+        leader.step()
+    assert leader.leader.busy > 5 * TAKEOVER
+    storage.run(TAKEOVER / 2, leader, commits=1)
+    storage.run(2 * TAKEOVER, standby)
+    assert (standby.certain, leader.certain) == (True, False)

@@ -29,7 +29,7 @@ from dida.protocols.wire.messages import (
 from dida.storage.replication import gossip
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Copied, Entered
-from dida.storage.replication.messages import Ended, Load, Prepare, Record, Release, Wanted
+from dida.storage.replication.messages import Ended, Install, Load, Prepare, Record, Release, Wanted
 from dida.storage.replication.outputs import GivenUp, Persist
 from dida.storage.replication.recovery import replay
 from dida.testing.simulator.network import Cluster, Network, digest
@@ -1148,3 +1148,63 @@ def test_a_full_disk_that_the_group_cannot_spare_refuses_writes() -> None:
     disks.fill(one, True)
     assert isinstance(reply_to(disks, one, Write("key", "value")), Error)
     assert disks.value(one, "key") is None
+
+
+def test_a_leader_remembers_its_own_ballot_after_a_restart() -> None:
+    disks = Disks()
+    one, two, three = disks.nodes
+    disks.crash(three)
+    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: two.replica.membership.promised == (2, "1:1"))
+    cut_power(disks)
+    assert not one.has_entered("2@1:1")
+    disks.start(one)
+    assert one.replica.membership.promised == (2, "1:1")
+
+
+def test_a_missed_install_commits_what_its_view_has_found_and_outlives_the_process() -> None:
+    disks = Disks(2, majority=True)
+    one, two = disks.nodes
+    stamp, old = one.replica.context.stamp(), one.replica.context.view
+
+    def receive(message: Prepare | Install) -> None:
+        outputs = two.replica.on_peer("leader", message, disks.cluster.time(two))
+        two.write(entry for output in outputs if isinstance(output, Persist) for entry in output.entries)
+
+    record = Record("1:1!", 0, {}, "key", 1, 1, "found")
+    receive(Prepare(**stamp, base=0, commits=(), keys=(Wanted(1, "key", record=record),)))
+    view = replace(old, number=2, previous=old.name, found=tuple(x.name for x in two.replica.state.prepared.values()))
+    disks.crash(one, two)
+    disks.start(two)
+    assert disks.value(two, "key") is None
+    receive(Install(**stamp, installs=view, base={"1:1!": 1}))
+    assert (two.replica.context.recovered_view, disks.value(two, "key")) == (view.name, "found")
+    disks.crash(two)
+    disks.start(two)
+    assert (two.replica.context.recovered_view, disks.value(two, "key")) == (view.name, "found")
+
+
+def test_a_restarted_member_restores_the_majority_of_a_stalled_view_without_a_snapshot() -> None:
+    disks = Disks(majority=True)
+    one, two, three = disks.nodes
+    disks.write(one, "key")
+    disks.crash(two, three)
+    disks.run(1.0)
+    disks.lines.clear()
+    disks.start(two)
+    assert disks.serve(one, two)
+    assert (one.replica.context.incarnation, disks.value(two, "key")) == ("1:1", "value")
+    assert not any(" load {" in line for line in disks.lines)
+
+
+def test_a_refusal_is_on_disk_before_the_client_has_it() -> None:
+    """After a loss of power its retry is refused too, although the comparison now holds."""
+    disks = Disks(1, sync=0.05)
+    (one,) = disks.nodes
+    disks.write(one, "key", "a")
+    request = UpdateIf("key", "b", "c", id="client:1", retry=False)
+    assert isinstance(reply_to(disks, one, request), No)
+    cut_power(disks)
+    disks.start(one)
+    assert disks.serve(one)
+    assert isinstance(reply_to(disks, one, Write("key", "b")), Ok)
+    assert isinstance(reply_to(disks, one, replace(request, retry=True)), No)

@@ -813,3 +813,35 @@ def test_a_fence_is_kept_for_a_joiner_although_an_earlier_one_has_no_snapshot_ye
     joiners.give_snapshot(joiners.by_replica[3], hand.now)
     joiners.note_promise("run", Epoch(1, "w1"))
     assert joiners.promises()["3:1"] == {"run": Epoch(1, "w1")}
+
+
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_a_record_kept_for_a_change_of_the_old_view_is_dropped_when_the_new_view_changes(role: str) -> None:
+    """The new view began without it, so no successor of that view may commit it."""
+    hand = Hand()
+    replica, first, third = hand.replicas[2], hand.replicas[1].context, hand.replicas[3].context
+    record = Prepared(third.incarnation, 1, 1, Record(third.commits, 0, {}, "key", 1, 3, "value"))
+    assert isinstance(_reply(hand, 2, _flush(hand, 3, number=9)), Ok)
+    assert isinstance(_reply(hand, 2, Level(**third.stamp(), number=9, prepared=(record,))), Ok)
+    view = View(5, first.incarnation, first.view.members, first.view_name)
+    assert isinstance(_reply(hand, 2, Install(**first.stamp(), installs=view, base={})), Ok)
+    assert replica.state.prepared
+    if role == "follower":
+        assert isinstance(_reply(hand, 2, replace(_flush(hand, 2, number=10), sender=first.incarnation)), Ok)
+    else:
+        hand.crash(1)
+        hand.crash(3)
+        assert hand.run(5.0, lambda: replica.context.serving)
+    assert (replica.state.prepared, hand.stored(2, "key")) == ({}, [])
+
+
+def test_the_next_view_outranks_the_view_on_the_disk_of_a_joiner() -> None:
+    """Otherwise the state that it gives up would win after a restart of all."""
+    hand = Hand(2)
+    leader, member = hand.replicas[1].context, Member("3:2", 3, "s3", hand.url(3))
+    recovered = View(7, "3:1", (replace(member, component="3:1"),), "", era=leader.view.era + 1)
+    join = Join(cluster=hand.config.cluster, view="", sender=member.component, member=member, recovered=recovered)
+    assert isinstance(_reply(hand, 1, join), Ok)
+    hand.crash(2)
+    assert hand.run(2.0, lambda: not leader.others())
+    assert leader.view.rank > recovered.rank

@@ -1,0 +1,42 @@
+"""What a revocation does to a task whose step a worker has."""
+
+import pytest
+
+from dida.protocols.wire.durable import Revoke
+from dida.protocols.wire.runs import TASK_ID
+from dida.scheduler.ledger.children import Children
+from dida.scheduler.ledger.effects import Launch
+from dida.scheduler.runs.runs import Runs
+from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.ledgers import StoredLedger
+
+
+def executing():
+    """Return a ledger, and the job of its task `t`, which has been sent to a worker."""
+    stored, runs = StoredLedger(may_postpone=True), Runs(LeastActive(), "test")
+    runs.policy.on_worker("w1")
+    runs.catalog.on_list("w1", ["a"])
+    runs.catalog.threads["w1"] = 1
+    job = stored.jobs.all[stored.submit(tags={TASK_ID: "t"})]
+    stored.advance()
+    launch = next(each for each in stored.effects if isinstance(each, Launch))
+    run = Children(stored.ledger, runs).launch(launch, {"w1": ("127.0.0.1", 1)})
+    stored.jobs.tasks.execution_of = {job: run}.get
+    return stored, job
+
+
+@pytest.mark.parametrize("kill", [False, True])
+@pytest.mark.parametrize("terminate", [False, True])
+def test_an_executing_task_is_interrupted_only_with_terminate(terminate, kill):
+    stored, job = executing()
+    reply = stored.answer(Revoke(("t", "other"), terminate=terminate, kill=kill))
+    assert reply.object == {"terminated": ["t"] if terminate else [], "unknown": ["other"]}
+    assert (job.cancelling, stored.jobs.tasks.is_killed(job)) == (terminate, terminate and kill)
+
+
+def test_the_next_leader_knows_that_a_task_was_terminated():
+    stored, job = executing()
+    stored.answer(Revoke(("t",), terminate=True))
+    stored.advance()
+    stored.fail_over()
+    assert stored.jobs.tasks.was_interrupted(stored.jobs.all[job.id])
