@@ -83,7 +83,7 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     previous: str = ""
     """The output of the step before."""
     limited: bool = False
-    """True if its queue has a rate, so that each further attempt needs a `permit`."""
+    """True if its queue, its key or its operator has a rate, so that each further attempt needs a `permit`."""
     updates: Counter = 0
     """How many updates the journal must have: this is a retry of a step that failed after making them."""
     root: str = ""
@@ -98,11 +98,15 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     caller: str = ""
     """The flow that has called its run."""
     admitted: Counter | None = None
-    """After a wait in the ledger, the number of the epoch whose first attempt the queue's rate has already allowed."""
+    """After a wait in the ledger, the number of the epoch whose first attempt the rates have already allowed."""
     runners_lost: Counter = 0
     """How often the step had lost its runner before that wait."""
     decides: bool = False
     """True if the step may record a decision (`dida.functions.decisions`), and send a result with its outcome."""
+    queue: str = ""
+    """The queue of its run. A leader before format 6 leaves it out."""
+    paced: bool = False
+    """True if its key or its operator has a rate. Its retries then wait in the ledger, where they hold no slot."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -432,7 +436,7 @@ class Holding(Request, frozen=True):
 
 class Permit(Request, frozen=True):
     usage: ClassVar[str] = "permit RUN"
-    about: ClassVar[str] = "from a worker: ok SECONDS until the rate of the run's queue allows another attempt"
+    about: ClassVar[str] = "from a worker: ok SECONDS until the rates of the run allow another attempt"
     run: Name
     within: Seconds | None = None
     """If the wait is longer than this, nothing is reserved and the reply has `again`: the rate may yet change."""

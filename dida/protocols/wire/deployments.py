@@ -77,6 +77,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The application's setting of that name, unless the worker is too old to know it."""
     suits_forking: bool = False
     """True if `dida check` should recommend `fork`. Only that command asks."""
+    rates: dict[str, float] = {}
+    """The most starts per second of each operator that has a `rate`."""
 
 
 def label_hint(label: str) -> str:

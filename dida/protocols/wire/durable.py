@@ -17,6 +17,8 @@ from dida.protocols.wire.runs import Phase
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
 """0: no limit."""
+Rate = Annotated[float, Meta(ge=0, le=1_000_000)]
+"""Starts per second; 0: no limit."""
 EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
@@ -39,18 +41,21 @@ class ChangeQueue(Request, frozen=True):
 
     usage: ClassVar[str] = "queue ACTION NAME"
     about: ClassVar[str] = (
-        "set {concurrency, rate: per second, per_key, on: label}, pause, resume, purge or delete a queue"
+        "set {concurrency, rate: per second, per_key, per_key_rate, fair, on: label}, pause, resume, purge or delete"
     )
     permission: ClassVar[Permission] = Permission.ADMIN
     action: Literal["set", "pause", "resume", "purge", "delete"]
     name: Label
     concurrency: Limit | None = None
-    rate: Annotated[float, Meta(ge=0, le=1_000_000)] | None = None
+    rate: Rate | None = None
     per_key: Limit | None = None
     on: str | None = None
     """The label of the workers that execute its runs; empty for any worker."""
     declared: bool = False
     """True if `dida up` or `dida deploy` applies it. No `dida worker` changes such a queue."""
+    fair: bool | None = None
+    """True if its keys take turns."""
+    per_key_rate: Rate | None = None
 
     def __post_init__(self) -> None:
         if self.on and label_problem(self.on):

@@ -185,6 +185,8 @@ class Turn(Request, frozen=True):
     blobs: str = ""
     blobs_paused: bool = False
     """Both as in `Execute`."""
+    queue: str = ""
+    """The flow's queue. A leader before format 6 leaves it out."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):

@@ -267,4 +267,6 @@ class ListOperators(Request, frozen=True):
     """From a scheduler: True if that deployment needs a relay."""
     semantics: int = 0
     """From a scheduler: the newest rules for flows that it knows. The reply has the newest that both know."""
+    format: int = 0
+    """From a scheduler: the newest ledger format that it understands. One before format 6 leaves it out."""
     permission: ClassVar[Permission] = Permission.VIEWER

@@ -59,7 +59,7 @@ def parse_rate(text: str, name: str) -> float:
     return float(match[1]) / (float(match[2] or 1) * _UNITS[match[3] or "s"])
 
 
-_PARSERS = {"rate": parse_rate, "every": parse_duration}
+_PARSERS = {"rate": parse_rate, "per_key_rate": parse_rate, "every": parse_duration}
 
 
 def _with_base_types(value: Any) -> Any:
@@ -72,7 +72,7 @@ def build(kind: type[R], **settings: Any) -> R:
     """Return a validated request; a setting that is None keeps its default. Raises BadRequest."""
     given = {name: _with_base_types(value) for name, value in settings.items() if value is not None}
     for name, value in given.items():
-        if isinstance(value, timedelta) and name != "rate":
+        if isinstance(value, timedelta) and _PARSERS.get(name) is not parse_rate:
             given[name] = value.total_seconds()
         elif isinstance(value, str) and (name in _PARSERS or name in getattr(kind, "duration_fields", ())):
             given[name] = _PARSERS.get(name, parse_duration)(value, name)

@@ -92,8 +92,8 @@ class Proposals:
         environment = jobs.environment
         if not environment.shared_commits or session.worker in environment.catalog.outdated_workers:
             return None
-        if job.id_scheme and session.worker in environment.catalog.older_formats:  # it would compute other ids
-            return None
+        if job.id_scheme and environment.catalog.older_formats.get(session.worker, 5) < 5:
+            return None  # it would compute other ids
         if job.fresh or job.idle_retry or history.spare or len(history.commands) < history.careful_until:
             return None
         if not self._is_allowed(job) or (
