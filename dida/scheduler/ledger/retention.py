@@ -6,7 +6,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from heapq import heappop, heappush
 
-from dida.protocols.wire.runs import SENT_BY
+from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
 from dida.scheduler.ledger.rows import DONE, ENDED, Job, Key
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.runs.ended_runs import EndedRuns
@@ -67,8 +67,7 @@ class Retention:
         for _ in range(AT_ONCE):
             if not self._keys or self._keys[0][0] > now:
                 break
-            self._table.remove(key := self._table[Key][heappop(self._keys)[1]])
-            del self.runs[key.id]
+            self._expire_key(self._table[Key][heappop(self._keys)[1]], now)
         while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
             self.add(self._held.popitem(last=False)[0])
         for _ in range(min(AT_ONCE, len(self._ended))):
@@ -85,6 +84,17 @@ class Retention:
                 job = self._ended.next_to_drop(too_large)
             self.drop(job, now)
             yield job
+
+    def _expire_key(self, key: Key, now: float) -> None:
+        """A task that was sent later finds the run that it has joined only by its key, which must outlast that run."""
+        joined = self._table[Job].get(key.run) if key.request and key.id.startswith(OUTBOX_KEY) else None
+        if joined is not None:
+            key.until = (joined.ended if joined.phase in ENDED else now) + KEY_AGE
+            if key.until > now:
+                self.add_key(key)
+                return
+        self._table.remove(key)
+        del self.runs[key.id]
 
     def drop(self, job: Job, now: float) -> None:
         """Delete an ended job. Its idempotency key holds on."""
