@@ -50,6 +50,7 @@ _PUBLIC = {
         "functions.flows.errors": "StepFailed Cancelled",
     },
     "clients": {"client.sync": "connect Client Run", "": "aio"},
+    "tasks": {"client.task_options": "task_options"},
     "sql": {"": "sql"},
     "results": {
         "client.outcomes": "Outcome",
@@ -89,6 +90,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client as Client
     from dida.client.sync import Run as Run
     from dida.client.sync import connect as connect
+    from dida.client.task_options import task_options as task_options
     from dida.errors import DidaError as DidaError
     from dida.errors import Error as Error
     from dida.errors import InvalidValue as InvalidValue

@@ -35,7 +35,7 @@ class Adapter(NamedTuple):
 
 
 def install_outbox_hooks() -> None:
-    """Let the installed frameworks send through the outbox what they would otherwise send from a commit hook."""
+    """Let the outbox and `dida.task_options` reach the tasks that the installed frameworks send from commit hooks."""
     for adapter in ADAPTERS:
         if adapter.has_commit_hooks and find_spec(adapter.setting):
             import_module(f"{adapter.package}.outbox").install()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
@@ -15,6 +15,7 @@ from celery.result import AsyncResult, ResultSet
 from dida.base.adapters import declared_databases
 from dida.celery.client import SCHEME
 from dida.celery.sending import current_series
+from dida.client.task_options import call_with_options, current_options, is_in_block
 from dida.errors import UserError
 from dida.functions.sql_step import sql_body
 
@@ -113,8 +114,12 @@ def _awaited_tasks(result: Any) -> Iterator[str]:
             yield each.id
 
 
+@cache
 def install() -> None:
-    """Make `delay_on_commit` insert its row inside the transaction, because a crash would lose a commit hook."""
+    """Make `delay_on_commit` insert its row inside the transaction, because a crash would lose a commit hook.
+
+    Without an outbox, its hook takes along the options of `dida.task_options`, whose block may end before the commit.
+    """
     from celery.contrib.django.task import DjangoTask  # Django is optional
 
     for method in ("delay", "apply_async"):
@@ -123,10 +128,15 @@ def install() -> None:
 
 
 def _in_transaction(original: Callable[..., None], method: str) -> Callable[..., None]:
+    from django.db import transaction  # Django is optional
+
     @wraps(original)
     def send(task: Any, /, *args: Any, **kwargs: Any) -> None:
         if getattr(outbox_of(task.app), "alias", None) == "default":  # Celery's hook waits for that database
             getattr(task, method)(*args, **kwargs)
+        elif is_in_block() and SCHEME in str(task.app.conf.broker_write_url):
+            later = partial(getattr(task, method), *args, **kwargs)
+            transaction.on_commit(partial(call_with_options, current_options(), later))
         else:
             original(task, *args, **kwargs)
 

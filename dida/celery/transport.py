@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import Any
 
@@ -23,6 +23,7 @@ from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
 from dida.celery.deferred_chords import attach_setups
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
+from dida.celery.options import attach_options
 from dida.celery.outbox import Beat, current_outbox, send_through
 from dida.celery.sending import current_series, holds_back
 from dida.client.lowlevel import run_request, store_input
@@ -70,15 +71,18 @@ class Channel(virtual.Channel):
         outbox = None if is_retry else current_outbox(self.connection.client.transport_options)
         if outbox is not None:
             attach_setups(task)
-        for queue in self._queues(exchange, routing_key):
+        queues = self._queues(exchange, routing_key)
+        run_options = attach_options(task, len(queues))
+        for queue in queues:
             if is_held is not None and is_held(task, queue):
                 self._ensure_queue(queue)
                 continue
             _offer_to_test(task)
+            members = _members(task, queue, run_options)
             if outbox is None:
-                self._submit(task, queue)
+                self._submit(task, members)
             else:
-                row = envelope_for(task.encode(), operator_name(task.name), _members(task, queue), creates_queue=True)
+                row = envelope_for(task.encode(), operator_name(task.name), members, creates_queue=True)
                 send_through(outbox, row, task.id)
 
     def _publish_other(self, message: dict[str, Any], exchange: str) -> None:
@@ -165,28 +169,32 @@ class Channel(virtual.Channel):
                     create_queue(client, queue)
             self.connection.known_queues.add(queue)
 
-    def _submit(self, task: TaskMessage, queue: str) -> None:
+    def _submit(self, task: TaskMessage, members: Mapping[str, Any]) -> None:
         input = task.encode()
         series = current_series()
         with connected(self.destination, f"send {task.name}") as client:
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
             request = run_request(client, input, operator_name(task.name), series.next_key() if series else None)
-            with suppress(IdInUse):  # the earlier message had another sender in its headers
-                submit(client, replace(request, **_members(task, queue)))
+            try:
+                submit(client, replace(request, **members))
+            except IdInUse:
+                if series is None:  # in a series, the earlier message had another sender in its headers
+                    raise
         if series:
             series.sent += 1
 
 
-def _members(task: TaskMessage, queue: str) -> dict[str, Any]:
+def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return what a task adds to the request for its run."""
     call = CallInfo(summary=task.summary, arguments=task.arguments, awaits_operator=True, epilogue=EPILOGUE)
     return {
+        **options,
         "durable": True,
         "queue": queue,
         "priority": task.priority,
         "delay": task.delay(),
-        "tags": {TASK_ID: task.id[:MAX_TAG]},
+        "tags": {**options.get("tags", {}), TASK_ID: task.id[:MAX_TAG]},
         "call": with_origin(call),
     }
 

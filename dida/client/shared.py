@@ -133,8 +133,11 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         _call.reset(token)
 
 
-def submit(client: Client, request: Run) -> None:
-    """Store a durable run under the request's id. Its queue is created if the system lacks it. Raises DidaError."""
+def submit(client: Client, request: Run) -> str:
+    """Store a durable run under the request's id, and return the id of that run or of the one that it has joined.
+
+    Its queue is created if the system lacks it. Raises DidaError.
+    """
     queue = options_of(request)["queue"]
     started = None
     try:
@@ -149,6 +152,7 @@ def submit(client: Client, request: Run) -> None:
         # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
         with suppress(DidaError, TimeoutError):
             client.set_queue(queue)
+    return started.id
 
 
 def create_queue(client: Client, queue: str) -> None:

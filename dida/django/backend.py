@@ -21,6 +21,7 @@ from dida.client.sync import Client
 from dida.django import api, transactions
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.client import Options, connected, read_options
+from dida.django.handles import joined_run, own_run
 from dida.django.registry import find_task, operator_name
 from dida.django.results import new_result, result_of
 from dida.django.submission import OutboxSubmission, Submission
@@ -100,7 +101,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
     async def aget_result(self, result_id: str) -> Any:
         """Like `get_result`."""
-        if is_outbox_run(str(result_id)):
+        if is_outbox_run(own_run(str(result_id))):
             unsent = await sync_to_async(self._result_in_outbox)(result_id)
             if unsent is not None:
                 return unsent
@@ -156,7 +157,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
     def _result_in_outbox(self, id: str) -> Any | None:
         """Return the result of a task whose row is not sent yet. Look here first, since rows only move to DIDA."""
-        request = unsent_request(id, self.configured_outbox()) if is_outbox_run(str(id)) else None
+        run = own_run(str(id))
+        request = unsent_request(run, self.configured_outbox()) if is_outbox_run(run) else None
         call = enqueued_call(request.input) if request else None
         if request is None or call is None:
             return None
@@ -174,7 +176,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         return Submission(task, args, kwargs, self.alias, self._options(), began)
 
     def _defer(self, submission: Submission) -> bool:
-        return transactions.defer_until_commit(submission.result, lambda: self._send(submission, monotonic()))
+        is_deferred = transactions.defer_until_commit(submission.result, lambda: self._send(submission, monotonic()))
+        if is_deferred:
+            submission.on_deferred()
+        return is_deferred
 
     def _send(self, submission: Submission, began: float) -> None:
         submission.send(began)
@@ -185,10 +190,10 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         if not (isinstance(id, str) and 0 < len(id) <= MAX_ID and id.isascii() and id.isprintable()):
             raise library.TaskResultDoesNotExist(id)
         with connected(options, began + options.timeout, f"get the result of {shown(id)}") as client:
-            run = _status(client, id)
-            if run is not None and run.run == id:
+            run = _run_of_result(client, id)
+            if run is not None:
                 run = _with_large_values(client, run)
-        if run is None or run.run != id:  # DIDA also takes abbreviations, which anybody could guess
+        if run is None:
             raise library.TaskResultDoesNotExist(id)
         if run.get("cut"):
             raise library.TaskResultDoesNotExist(f"{id} is archived, and its long values are no longer kept")
@@ -204,6 +209,15 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             with suppress(InvalidValue):  # then the run has failed, and its error says so
                 call = TaskCall(*parameters_of(task, operators[0]).read(run.input))
         return result_of(task, replace(call, backend=self.alias), run)
+
+
+def _run_of_result(client: Client, id: str) -> RunStatus | None:
+    """Return the status of a result's own run, or of the one that its task has joined."""
+    name = own_run(id)
+    run = _status(client, name)
+    if run is None and (joined := joined_run(client, id)):
+        return _status(client, joined)
+    return run if run is not None and run.run == name else None  # DIDA takes abbreviations, which anybody could guess
 
 
 def _with_large_values(client: Client, run: RunStatus) -> RunStatus:

@@ -1,4 +1,4 @@
-"""One call of a task on its way to the system. The id of its run is known before it is sent."""
+"""One call of a task on its way to the system. Its result has an id before it is sent."""
 
 from __future__ import annotations
 
@@ -13,17 +13,19 @@ from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import submit
 from dida.client.sync import Client
+from dida.client.task_options import current_options
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected
+from dida.django.handles import handle_for
 from dida.django.registry import full_name, operator_name
-from dida.django.results import new_result
+from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
 from dida.functions.origin import with_origin
 from dida.protocols.wire.arguments import format_arguments
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
-from dida.sql.sender import envelope_for
+from dida.sql.sender import envelope_for, new_key
 
 _numbers = count(1)
 
@@ -57,9 +59,10 @@ class OutboxSubmission:
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, outbox: Any) -> None:
         call = _call_of(task, args, kwargs, backend)
         self._outbox = outbox
-        members = {**_run_options(call), "call": _call_info(task, call)}
+        members = {**current_options(), **_run_options(call), "call": _call_info(task, call)}
         self._envelope = envelope_for(call.encode(), operator_name(task), members, creates_queue=True)
-        self.result = new_result(task, call, self._envelope.run_id, [])
+        id = handle_for(self._envelope.request.id or "") if "unique" in members else self._envelope.run_id
+        self.result = new_result(task, call, id, [])
 
     def send(self) -> None:
         """Insert the row in the current transaction. Raises the database's errors."""
@@ -75,6 +78,8 @@ class Submission:
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, options: Options, began: float) -> None:
         self._task = task
         self._options = options
+        self._task_options = current_options()
+        self._has_key = False
         self._operator = operator_name(task)
         self._action = f"enqueue {task.module_path}"
         self._call = _call_of(task, args, kwargs, backend)
@@ -86,16 +91,26 @@ class Submission:
         self._request_id = f"{os.urandom(8).hex()}:{next(_numbers)}"
         self.result = new_result(task, self._call, computed(self._request_id, self._input, [self._operator], ""), [])
 
+    def on_deferred(self) -> None:
+        """Note that it waits for a commit. The caller may store the result's id before its run is known."""
+        if "unique" in self._task_options:
+            self._request_id = new_key()
+            self._has_key = True
+            update(self.result, id=handle_for(self._request_id))
+
     def send(self, began: float) -> None:
         """Store the run. Its queue is created if the system does not have it. Raises DidaError."""
         with connected(self._options, began + self._options.timeout, self._action) as client:
             self._start(client)
 
     def _start(self, client: Client) -> None:
-        queued = client.options(**_run_options(self._call))
-        request = replace(run_request(queued, self._input, self._operator), id=self._request_id, call=self._info)
+        queued = client.options(**self._task_options, **_run_options(self._call))
+        request = run_request(queued, self._input, self._operator)
+        request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
         try:
-            submit(client, request)
+            run = submit(client, request)
         except NoSuchOperator as problem:
             hint = f"the workers find tasks in each app's tasks.py, and in [app] modules ({problem.words[-1]})"
             raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None
+        if "unique" in self._task_options:
+            update(self.result, id=run)

@@ -47,7 +47,7 @@ class Sender:
         for name in _MERGING_OPTIONS:
             if given.pop(name, None) is not None:
                 raise BadRequest(
-                    f"the outbox does not support {name}, because each row starts a run of its own:"
+                    f"db.submit does not support {name}, because it returns the id of a run of its own:"
                     " use a unique constraint in your transaction"
                 )
         if given.pop("durable", True) is False:
@@ -74,6 +74,11 @@ class Sender:
         return self._send(envelope, self._session)
 
 
+def new_key() -> str:
+    """Return the idempotency key for a request that is sent later. The id of its own run follows from it."""
+    return OUTBOX_KEY + os.urandom(16).hex()
+
+
 def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
     """Return a request with a new key and these further members. It refuses what no scheduler would ever accept."""
     if not is_operator_name(operator):
@@ -85,8 +90,7 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
         raise BadRequest(SURROGATES) from None
     if size > MAX_VALUE:
         raise InvalidValue(f"the input has {size:,} bytes, more than {MAX_VALUE >> 20} MiB: pass a dida.Blob")
-    key = OUTBOX_KEY + os.urandom(16).hex()
-    request = build(Run, input=whole, operator=(operator,), id=key, traceparent=current_traceparent(), **members)
+    request = build(Run, input=whole, operator=(operator,), id=new_key(), traceparent=current_traceparent(), **members)
     start_at = time_of_day() + members["delay"] if members.get("delay") else 0.0
     return Envelope(replace(request, durable=True, delay=0.0, call=with_origin(request.call)), start_at, creates_queue)
 

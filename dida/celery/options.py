@@ -1,0 +1,61 @@
+"""Decides which options of `dida.task_options` a message gets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from celery._state import get_current_task
+
+from dida.celery.message import TaskMessage
+from dida.celery.sending import current_series
+from dida.client.task_options import current_options
+from dida.errors import UserError
+
+HEADER = "dida_options"
+"""It has a task's id and the options of its retries. Celery copies it into those, and some become runs of their own."""
+KEPT_BY_RETRIES = ("queue_key", "tags")
+"""With `unique`, a retry would join the run that is sending it, and be lost."""
+UNLOCK = "celery.chord_unlock"
+
+
+def attach_options(task: TaskMessage, queues: int) -> Mapping[str, Any]:
+    """Return the options of a message that goes to so many queues, and note them for its retries. Raises UserError."""
+    noted = task.headers.pop(HEADER, None) or {}
+    options: Mapping[str, Any]
+    if task.headers.get("retries") and task.id in (noted.get("id"), _running_id()):
+        options = noted.get("options", {})
+    elif current_series() is not None:  # Celery is continuing a canvas
+        options = {}
+    else:
+        options = current_options()
+    if "unique" in options:
+        _check_can_join(task, queues)
+    if task.name == UNLOCK:  # it only polls for the chord's header, and must not use up the limit of its key
+        return {}
+    kept = {name: options[name] for name in KEPT_BY_RETRIES if name in options}
+    if kept:
+        task.headers[HEADER] = {"id": task.id, "options": kept}
+    return options
+
+
+def _running_id() -> str | None:
+    task = get_current_task()
+    return task.request.id if task else None
+
+
+def _check_can_join(task: TaskMessage, queues: int) -> None:
+    """A message that joins another run is never executed under its own id, so nothing may wait for it."""
+    refusal = f"{task.name} cannot be sent with unique or debounce"
+    if task.name == UNLOCK or task.headers.get("group") or _has_successors(task):
+        raise UserError(f"{refusal}, because its canvas or link might never go on: send it outside that block")
+    if not task.headers.get("ignore_result"):
+        raise UserError(f"{refusal}, because its result might stay PENDING: set ignore_result=True")
+    if queues > 1:
+        raise UserError(f"{refusal}, because it is routed to {queues} queues: send it to one")
+
+
+def _has_successors(task: TaskMessage) -> bool:
+    # Any content type is safe, since the caller has just serialized the body.
+    _, _, embedded = task.as_received({task.content_type}, False).payload
+    return any((embedded or {}).get(name) for name in ("callbacks", "errbacks", "chain", "chord"))

@@ -1,0 +1,112 @@
+"""Run options for the tasks of Celery and Django, whose own calls have no place for them.
+
+A block keeps its options in a context variable. An adapter reads them when the application sends a task, and takes
+them along if the task is stored later.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
+from functools import cache
+from typing import Any, NamedTuple, TypedDict, Unpack
+
+from dida.base.adapters import install_outbox_hooks
+from dida.client.calls import merged_options
+from dida.errors import BadRequest
+from dida.functions.warnings import collector
+from dida.protocols.wire.options import MAX_TAGS, documented, to_members
+from dida.protocols.wire.runs import TASK_ID
+from dida.protocols.wire.settings import Duration
+
+
+class TaskOptions(TypedDict, total=False):
+    """The run options that a framework's tasks cannot set in their own way."""
+
+    queue_key: str | None
+    tags: Mapping[str, str] | None
+    unique: str | None
+    debounce: Duration | None
+    max_wait: Duration | None
+
+
+class _Block(NamedTuple):
+    members: Mapping[str, Any]
+    attempt: object
+    """Identifies the step that has entered it, if any. In a test, a task runs inside the block of its sender."""
+    outer: _Block | None
+
+
+_block: ContextVar[_Block | None] = ContextVar("task_options", default=None)
+
+
+@documented(TaskOptions)
+def task_options(**options: Unpack[TaskOptions]) -> AbstractContextManager[None]:
+    """Return a context manager that gives run options to the Celery and Django tasks that are sent in its block.
+
+    It applies to the current thread or coroutine, and has no effect under another broker or backend. In a nested
+    block, tags are merged and other options replace the outer ones. `None` removes an outer option.
+
+    Raises `TypeError` for an unknown option, and `BadRequest` for an invalid value.
+    """
+    to_members(options, TaskOptions)  # it refuses the other run options
+    return _Options(options)
+
+
+class _Options(AbstractContextManager[None]):
+    """It keeps no state, so threads can share it. It is no decorator, which would miss the body of an `async def`."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._options = options
+
+    def __enter__(self) -> None:
+
+        members = {name: value for name, value in merged_options(current_options(), self._options).items() if value}
+        _check(members)
+        if "django.db" in sys.modules:
+            _prepare_commit_hooks()
+        _block.set(_Block(members, collector.get(None), _block.get()))
+
+    def __exit__(self, *details: object) -> None:
+        block = _block.get()
+        _block.set(block.outer if block else None)
+
+
+def _check(members: Mapping[str, Any]) -> None:
+    if "debounce" in members and "unique" not in members:
+        raise BadRequest("debounce needs a unique key")
+    if "max_wait" in members and "debounce" not in members:
+        raise BadRequest("max_wait needs debounce")
+    tags = members.get("tags", {})
+    if TASK_ID in tags:
+        raise BadRequest(f"the tag {TASK_ID} is reserved for the id of a Celery task: use another name")
+    if len(tags) >= MAX_TAGS:
+        raise BadRequest(f"a task can have at most {MAX_TAGS - 1} tags, not {len(tags)}")
+
+
+@cache
+def _prepare_commit_hooks() -> None:
+    with suppress(ImportError):  # a Celery that is too old for DIDA has another broker
+        install_outbox_hooks()
+
+
+def current_options() -> Mapping[str, Any]:
+    """Return the options that are set for a task which is sent now, as members of its request."""
+    block = _block.get()
+    return block.members if block is not None and block.attempt is collector.get(None) else {}
+
+
+def is_in_block() -> bool:
+    """Return True inside any block, even one whose options do not apply to the running step."""
+    return _block.get() is not None
+
+
+def call_with_options(members: Mapping[str, Any], send: Callable[[], object]) -> None:
+    """Call a function with exactly these options, which `current_options` has returned earlier."""
+    token = _block.set(_Block(members, collector.get(None), None))
+    try:
+        send()
+    finally:
+        _block.reset(token)
