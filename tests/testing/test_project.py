@@ -3,7 +3,7 @@
 import pytest
 
 import dida
-from dida.scheduler.ledger.queues import SPACING
+from dida.scheduler.ledger.rates import SPACING
 from dida.testing import every_crash, local_client
 
 

@@ -17,6 +17,7 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker, Log
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.runs import endings, epochs, placement, recovery
+from dida.scheduler.runs.reservations import worker_with
 from dida.scheduler.runs.run_record import FOREVER, RunRecord
 
 BATCH_SIZE = 500
@@ -59,7 +60,7 @@ class Dispatcher:
         if not self._workers.has(step):
             self._refused(run, step, errors.UNAVAILABLE, "its worker is gone", True)
         elif run.label and not self._runs.catalog.with_label(run.label, {step.worker: (step.host, step.port)}):
-            self._refused(run, step, errors.UNAVAILABLE, f"it lacks the label {run.label}", True)
+            self._refused(run, step, errors.UNAVAILABLE, f"it is not {worker_with(run.label)}", True)
         else:
             run.handled_loss_at = self._context.now()  # the reply says whether it has arrived, whoever was lost before
             self._context.tasks.start(self._offer(run, step, self.request(run)))
@@ -109,7 +110,7 @@ class Dispatcher:
         if code not in TRANSIENT:
             text = f"{step.operator} at position {step.position} was not begun by {step.worker}: {why}"
             self._on_ended(endings.on_failed(runs, run.id, text, now, step.position))
-        elif sure and not runs.catalog.of(run.code).able(step.operator, workers):
+        elif sure and not runs.catalog.of(run.code).able(step.operator, runs.catalog.with_label(run.label, workers)):
             return  # it is offered again with each tick, which must not count as an attempt
         elif workers:
             placement.reassign(runs, run.id, step.position, (step.worker,), workers, now, run.round, sure=sure)

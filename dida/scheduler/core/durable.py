@@ -37,6 +37,8 @@ from dida.scheduler.runs.run_record import RunRecord
 
 REFRESH_INTERVAL = 1.0
 """Seconds between two requests for the workers' operators while a step lacks a worker."""
+WAIT_MARGIN = 0.25
+"""Seconds for which a step that waits for a thread or a process may go on waiting before the next tick sees it."""
 
 
 class Term:
@@ -169,6 +171,7 @@ class Term:
         workers, children = self._context.workers, self._runs.children.values()
         self.ledger.turns.tick(workers.there)
         self._records.check()
+        self.children.on_waiting((run for run in children if run.queued is not None), now + WAIT_MARGIN)
         if not (workers.all_reported and self._election.state.certain):
             return
         self.ledger.turns.review_builds()

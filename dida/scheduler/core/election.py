@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from dida import errors
 from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, plain
-from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, TASKS_FORMAT
+from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, SHARING_FORMAT, TASKS_FORMAT
 from dida.protocols.wire.messages import LedgerList, Ok, Reply, Status
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
@@ -242,6 +242,13 @@ class Election:
             raise BadRequest(f"{feature} {NEEDS_FORMAT}")
         if not self.environment.may_postpone:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
+
+    def check_limit(self, limit: str) -> None:
+        """Do the same for a limit of format 6, which an older leader would silently ignore."""
+        if self._lacks(SHARING_FORMAT):
+            raise BadRequest(NEEDS_UPGRADE.format(limit))
+        if self.environment.scheduler_format < SHARING_FORMAT:
+            raise NotLeading(f"{limit} waits until the other schedulers have said which release they are: try again")
 
     @property
     def _asks_others(self) -> bool:

@@ -221,6 +221,8 @@ class SchedulerMachine:
 
     def _fill_pools(self) -> None:
         if self.runs.pools.waiting:
+            if self.term is not None:
+                self.term.children.on_waiting(self.runs.pools.waiting, self.context.now())
             self.dispatcher.fill_pools(self.election.state.certain)
 
     # --- time -----------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from dida.scheduler.ledger.history import difference
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.rows import ACTIVE, PARKED, Job
 from dida.scheduler.ledger.turns import DEADLINE
+from dida.scheduler.runs.reservations import users_labels, worker_with
 
 TRIES = 8
 """How often a flow is replayed while its history keeps changing. It is paused after the first time."""
@@ -117,7 +118,7 @@ class Upgrades:
         label = ledger.jobs.labels.of_queue(job)
         workers = catalog.with_label(label, self._context.workers.reachable)
         if label and not workers:
-            return label_hint(label)
+            return label_hint(label) if label == users_labels(label) else f"it needs {worker_with(label)}: start one"
         able = catalog.with_flow(job.operator, code, workers)
         if not able:
             return f"{job.operator} is not a flow in the current code"

@@ -100,8 +100,11 @@ class Proposals:
             self._contended and environment.now() < self._contended.get(job.operator, 0.0)
         ):
             return None
+        if not environment.catalog.reservations.serves(session.worker, DEFAULT_QUEUE):  # its calls belong there
+            return None
         backlog = jobs.backlogs[DEFAULT_QUEUE]
-        if backlog.queued and job not in backlog.running and len(backlog.running) >= environment.room():
+        is_behind = backlog.queued and job not in backlog.running
+        if is_behind and len(backlog.running) >= jobs.labels.threads_for(DEFAULT_QUEUE, environment.room()):
             return None
         return RunAhead(
             job.generation, session.commands, dict(self._after), job.traceparent, self._flows.now(), job.id_scheme
@@ -111,7 +114,7 @@ class Proposals:
         """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
         jobs = self._jobs
         queue = jobs.backlogs[DEFAULT_QUEUE].settings
-        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.on
+        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.per_key_rate or queue.on
         return jobs.environment.upgraded and not (is_limited or jobs.crowded or jobs.halted or job.cancelling)
 
     def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:

@@ -6,7 +6,7 @@ A child that fails is fenced before that is recorded: it may still be running, o
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from dida.scheduler.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
 from dida.scheduler.ledger.step_times import StepTimes
 from dida.scheduler.runs import endings, placement
 from dida.scheduler.runs.catalog import Places
+from dida.scheduler.runs.reservations import users_labels
 from dida.scheduler.runs.run_record import FOREVER, RunRecord
 from dida.scheduler.runs.runs import Runs
 
@@ -61,6 +62,8 @@ class Children:
             call = call and replace(call, form="")
         if job.settling:
             call = replace(call or CallInfo(), ending=job.settling)
+        backlog = ledger.jobs.backlogs[job.queue]
+        is_paced = bool(backlog.own_rates(job))
         run = RunRecord(
             id=launch.child,
             input=input,
@@ -91,7 +94,7 @@ class Children:
                 term=ledger.term,
                 root=ledger.jobs.families.root(job) if job.parent else "",
                 began=job.began,
-                limited=bool(ledger.jobs.backlogs[job.queue].settings.rate),
+                limited=is_paced or bool(backlog.settings.rate),
                 updates=job.updates,
                 scheduled=ledger.jobs.families.scheduled_at(job),
                 turn=ledger.turns.following(job) if holder else None,
@@ -100,6 +103,8 @@ class Children:
                 admitted=first_epoch if wait and not launch.inherited else None,
                 runners_lost=wait.runners_lost if wait else 0,
                 decides=ledger.environment.supports(DECISIONS_FORMAT) or ledger.jobs.attempts.has_decided(job),
+                queue=job.queue,
+                paced=is_paced,
             ),
         )
         self._runs.add_waiting(run)
@@ -157,6 +162,8 @@ class Children:
                 runs.abandon(run, now)
                 self._ledger.jobs.launch(job)
             elif placement.can_begin(runs, run, workers):
+                if job:
+                    self._require_permit(run, job)
                 placement.begin_again(runs, run, workers, now)
                 yield run
             elif not runs.catalog.of(run.code).missing([name], workers) or (
@@ -166,11 +173,24 @@ class Children:
             elif now >= run.started + (
                 UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
             ):
-                labelled = f" with the label {run.label}" if run.label else ""
+                labelled = f" with the label {label}" if (label := users_labels(run.label)) else ""
                 hint = runs.catalog.of(run.code).hint(name, workers)
                 why = f"no worker{labelled} has the operator {name}: {hint}"
                 endings.on_failed(runs, run.id, why, now, kind=FailureKind.NO_WORKER)
                 yield run
+
+    def _require_permit(self, run: RunRecord, job: Job) -> None:
+        """Have a step ask for its rates again after it has waited for a worker. Several may have piled up meanwhile."""
+        if run.parent and self._ledger.jobs.backlogs[job.queue].own_rates(job):
+            run.parent = replace(run.parent, limited=True, paced=True, admitted=None)
+            run.sealed = False  # a worker asks before any execution but the first
+
+    def on_waiting(self, runs: Iterable[RunRecord], until: float) -> None:
+        """Note that launched steps do not execute before that time. The rates of keys and operators count from then."""
+        for run in runs:
+            if run.parent and run.parent.paced and (job := self.job_of(run)):
+                for rate in self._ledger.jobs.backlogs[job.queue].own_rates(job):
+                    rate.count_from(until)
 
     def _follow_changes(self, run: RunRecord, job: Job) -> None:
         """Give a waiting child its queue's label and its flow's build, and the code that it has waited for."""

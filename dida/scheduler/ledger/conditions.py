@@ -17,7 +17,8 @@ def etag(row: Queue | Schedule) -> str:
     """Return the entity tag, in double quotes as in HTTP. It covers the settings and the pause, but no counter."""
     settings: object
     if isinstance(row, Queue):
-        settings = row.concurrency, float(row.rate), row.per_key, row.paused, *filter(None, [row.on])
+        newer = filter(None, [row.on, row.fair, float(row.per_key_rate)])  # a queue without them keeps its tag
+        settings = row.concurrency, float(row.rate), row.per_key, row.paused, *newer
     else:
         settings = row.spec, row.next is None
     return f'"{sha256(msgspec.json.encode(settings)).hexdigest()[:16]}"'

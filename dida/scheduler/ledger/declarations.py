@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dida.errors import BadRequest, plain
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.durable import NO_QUEUE, ChangeQueue, ChangeSchedule
+from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.settings import build
 from dida.scheduler.ledger.agreement import Agreement
 from dida.scheduler.ledger.jobs import Jobs
@@ -140,12 +141,16 @@ class Declarations:
         elif queue.belongs_to_project:
             if limits not in (queue.limits, NO_LIMITS):
                 self._notes.append(_overruled("queue", name))
-        elif limits != queue.declared_limits:
+        elif limits != queue.declared:
             self._apply_queue(name, limits)
 
     def _apply_queue(self, name: str, limits: QueueLimits) -> None:
-        self._change_queue(ChangeQueue("set", name, *limits))
-        self._table[Queue][name].declared_limits = limits
+        fair, per_key_rate = limits[4:]
+        if (fair or per_key_rate) and self._environment.scheduler_format < SHARING_FORMAT:
+            raise BadRequest(NEEDS_UPGRADE.format("fair" if fair else "per-key-rate"))
+        self._change_queue(ChangeQueue("set", name, *limits[:4], fair=fair, per_key_rate=per_key_rate))
+        queue = self._table[Queue][name]
+        queue.declared_limits, queue.declared_key_limits = limits[:4], limits[4:]
 
     def _review_schedule(self, name: str, now: float) -> None:
         if not self._schedules.is_stable(name, now):
@@ -181,7 +186,8 @@ class Declarations:
 
 
 def _limits(queue: ChangeQueue) -> QueueLimits:
-    return queue.concurrency or 0, queue.rate or 0.0, queue.per_key or 0, queue.on or ""
+    key_limits = bool(queue.fair), queue.per_key_rate or 0.0
+    return queue.concurrency or 0, queue.rate or 0.0, queue.per_key or 0, queue.on or "", *key_limits
 
 
 def _digest(spec: ChangeSchedule) -> str:

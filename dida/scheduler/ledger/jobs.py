@@ -29,6 +29,7 @@ from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.postdated import PostdatedTimers
 from dida.scheduler.ledger.postponed import PostponedSteps
 from dida.scheduler.ledger.queues import NEVER, Backlog
+from dida.scheduler.ledger.rates import Starts
 from dida.scheduler.ledger.retention import KEY_AGE, MAX_AGE, Retention
 from dida.scheduler.ledger.rotation import Rotation
 from dida.scheduler.ledger.rows import (
@@ -86,13 +87,14 @@ class Jobs:
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
-        self.labels = LabelledSteps(environment, lambda: self.code, table[Queue])
+        operator_starts = Starts(environment.now() if self.all else -NEVER)  # an empty ledger has started nothing
+        self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
         self._rotation = Rotation(self.labels)
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
         self.retention = Retention(table, environment.keep)
         queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
-        self.backlogs = {name: Backlog(queue, environment.now()) for name, queue in queues.items()}
+        self.backlogs = {name: Backlog(queue, environment.now(), self.labels) for name, queue in queues.items()}
         self.timers = SortedSet()
         """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
         self.families = Families(self.all)
@@ -292,11 +294,11 @@ class Jobs:
             backlog.returning.pop(job, None)
 
     def _must_queue(self, job: Job) -> bool:
-        """Return True if there is no place for a started run's next step, or if it may be another queue's turn."""
-        if self.labels.lacking(job):
+        """Return True if a started run's next step has a rate or no place, or if it may be another queue's turn."""
+        if self.labels.rate_of(job) or self.labels.lacking(job):
             return True
         own = self.backlogs[job.queue].settings
-        if job.settling or own.paused or own.rate:  # its queue would hold it for more than a turn
+        if job.settling or own.paused or own.rate or own.per_key_rate:  # its queue would hold it for more than a turn
             return False
         need = self.labels.need_of(job)
         others = (backlog for name, backlog in self.backlogs.items() if name != job.queue)

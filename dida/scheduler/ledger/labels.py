@@ -1,6 +1,7 @@
 """Counts the steps that need a label or a pool, so that no more of them start than the workers have room for.
 
-The others stay in their queue without a slot, as do runs that wait until a worker has their operator.
+The others stay in their queue without a slot, as do runs that wait until a worker has their operator, or until its
+rate allows another start.
 
 A run whose operator the workers lack, and that does not wait for it, is *stranded*. It fails unless the operator
 returns before the scheduler's deadline. It holds no slot meanwhile, but a queue strands no more runs at once than it
@@ -16,8 +17,10 @@ from math import inf
 from typing import NamedTuple
 
 from dida.scheduler.ledger.effects import LedgerEnvironment
+from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
-from dida.scheduler.runs.catalog import worker_with
+from dida.scheduler.runs.reservations import users_labels, worker_with
 
 LOOKAHEAD = 0.1
 """The seconds of quick pool steps that are committed in advance, so that no process has to wait for a commit."""
@@ -26,10 +29,10 @@ MAX_AHEAD = 1000
 
 
 class Need(NamedTuple):
-    """What a step needs of its worker, other than any thread."""
+    """What a step needs in order to start, other than any thread."""
 
     label: str
-    """That of its operator and that of its queue, separated by a space."""
+    """Those of its operator and of its queue, separated by spaces (`dida.scheduler.runs.reservations`)."""
     pool: bool
     operator: str = ""
     """An operator that no worker has yet."""
@@ -37,12 +40,29 @@ class Need(NamedTuple):
     """The version of the code that lacks it."""
     stranded_in: str = ""
     """The run's queue, if it fails without that operator."""
+    rate: Rate | None = None
+    """That of its operator. It is part of the need, so that a run waits for both in one line."""
+
+    @property
+    def place(self) -> Need:
+        """The same without the rate."""
+        return self if self.rate is None else Need(self.label, self.pool)
 
 
 class LabelledSteps:
-    """`code` returns the current deployment, which a run gets when it starts. `queues` are the stored ones."""
+    """`code` returns the current deployment, which a run gets when it starts. `queues` are the stored ones.
 
-    def __init__(self, environment: LedgerEnvironment, code: Callable[[], str], queues: Mapping[str, Queue]) -> None:
+    `operator_starts` has the last start of each operator that has a rate.
+    """
+
+    def __init__(
+        self,
+        environment: LedgerEnvironment,
+        code: Callable[[], str],
+        queues: Mapping[str, Queue],
+        operator_starts: Starts,
+    ) -> None:
+        self.operator_starts = operator_starts
         self._queues = queues
         self._environment = environment
         self._code = code
@@ -61,9 +81,26 @@ class LabelledSteps:
         return need.label if need else ""
 
     def of_queue(self, job: Job) -> str:
-        """Return the label of a run's queue, if it has one."""
+        """Return what a run's queue needs of a worker. Even a reserved one may record a task's ending."""
         queue = self._queues.get(job.queue)
-        return queue.on if queue else ""
+        on = queue.on if queue else ""
+        reservations = self._environment.catalog.reservations
+        if not reservations.queues or records_ending(job):
+            return on
+        return f"{on} {reservations.label_for(job.queue)}".lstrip()
+
+    def threads_for(self, queue: str, room: int) -> int:
+        """Return the threads of the workers that serve a queue. `room` is those of all workers."""
+        label = self._environment.catalog.reservations.label_for(queue)
+        return self._environment.labelled_threads(label) if label else room
+
+    def rate_of(self, job: Job) -> Rate | None:
+        """Return the rate of a run's current operator, if it has one. Settling a step starts no new work."""
+        if not self._environment.catalog.has_rates or job.settling:
+            return None
+        operator = self.operator_for(job)
+        per_second = self._environment.catalog.of(self.code_for(job)).rate_of(operator)
+        return Rate(self.operator_starts, operator, per_second) if per_second else None
 
     def code_for(self, job: Job) -> str:
         """Return the code for a run's step. One that awaits its operator leaves a version that has lost it."""
@@ -133,17 +170,19 @@ class LabelledSteps:
         return has_loaded and not catalog.of(code).able(operator, workers)
 
     def need_of(self, job: Job) -> Need | None:
-        """Return the label or the pool that a run's current step needs, if any."""
-        on = self.of_queue(job)
-        if not (on or self._environment.catalog.has_labels or self._environment.catalog.has_pools):
+        """Return the label, the pool and the rate that a run's current step needs, if any."""
+        on, known = self.of_queue(job), self._environment.catalog
+        if not (on or known.has_labels or known.has_pools or known.has_rates):
             return None
-        catalog = self._environment.catalog.of(self.code_for(job))
+        catalog = known.of(self.code_for(job))
         operator = self.operator_for(job)
         label = catalog.label_of(operator)
-        if on and on != label:
-            label = f"{label} {on}".lstrip()
-        is_pooled = catalog.is_pooled(operator)
-        return Need(label, is_pooled) if label or is_pooled else None
+        if on:
+            label = " ".join(dict.fromkeys(f"{label} {on}".split()))
+        is_pooled, rate = catalog.is_pooled(operator), self.rate_of(job)
+        if is_pooled or (label and users_labels(label)):
+            return Need(label, is_pooled, rate=rate)
+        return None if rate is None else Need("", False, rate=rate)  # its queue's slots limit the threads that it takes
 
     def free(self, need: Need) -> int:
         """Return how many more steps with that need may start."""
@@ -154,6 +193,10 @@ class LabelledSteps:
             return self._free_to_strand(queue or Queue(need.stranded_in))
         if need.operator:
             return sys.maxsize if self._is_found(need) else 0
+        if need.rate is not None:
+            if self._is_too_early(need):
+                return 0
+            return min(1, self.free(need.place)) if need.label or need.pool else 1
         threads = self._environment.labelled_threads(need.label)
         if not need.pool:
             return threads - self._counts[need]
@@ -163,6 +206,9 @@ class LabelledSteps:
             ends.popleft()
         quick = min(len(ends), threads - 1)  # other steps of the queue must still get a slot
         return max(self._environment.processes(need.label), quick) - self._counts[need]
+
+    def _is_too_early(self, need: Need) -> bool:
+        return need.rate is not None and need.rate.opens_at > self._environment.now()
 
     def _free_to_strand(self, queue: Queue) -> int:
         """Stranded runs use none of their queue's slots and rate, but keep to equal limits of their own."""
@@ -192,7 +238,7 @@ class LabelledSteps:
         need = self.stranded(job) or self.need_of(job)
         if need is None:
             return
-        self._running[job] = need
+        need = self._running[job] = need.place
         if need.stranded_in:
             self._stranded.setdefault(need.stranded_in, set()).add(job)
             if not was_stranded:
@@ -227,4 +273,6 @@ class LabelledSteps:
             return worker
         if need.operator:
             return f"{worker} that has {need.operator}"
+        if need.rate is not None and self._is_too_early(need):
+            return f"the rate limit of {need.rate.name}"
         return f"a free {'process' if need.pool else 'thread'} of {worker}"

@@ -242,6 +242,7 @@ class Leadership:
         if now > since + usual:
             for backlog in ledger.jobs.backlogs.values():
                 backlog.postpone(since, now - since - usual)
+            ledger.jobs.labels.operator_starts.postpone(since, now - since - usual)
         return now
 
     def _write(self, batch: Writes) -> Work[None]:

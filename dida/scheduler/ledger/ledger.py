@@ -165,10 +165,7 @@ class Ledger:
             case Tree():
                 return Ok((), tree(self.jobs, self.job(request.run), request))
             case Permit():
-                backlog, now = self.jobs.backlog(self.job(request.run).queue), self.environment.now()
-                if request.within is not None and (seconds := backlog.until_start(now)) > request.within:
-                    return Ok((str(seconds),), {"again": True})
-                return Ok((str(backlog.reserve(now)),))
+                return self._permit(request)
             case ChangeQueueIf() | ChangeScheduleIf():
                 return self._change_if(request)
             case ChangeQueue():
@@ -189,6 +186,17 @@ class Ledger:
         weight = self.results.put(request, self.environment.wall(), self.jobs.crowded)
         self.table.effects.append(ResultStored(request.key, self.results.revision))
         return weight
+
+    def _permit(self, request: Permit) -> Ok:
+        """Reserve the next time at which all rates of a run allow another attempt, unless that is too far off."""
+        job, now = self.job(request.run), self.environment.now()
+        rates = self.jobs.backlog(job.queue).rates(job)
+        time = max([now, *(rate.opens_at for rate in rates)])
+        if request.within is not None and time - now > request.within:
+            return Ok((str(time - now),), {"again": True})
+        for rate in rates:
+            rate.use(time)
+        return Ok((str(time - now),))
 
     def _schedule(self, it: ChangeSchedule) -> Ok:
         self.schedules.change(it)
@@ -282,7 +290,7 @@ class Ledger:
         if it.action == "set" and it.name not in backlogs:
             if len(backlogs) >= MAX_QUEUES:
                 raise BadRequest(f"there are {MAX_QUEUES} queues already: delete one, or use --queue-key")
-            backlogs[it.name] = Backlog(Queue(it.name), -NEVER)
+            backlogs[it.name] = Backlog(Queue(it.name), -NEVER, self.jobs.labels)
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
             purged = self.jobs.cancellation.purge(backlog)
@@ -294,7 +302,7 @@ class Ledger:
             backlog.settings.undeclared = False
         if it.action == "set":
             backlog.settings.from_project = it.declared or backlog.settings.belongs_to_project
-            for name in ("concurrency", "per_key", "on"):
+            for name in ("concurrency", "per_key", "on", "fair", "per_key_rate"):
                 if getattr(it, name) is not None:
                     setattr(backlog.settings, name, getattr(it, name))
             if it.rate is not None:
@@ -322,7 +330,7 @@ class Ledger:
         return {
             "name": queue.id,
             **{name: getattr(queue, name) or None for name in ("concurrency", "rate", "per_key")},
-            **({"on": queue.on} if queue.on else {}),
+            **{name: getattr(queue, name) for name in ("on", "fair", "per_key_rate") if getattr(queue, name)},
             "paused": queue.paused,
             **({"undeclared": True} if queue.undeclared else {}),
             "etag": etag(queue),

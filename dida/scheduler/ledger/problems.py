@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from dida.errors import Unavailable, plain
 from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
@@ -16,6 +17,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
     problems += ledger.declarations.problems()
+    problems += _unserved_queues(ledger)
     problems += ledger.outboxes.problems(ledger.environment.now())
     problems += _unsettled(ledger)
     try:
@@ -34,6 +36,24 @@ def _unsettled(ledger: Ledger) -> list[str]:
     return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
 
 
+def _is_unserved(ledger: Ledger, queue: str) -> bool:
+    """Return True if there are workers, and all of them are reserved for other queues."""
+    room = ledger.environment.room()
+    return bool(room) and not ledger.jobs.labels.threads_for(queue, room)
+
+
+def _unserved_queues(ledger: Ledger) -> list[str]:
+    if not ledger.environment.catalog.reservations.queues:
+        return []
+    load = QueueLoad(ledger.jobs, ledger.turns)
+    problems = [
+        f"no worker serves the queue {name}, which has due runs: start one without --queues, or with --queues {name}"
+        for name, backlog in sorted(ledger.jobs.backlogs.items())
+        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog)
+    ]
+    return problems[:MAX_MISSING_WORKERS]
+
+
 def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     jobs = ledger.jobs
     waiting = [job for backlog in jobs.backlogs.values() if not backlog.settings.paused for job in backlog.set_aside()]
@@ -45,7 +65,7 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     waiting += {(job.operator, job.queue): job for job in flows}.values()  # a rollback may have taken their code away
     problems = set()
     for job in waiting:
-        if worker := jobs.labels.missing_worker(job):
+        if (worker := jobs.labels.missing_worker(job)) and not _is_unserved(ledger, job.queue):
             will_fail = not job.flow and not jobs.labels.awaited_operator(job) and jobs.labels.stranded(job)
             otherwise = "they will fail" if will_fail else "cancel them"
             problems.add(f"runs in queue {job.queue} are waiting for {worker}: start one, or {otherwise}")

@@ -1,4 +1,8 @@
-"""The order in which queued runs start. Nothing here is stored: a new leader counts it all again from the jobs."""
+"""Decides which of a queue's runs starts next. Nothing here is stored: a new leader counts it all again from the jobs.
+
+Each due run has one entry, which moves to wherever the run has to wait: for its key, for the rate of its key, or in the
+line for what it needs of a worker. So a run that cannot start is not looked at again until that may have changed.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +11,13 @@ from heapq import heappop, heappush
 from itertools import count
 
 from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.key_rates import KeyRates
 from dida.scheduler.ledger.labels import LabelledSteps, Need
+from dida.scheduler.ledger.lines import BOOKKEEPING, ArrivalLine, Entry, FairLine, KeyTurns, Line, rank_of
+from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
 
 NEVER = float("inf")
-SPACING = 1.02
-"""Starts are a little further apart than the rate demands, since steps take varying times to reach their target."""
-CATCH_UP = 0.02
-"""Seconds of unused rate that may be made up for, so that high rates survive the granularity of batches."""
-
-_Entry = tuple[float, int, int, Job]
-_BOOKKEEPING = -NEVER
-"""The rank of an epilogue that records a task's ending. It goes first, and starts even if its queue is paused."""
-
-
-def _entry(job: Job, ticket: int) -> _Entry:
-    return _BOOKKEEPING if records_ending(job) else -job.priority, job.number, ticket, job
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
@@ -35,9 +30,9 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 
 
 class Backlog:
-    """The runs of one queue, by priority and then arrival. A run whose key is at its limit is set aside."""
+    """The runs of one queue."""
 
-    def __init__(self, settings: Queue, now: float) -> None:
+    def __init__(self, settings: Queue, now: float, labels: LabelledSteps) -> None:
         self.settings = settings
         self.queued: dict[Job, int] = {}
         """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
@@ -50,23 +45,30 @@ class Backlog:
         self.running: set[Job] = set()
         """Those that hold a slot."""
         self.started: set[Job] = set()
-        """Those that hold their key."""
+        """Those that hold their key. A run that waits for a rate or a worker does too, so that none overtakes it."""
         self.returning: dict[Job, None] = {}
         """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
         self.resuming: dict[Job, None] = {}
         """Running ones that gave up their slot while no worker had their label, and need it back."""
         self.last_turn: dict[Need | None, int] = {}
         """When it last got each kind of place (`dida.scheduler.ledger.rotation`)."""
-        self._for_label: dict[Need, list[_Entry]] = {}
-        """Queued ones that wait for a label or for a process. They hold their key, so that none overtakes them."""
+        self._labels = labels
+        self._lines: dict[Need | None, Line] = {}
+        """The entries that are set aside for each need, and under None those that nothing is known to hold up."""
+        self._open: dict[Need | None, Line] = {}
+        """Those of the lines whose first run may be able to start. No line is empty."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
-        self._ready: list[_Entry] = []
-        self._blocked: dict[tuple[bool, str], list[_Entry]] = {}
+        self._blocked: dict[tuple[bool, str], list[Entry]] = {}
+        self._key_rates = KeyRates(settings, now)
+        self._turns = KeyTurns() if settings.fair else None
+        self._starts = Starts(now)
+        self._threads = 0
+        """Of the workers that serve this queue."""
         self._cancelled = 0
-        """An upper limit for the entries of those two whose runs are no longer queued."""
+        """An upper limit for the entries whose runs are no longer queued."""
         self._tickets = count(1)
-        self._last_start = now
-        """A new leader assumes that its predecessor has just used the rate."""
+
+    # --- runs come and go -----------------------------------------------------------------------
 
     def delay(self, job: Job) -> None:
         """Queue a run that is not due yet."""
@@ -78,26 +80,33 @@ class Backlog:
         if job in self.delayed:
             self.delayed.remove(job)
             del self.queued[job]
+        if self._turns is not None and job not in self.queued:
+            self._turns.add(job)
         self.postponed.discard(job)
-        self.queued[job] = next(self._tickets)
-        heappush(self._ready, _entry(job, self.queued[job]))
+        ticket = self.queued[job] = next(self._tickets)
+        self._push((rank_of(job), job.number, ticket, job))
 
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
-        self._blocked.clear()
-        self._for_label.clear()
+        for waiting in (self._lines, self._open, self._blocked, self._key_rates):
+            waiting.clear()
         self._cancelled = 0
-        self._ready = sorted(_entry(job, ticket) for job, ticket in self.queued.items() if ticket)
+        entries = sorted((rank_of(job), job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
+        if not self.settings.fair:
+            self._turns = None
+        elif self._turns is None:
+            self._turns = KeyTurns()
+            for _, _, _, job in entries:
+                self._turns.add(job)
+        for entry in entries:
+            if not entry[3].began:  # a new limit for its key must apply to it
+                self._drop_keys(entry[3])
+            self._push(entry)
 
     def hold(self, job: Job) -> None:
         """Count a run as started."""
         self.running.add(job)
         self._hold_keys(job)
-
-    def _hold_keys(self, job: Job) -> None:
-        self.started.add(job)
-        for key in _keys(job):
-            self._holders.setdefault(key, {})[job] = None
 
     def regain(self, job: Job) -> bool:
         """Give a started run a slot, unless it has one. Return False if none is free."""
@@ -108,7 +117,10 @@ class Backlog:
 
     def release(self, job: Job) -> None:
         """Note that a run neither holds a slot nor waits for one."""
-        self._cancelled += bool(self.queued.pop(job, 0))
+        if self.queued.pop(job, 0):
+            self._cancelled += 1
+            if self._turns is not None:
+                self._turns.remove(job, has_started=False)
         self.delayed.discard(job)
         self.postponed.discard(job)
         self.returning.pop(job, None)
@@ -118,21 +130,37 @@ class Backlog:
     def remove(self, job: Job) -> None:
         """Forget a run that has ended."""
         self.release(job)
+        self._drop_keys(job)
+        self.retried_at.pop(job, None)
+        if self._cancelled > 100 + len(self.queued):
+            self.reorder()
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def _hold_keys(self, job: Job) -> None:
+        self.started.add(job)
+        for key in _keys(job):
+            self._holders.setdefault(key, {})[job] = None
+
+    def _drop_keys(self, job: Job) -> None:
         for key in _keys(job) if job in self.started else ():
             del self._holders[key][job]
             if not self._holders[key]:
                 del self._holders[key]
             self._unblock(key)
         self.started.discard(job)
-        self.retried_at.pop(job, None)
-        if self._cancelled > 100 + len(self.queued):
-            self.reorder()
 
     def _unblock(self, key: tuple[bool, str]) -> None:
         if blocked := self._blocked.get(key):
-            heappush(self._ready, heappop(blocked))
+            self._push(heappop(blocked))
             if not blocked:
                 del self._blocked[key]
+
+    def _pass_keys_on(self, job: Job) -> None:
+        """A run that does not start may have had the turn of its keys."""
+        for key in _keys(job):
+            if not self._is_full(key):
+                self._unblock(key)
 
     def _is_full(self, key: tuple[bool, str]) -> bool:
         return len(self._holders.get(key, ())) >= (1 if key[0] else self.settings.per_key or NEVER)
@@ -149,117 +177,162 @@ class Backlog:
         """Return the runs that hold a queue key."""
         return self._holders.get((False, queue_key), ())
 
-    def wait(self, room: int, now: float) -> float:
-        """Return the seconds until a run may start; NEVER if time alone will not do."""
-        settings = self.settings
-        if not (self._ready and room) or len(self.running) >= (settings.concurrency or room):
-            return NEVER
-        if settings.undeclared or (settings.paused and self._ready[0][0] != _BOOKKEEPING):
-            return NEVER
-        return self.until_start(now)
+    # --- rates ----------------------------------------------------------------------------------
 
-    def until_start(self, now: float) -> float:
-        """Return the seconds until the rate allows another start."""
-        return max(0.0, self._last_start + SPACING / self.settings.rate - now) if self.settings.rate else 0.0
+    def own_rates(self, job: Job) -> list[Rate]:
+        """Return the rates of a run's key and of its current operator."""
+        return [each for each in (self._key_rates.rate_of(job), self._labels.rate_of(job)) if each is not None]
+
+    def rates(self, job: Job) -> list[Rate]:
+        """Return all rates that each attempt of a run counts against."""
+        return [*self.own_rates(job), self._rate] if self.settings.rate else self.own_rates(job)
+
+    @property
+    def _rate(self) -> Rate:
+        return Rate(self._starts, "", self.settings.rate)
 
     def set_rate(self, rate: float, now: float) -> None:
-        """Change the rate. If it rises, starts that are reserved ahead count at the new one."""
-        if self._last_start > now and not 0 < rate <= self.settings.rate:
-            self._last_start = now + (self._last_start - now) * (self.settings.rate / rate if rate else 0.0)
+        """Change the queue's rate. If it rises, starts that are reserved ahead count at the new one."""
+        ahead = self._starts.last("") - now
+        if ahead > 0 and not 0 < rate <= self.settings.rate:
+            self._starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
         self.settings.rate = rate
-
-    def reserve(self, now: float) -> float:
-        """Take the next start that the rate allows; return the seconds until then."""
-        if self.settings.rate:
-            due = self._last_start + SPACING / self.settings.rate
-            self._last_start = due if due > now or (now - due < CATCH_UP > 1 / self.settings.rate) else now
-        return max(0.0, self._last_start - now)
 
     def postpone(self, since: float, seconds: float) -> None:
         """Note that the runs which were started at `since` are dispatched so much later."""
-        if self._last_start >= since - CATCH_UP:
-            self._last_start += seconds
+        self._starts.postpone(since, seconds)
+        self._key_rates.starts.postpone(since, seconds)
+
+    # --- lines ----------------------------------------------------------------------------------
+
+    def _push(self, entry: Entry, need: Need | None = None) -> None:
+        line = self._lines.get(need)
+        if line is None:
+            line = self._lines[need] = ArrivalLine() if self._turns is None else FairLine(self._turns)
+            if need is None:
+                self._open[None] = line
+        line.push(entry)
+
+    def _pop(self, need: Need | None) -> Entry:
+        entry = self._lines[need].pop()
+        if not self._lines[need]:
+            del self._lines[need], self._open[need]
+        return entry
+
+    def _first_line(self) -> Need | None:
+        if len(self._open) == 1:
+            return next(iter(self._open))
+        return min(self._open, key=lambda need: self._open[need].place())
 
     @property
     def awaits_labels(self) -> bool:
-        """True if runs are set aside for a label."""
-        return bool(self._for_label)
+        """True if runs are set aside for a need."""
+        return len(self._lines) > (None in self._lines)
 
     @property
     def awaits_operators(self) -> bool:
         """True if runs are set aside until a worker has their operator."""
-        return any(need.operator for need in self._for_label) and bool(self.queued)
+        return any(need and need.operator for need in self._lines) and bool(self.queued)
+
+    def awaits(self, need: Need) -> bool:
+        """Return True if runs are set aside for that need."""
+        return need in self._lines
 
     def set_aside(self) -> Iterator[Job]:
-        """Yield one queued run for each label, pool or operator for which runs are set aside."""
-        for entries in self._for_label.values():
-            for _, _, ticket, job in entries:
+        """Yield one queued run for each need for which runs are set aside."""
+        for need, line in self._lines.items():
+            for _, _, ticket, job in line if need else ():
                 if self.queued.get(job) == ticket:
                     yield job
                     break
 
-    def awaits(self, need: Need) -> bool:
-        """Return True if runs are set aside for that need."""
-        return need in self._for_label
+    # --- starting -------------------------------------------------------------------------------
 
-    def wake(self, labels: LabelledSteps) -> None:
-        """Let as many runs compete again as there is room for with their label."""
-        for label, entries in list(self._for_label.items()):
-            free = labels.free(label)
-            while entries and free > 0:
-                _, _, ticket, job = entry = heappop(entries)
-                free -= self.queued.get(job) == ticket
-                heappush(self._ready, entry)
-            if not entries:
-                del self._for_label[label]
+    def wake(self, room: int, now: float) -> None:
+        """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
+        self._threads = self._labels.threads_for(self.settings.id, room)
+        if self._key_rates.starts or self.settings.per_key_rate:
+            for entry in self._key_rates.due(now):
+                self._push(entry)
+        for need, line in self._lines.items():
+            if need is not None and self._labels.free(need) > 0:
+                self._open[need] = line
 
-    def next_to_start(self, room: int, now: float, labels: LabelledSteps) -> Job | None:
-        """Return the first run that can start now, and set aside those before it that cannot.
-
-        `room` is the concurrency of a queue that has none.
-        """
-        while not self.wait(room, now):
-            _, _, ticket, job = self._ready[0]
+    def next_to_start(self, room: int, now: float) -> Job | None:
+        """Return the first run that can start now, and set aside those before it that cannot."""
+        while not self._wait_for_slot(room, now):
+            line = self._first_line()
+            _, _, ticket, job = self._open[line].first()
             if self.queued.get(job) != ticket:  # it was cancelled
-                heappop(self._ready)
+                self._pop(line)
                 self._pass_keys_on(job)
+                for entry in self._key_rates.release(job.queue_key):
+                    self._push(entry)
             elif (blocker := self._blocker(job)) is not None:
-                heappush(self._blocked.setdefault(blocker, []), heappop(self._ready))
+                heappush(self._blocked.setdefault(blocker, []), self._pop(line))
                 self._pass_keys_on(job)
-            elif need := labels.lacking(job):
+            elif self._key_rates.is_used_up(job, now):
                 self._hold_keys(job)
-                heappush(self._for_label.setdefault(need, []), heappop(self._ready))
+                self._key_rates.hold_back(self._pop(line))
+            elif need := self._labels.lacking(job):
+                self._hold_keys(job)
+                if need != line:
+                    self._push(self._pop(line), need)
+                self._open.pop(need, None)
             else:
                 return job
         return None
 
-    def _pass_keys_on(self, job: Job) -> None:
-        """A run that does not start may have had the turn of its keys."""
-        for key in _keys(job):
-            if not self._is_full(key):
-                self._unblock(key)
-
-    def start(self, now: float, labels: LabelledSteps) -> None:
+    def start(self, now: float) -> None:
         """Give a slot to the run that `next_to_start` has just returned."""
-        _, _, _, job = heappop(self._ready)
+        _, _, _, job = self._pop(self._first_line())
         del self.queued[job]
+        if self._turns is not None:
+            self._turns.remove(job, has_started=True)
         self.hold(job)
-        if self.settings.rate and not labels.stranded(job):
-            self.reserve(now)
+        rates = self.rates(job)
+        if rates and not self._labels.stranded(job):
+            for rate in rates:
+                rate.use(now)
+        self._key_rates.watch(job.queue_key)
 
-    def obstacle(self, job: Job, room: int, labels: LabelledSteps) -> str:
-        """Return what a queued run is waiting for."""
+    def _wait_for_slot(self, room: int, now: float) -> float:
+        """Return the seconds until the queue's own limits let the first run start; NEVER if time will not do."""
         settings = self.settings
+        if not (self._open and room) or settings.undeclared:
+            return NEVER
+        if (settings.paused or not self._threads) and self._open[self._first_line()].first()[0] != BOOKKEEPING:
+            return NEVER
+        if len(self.running) >= (settings.concurrency or self._threads or room):
+            return NEVER
+        return max(0.0, self._rate.opens_at - now) if settings.rate else 0.0
+
+    def wait(self, room: int, now: float) -> float:
+        """Return the seconds until a run may start; NEVER if time alone will not do."""
+        seconds = min(self._wait_for_slot(room, now), self._key_rates.next_timer - now)
+        for need in self._lines:
+            if need is not None and need.rate is not None and need.rate.opens_at > now:
+                seconds = min(seconds, need.rate.opens_at - now)
+        return seconds
+
+    def obstacle(self, job: Job, room: int, now: float) -> str:
+        """Return what a queued run is waiting for."""
+        settings, labels = self.settings, self._labels
         if settings.paused and not records_ending(job):
             return f"queue {settings.id}, which is paused"
         if settings.undeclared:
             return f"queue {settings.id}, which no worker has declared"
-        if label := labels.lacking(job):
-            return labels.obstacle(label)
+        threads = room if records_ending(job) else labels.threads_for(settings.id, room)
+        if room and not threads:
+            return f"a worker that serves queue {settings.id}"
+        if self._key_rates.is_used_up(job, now):
+            return f"the rate limit of key {job.queue_key} in queue {settings.id}"
+        if need := labels.lacking(job):
+            return labels.obstacle(need)
         if not room:
             return "a worker"
         if key := self._blocker(job):
             return "the run before it" if key[0] else f"key {job.queue_key} in queue {settings.id}"
-        if settings.rate and len(self.running) < (settings.concurrency or room):
+        if settings.rate and len(self.running) < (settings.concurrency or threads):
             return f"the rate limit of queue {settings.id}"
         return f"a free slot in queue {settings.id}"

@@ -22,9 +22,9 @@ QUEUED, RUNNING, DONE, FAILED, CANCELLED = "queued", "running", "done", "failed"
 WAITING, PARKED, COMPENSATING = "waiting", "parked", "compensating"
 ACTIVE = (RUNNING, WAITING)
 ENDED = (DONE, FAILED, CANCELLED)
-QueueLimits = tuple[int, float, int, str]
-"""A queue's `concurrency`, `rate`, `per_key` and `on`."""
-NO_LIMITS: QueueLimits = (0, 0.0, 0, "")
+QueueLimits = tuple[int, float, int, str, bool, float]
+"""A queue's `concurrency`, `rate`, `per_key`, `on`, `fair` and `per_key_rate`."""
+NO_LIMITS: QueueLimits = (0, 0.0, 0, "", False, 0.0)
 
 
 class Row(Struct, eq=False, omit_defaults=True, gc=False):
@@ -371,15 +371,24 @@ class Queue(Row, eq=False):
     """The label that a worker must have to execute its runs. It needs format 4."""
     undeclared: bool = False
     """True if a run has created it. It then starts no runs until it is declared. It needs format 5."""
-    declared_limits: QueueLimits = NO_LIMITS
-    """The last declaration of the workers that was applied (`dida.scheduler.ledger.declarations`)."""
+    declared_limits: tuple[int, float, int, str] = NO_LIMITS[:4]
+    """The part of `declared` that format 5 has."""
     from_project: bool | None = None
     """True if `dida up` or `dida deploy` has set it. A leader from before format 5 leaves this unknown."""
+    fair: bool = False
+    per_key_rate: float = 0.0
+    declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
+    """The rest of `declared`. These three need format 6."""
 
     @property
     def limits(self) -> QueueLimits:
         """Its current limits and label."""
-        return self.concurrency, self.rate, self.per_key, self.on
+        return self.concurrency, self.rate, self.per_key, self.on, self.fair, self.per_key_rate
+
+    @property
+    def declared(self) -> QueueLimits:
+        """The last declaration of the workers that was applied (`dida.scheduler.ledger.declarations`)."""
+        return *self.declared_limits, *self.declared_key_limits
 
     @property
     def belongs_to_project(self) -> bool:

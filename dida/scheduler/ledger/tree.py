@@ -25,7 +25,7 @@ from dida.scheduler.ledger.rows import (
     Marker,
     RecordedCommand,
 )
-from dida.scheduler.runs.catalog import worker_with
+from dida.scheduler.runs.reservations import worker_with
 
 MAX_NAMED = 3
 MAX_UNREAD = 10

@@ -139,6 +139,7 @@ class Turns:
             jobs.families.root(job) if job.parent else "",
             jobs.environment.catalog.blobs,
             bool(jobs.environment.catalog.without_blobs),
+            job.queue,
             deadline=DEADLINE,
         )
 

@@ -29,8 +29,8 @@ from dida.scheduler.ledger.rows import (
     Job,
 )
 from dida.scheduler.ledger.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
-from dida.scheduler.runs.catalog import worker_with
 from dida.scheduler.runs.pools import NO_FREE_PROCESS
+from dida.scheduler.runs.reservations import worker_with
 from dida.scheduler.runs.run_index import RunIndex
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import NO_CALL, Durable, Lineage, RunFailure, RunView, StepContext
@@ -185,7 +185,7 @@ class Views:
                 return f"a free slot in queue {job.queue}"
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
-            return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.jobs.labels)
+            return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.environment.now())
         if job.phase == WAITING and not job.flow:
             return awaited_change(job) if job.awaited else awaited_attempt(self._ledger.jobs, job)
         if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
@@ -193,7 +193,7 @@ class Views:
         if child is not None and child.redispatch_reason == NO_FREE_PROCESS:
             return "a free process of a worker"
         if child is not None and (child.unassigned or child.redispatch_reason):
-            label = self._ledger.jobs.labels.label_of(job)
+            label = self._ledger.jobs.labels.label_of(job) or child.label
             if label and not (child.label and self._ledger.environment.labelled_threads(label)):
                 return worker_with(label)
             return f"{worker_with(label)} that has {child.chain[0].operator}"

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from dida.protocols.wire.chains import LATE_REPORT_WINDOW, Execute
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import GOING_ON
+from dida.scheduler.runs.reservations import UNRESERVED
 from dida.scheduler.runs.run_record import Carried, RunRecord
 from dida.scheduler.runs.runs import Runs
 
@@ -58,7 +59,7 @@ def adopt(runs: Runs, request: Execute, now: float, ago: float = 0.0, late: floa
         incarnation=runs.incarnation if request.parent else request.life,
         parent=kept.parent if kept is not None else None,
         code=request.code,
-        label=kept.label if kept is not None else "",
+        label=kept.label if kept is not None else UNRESERVED,
         build=kept.build if kept is not None else None,
         call=request.call,
         tags=kept.tags if kept is not None else request.tags,

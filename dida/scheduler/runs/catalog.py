@@ -17,6 +17,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
+from dida.scheduler.runs.reservations import UNRESERVED, Reservations
 
 MAX_NAMES = 20_000
 """The most class names that are kept of one worker; a worker with more may have any operator."""
@@ -41,6 +42,7 @@ class _List:
     sql_steps: frozenset[str]
     failure_hooks: Mapping[str, str]
     aliases: Mapping[str, str]
+    rates: Mapping[str, float]
 
 
 class Catalog:
@@ -53,8 +55,10 @@ class Catalog:
         self._flows: frozenset[str] = frozenset()
         """The flows that are in any list."""
         self._durable: frozenset[str] = frozenset()
-        """Those flows, the SQL steps, and the operators with `on_failure`. Each stays until it is listed otherwise."""
+        """Those flows, SQL steps, and operators with `on_failure` or `rate`, until they are listed otherwise."""
         self._failure_hooks: dict[str, str] = {}
+        self._rates: dict[str, float] = {}
+        """The lowest rate that a worker lists for each operator. It outlasts the workers too."""
         self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
@@ -77,12 +81,13 @@ class Catalog:
         """Of the workers that can execute deployed code."""
         self.labels: dict[str, Collection[str]] = {}
         """Of the workers."""
+        self.reservations = Reservations()
         self.builds: dict[str, str] = {}
         """The build of each worker that reports one. Such a worker's code never changes."""
         self._needed: dict[str, str] = {}
         """The label of each operator that needs one. It outlasts the workers that have listed it."""
         self.label_changes = 0
-        """It grows whenever the operators change, or those that need a label or a pool."""
+        """It grows whenever the operators change, or their labels, pools or rates, or the reserved workers."""
         self.processes: dict[str, int] = {}
         """The size of each worker's pool."""
         self.pool_groups: dict[str, str] = {}
@@ -93,7 +98,8 @@ class Catalog:
         self.has_pools = False
         """True once any operator has asked for a pool. Until then, runs skip all that is about pools."""
         self.has_labels = False
-        """The same for labels."""
+        self.has_rates = False
+        """The same for labels and rates."""
         self.with_runners: set[str] = set()
         """The workers that can execute a deployed application."""
         self.loading: set[str] = set()
@@ -133,6 +139,7 @@ class Catalog:
             self.bundles[code] = BundleCatalog(code, manifest, self)
             self.has_pools |= bool(manifest.pooled)
             self.has_labels |= bool(manifest.labels)
+            self.has_rates |= bool(manifest.rates)
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
@@ -148,6 +155,7 @@ class Catalog:
         sql_steps: Iterable[str] = (),
         failure_hooks: Mapping[str, str] = MappingProxyType({}),
         aliases: Mapping[str, str] = MappingProxyType({}),
+        rates: Mapping[str, float] = MappingProxyType({}),
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
         execute, with the reasons."""
@@ -157,7 +165,14 @@ class Catalog:
         else:
             self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
             listed = _List(
-                frozenset(operators), classes, unable, frozenset(flows), frozenset(sql_steps), failure_hooks, aliases
+                frozenset(operators),
+                classes,
+                unable,
+                frozenset(flows),
+                frozenset(sql_steps),
+                failure_hooks,
+                aliases,
+                rates,
             )
             if listed != self._lists.get(worker):
                 self._lists[worker] = listed
@@ -186,6 +201,14 @@ class Catalog:
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
         return self._needed.get(operator, "")
+
+    def rate_of(self, operator: str) -> float:
+        """Return the most starts per second of an operator, or 0 if it has no limit."""
+        return self._rates.get(operator, 0.0)
+
+    def on_reservation(self, worker: str, queues: Collection[str]) -> None:
+        """Note the queues that a worker is reserved for, if any."""
+        self.label_changes += self.reservations.set(worker, queues)
 
     def on_build(self, worker: str, build: str) -> None:
         """Note a worker's build, or with `NO_BUILD` forget it."""
@@ -257,7 +280,11 @@ class Catalog:
     def with_label(self, label: str, workers: Places) -> Places:
         """Return the workers that have a label, or all of several that are separated by spaces."""
         for each in label.split():
-            workers = {id: place for id, place in workers.items() if each in self.labels.get(id, ())}
+            if not each.startswith(UNRESERVED):
+                workers = {id: place for id, place in workers.items() if each in self.labels.get(id, ())}
+            elif self.reservations.queues:
+                queue = each.removeprefix(UNRESERVED)
+                workers = {id: place for id, place in workers.items() if self.reservations.serves(id, queue)}
         return workers
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
@@ -295,8 +322,20 @@ class Catalog:
         self.label_changes += operators != self._operators
         self._operators = operators
         unlisted = self._durable - operators if len(self._durable) <= MAX_NAMES else ()
-        self._durable = self._flows.union(unlisted, self._failure_hooks, *(known.sql_steps for known in lists))
+        self._summarize_rates()
+        sql_steps = (known.sql_steps for known in lists)
+        self._durable = self._flows.union(unlisted, self._failure_hooks, self._rates, *sql_steps)
         self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
+
+    def _summarize_rates(self) -> None:
+        kept = self._rates if len(self._rates) <= MAX_NAMES else {}
+        rates = {name: rate for name, rate in kept.items() if name not in self._operators}
+        for known in self._lists.values():
+            for name, rate in known.rates.items():
+                rates[name] = min(rate, rates.get(name, rate))
+        self.label_changes += rates != self._rates
+        self.has_rates |= bool(rates)
+        self._rates = rates
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""
@@ -325,12 +364,11 @@ class Catalog:
         return self._failure_hooks.get(name, "") if name in self._operators else None
 
     def needs_ledger(self, names: Collection[str], code: str) -> bool:
-        """Return True if a run must be durable, because it has a flow, an SQL step or a step with `on_failure`."""
+        """Return True if a run must be durable, because it has a flow, an SQL step, `on_failure` or a `rate`."""
         if code:
             found = self.bundles[code].manifest if code in self.bundles else None
-            return found is not None and any(
-                name in found.flows or name in found.sql_steps or name in found.failure_hooks for name in names
-            )
+            kinds = (found.flows, found.sql_steps, found.failure_hooks, found.rates) if found else ()
+            return any(name in kind for kind in kinds for name in names)
         return not self._durable.isdisjoint(names)
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
@@ -393,6 +431,10 @@ class BundleCatalog:
         """Return the label that an operator needs, if any."""
         return self.manifest.labels.get(operator, "") if self.manifest else ""
 
+    def rate_of(self, operator: str) -> float:
+        """Return the most starts per second of an operator, or 0 if it has no limit."""
+        return self.manifest.rates.get(operator, 0.0) if self.manifest else 0.0
+
     def is_pooled(self, operator: str) -> bool:
         """Return True if an operator needs a process of a pool."""
         return self.manifest is not None and operator in self.manifest.pooled
@@ -438,12 +480,6 @@ class BundleCatalog:
             able = list(self.able(name, workers))
             rows.append({"operator": name, **about, "workers": able, **found.details.get(name, {})})
         return rows
-
-
-def worker_with(label: str) -> str:
-    """Describe the workers that `Catalog.with_label` returns."""
-    labels = label.split()
-    return f"a worker with the label{'s' * (len(labels) > 1)} {' and '.join(labels)}" if labels else "a worker"
 
 
 def meant(name: str, names: Collection[str], code: str = "") -> str:

@@ -14,6 +14,7 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.scheduler.runs import epochs
 from dida.scheduler.runs.catalog import Places
+from dida.scheduler.runs.reservations import UNRESERVED
 from dida.scheduler.runs.run_record import FOREVER, Carried, RunRecord
 from dida.scheduler.runs.runs import Runs
 
@@ -40,6 +41,8 @@ def start_run(
     """
     if runs.full:
         raise Unavailable(f"{runs.keep} runs are already running: try again later, or raise --keep-runs")
+    if workers and not (workers := runs.catalog.with_label(UNRESERVED, workers)):
+        raise Unavailable("every worker is reserved for its queues: give the run a queue, or start another worker")
     code = runs.catalog.current
     if code and not (workers := runs.catalog.of(code).modern(workers)):
         raise Unavailable("no worker can execute deployed code: upgrade the workers, or run dida deploy --clear")
@@ -105,7 +108,7 @@ def withdraw(runs: Runs, run: RunRecord) -> None:
 
 
 def eligible(runs: Runs, run: RunRecord, workers: Places) -> Places:
-    """Return the workers whose release understands the run's requests, and that have the label of its queue."""
+    """Return the workers whose release understands the run's requests, and that serve its queue and have its label."""
     workers = runs.catalog.with_label(run.label, workers)
     return runs.catalog.of(run.code).modern(workers) if run.parent or run.code else workers
 

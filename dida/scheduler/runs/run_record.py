@@ -14,6 +14,7 @@ from dida.protocols.wire.messages import FIRST, Epoch
 from dida.protocols.wire.records import Assignment, KnownValue, Step, steps
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
+from dida.scheduler.runs.reservations import UNRESERVED
 
 FOREVER = float("inf")
 REPORT_DELAY = 0.2
@@ -132,8 +133,8 @@ class RunRecord:
     parent: Parent | None = None
     code: str = ""
     """The deployment that it is pinned to."""
-    label: str = ""
-    """The label that its queue demands of a worker."""
+    label: str = UNRESERVED
+    """What its queue demands of a worker. A plain run has no queue, so no reserved worker takes it."""
     build: str | None = None
     """The build that it prefers, as the call of a flow."""
     stopped: bool = False

@@ -23,6 +23,7 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import Run
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.runs.catalog import BundleCatalog, Catalog
+from dida.scheduler.runs.reservations import UNRESERVED
 from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.waiting import WaitingRoom
 from dida.scheduler.server.workers import Workers
@@ -71,7 +72,7 @@ class Admission:
             return self._start(request)
         if request.durable and (self._may_await_operators(request) or self._has_operators(request)):
             return self._start(request)
-        if self._needs_no_reports(request) and self._has_worker and self._has_operators(request):
+        if self._needs_no_reports(request) and self._has_worker_for(request) and self._has_operators(request):
             return self._start(request)
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * PART))
 
@@ -115,6 +116,13 @@ class Admission:
     def _has_worker(self) -> bool:
         return bool(self._workers.reachable) and self._workers.ready
 
+    def _has_worker_for(self, request: Run) -> bool:
+        """Return the same, but count no reserved worker for a plain run."""
+        catalog = self._runs.catalog
+        if not self._has_worker or catalog.with_label(UNRESERVED, self._workers.reachable):
+            return self._has_worker
+        return bool(request.durable) or catalog.needs_ledger(request.operator, catalog.current)
+
     async def _start_later(self, request: Run, ends: float) -> Any:
         if request.id is not None:
             name = computed(request.id, request.input, request.operator, request.application)
@@ -124,6 +132,8 @@ class Admission:
                     raise Unavailable(text)
                 await self._for_reports.wait(name, ends - self._now())
         if not self._has_worker and self._known(request) is None:
+            await self._for_worker.wait("", ends - self._now())
+        while self._has_worker and not self._has_worker_for(request) and self._now() < ends:
             await self._for_worker.wait("", ends - self._now())
         if self._workers.reachable and self._known(request) is None and not self._has_operators(request):
             await self._ask_for_operators(request, ends)

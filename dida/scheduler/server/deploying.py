@@ -134,6 +134,8 @@ class Deploying:
                 deployments.verify(version)
                 left = await self._await_installation(version, request.deadline * 0.9)
                 checked = await self._check(version, min(deploy_timeout(self._import_timeout(version)) * 0.9, left))
+                if checked.manifest.rates:
+                    self._election.check_limit(f"the rate of {min(checked.manifest.rates)}")
                 if not deployments.rollout.history:
                     await self._let_standbys_notice()
             except BadRequest:
@@ -242,7 +244,7 @@ class Deploying:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
         merged: dict[str, Any] = {  # workers with other labels have imported other modules
             field: {name: value for each in manifests for name, value in getattr(each, field).items()}
-            for field in ("operators", "engines", "labels", "details", "failure_hooks", "aliases")
+            for field in ("operators", "engines", "labels", "details", "failure_hooks", "aliases", "rates")
         }
         for field in ("flows", "pooled", "sql_steps"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))

@@ -284,7 +284,7 @@ class ClientVerbs(NodeCommands, ABC):
         if request.having:
             able = catalog.having(request.having, self.workers.reachable)
             workers = [worker for worker in workers if worker.id in able]
-        shown = [it.shown(loads[it.id], catalog.labels.get(it.id, ()), catalog.build_of(it.id)) for it in workers]
+        shown = [it.shown(loads[it.id], catalog) for it in workers]
         if request.detail:
             added = Deferred.fromCoroutine(add_usage(shown, self.workers, self.runs))
             return added.addCallback(lambda _: ok(workers=shown, **more))

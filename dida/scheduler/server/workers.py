@@ -8,7 +8,7 @@ The module is a little long because the state of a link and what the scheduler m
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol, cast
 
 from attrs import frozen
@@ -24,6 +24,7 @@ from dida.protocols.wire.chains import HOP_TIMEOUT, ReportTo
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import ListOperators
@@ -122,8 +123,10 @@ class Worker(LinkListener):
         """Return True for a `dida worker` whose connection is gone. It is kept only to recover its steps."""
         return self.reached and self.link.client is None and is_transient(self.id)
 
-    def shown(self, load: Load, labels: Collection[str] = (), build: str = NO_BUILD) -> dict[str, object]:
+    def shown(self, load: Load, catalog: Catalog) -> dict[str, object]:
         """Return its entry in the reply to `workers`."""
+        labels, build = catalog.labels.get(self.id), catalog.build_of(self.id)
+        queues = sorted(catalog.reservations.queues.get(self.id, ()))
         return {
             "id": self.id,
             "active": load.active,
@@ -133,6 +136,7 @@ class Worker(LinkListener):
             "leaving": self.leaving,
             "executing": load.executing,
             **({"labels": labels} if labels else {}),
+            **({"queues": queues} if queues else {}),
             **({"build": build} if build else {}),
             **({"ephemeral": True} if self.ephemeral else {}),
         }
@@ -396,7 +400,9 @@ class Workers:
                     found.get("sql_steps", ()),
                     found.get("failure_hooks", {}),
                     found.get("aliases", {}),
+                    found.get("rates", {}),
                 )
+                self._catalog.on_reservation(worker.id, found.get("queues", ()))
                 self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))
                 self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
                 self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
@@ -408,6 +414,7 @@ class Workers:
         deployed = self._catalog.bundles.get(self._catalog.current)
         request = ListOperators(
             semantics=SEMANTICS,
+            format=LEDGER_FORMAT,
             code=self._catalog.current,
             since=self._catalog.deployed,
             has_databases=bool(deployed and deployed.manifest and deployed.manifest.has_databases),
@@ -455,6 +462,7 @@ class Workers:
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
         self._catalog.on_pool_group(worker.id)
+        self._catalog.on_reservation(worker.id, ())
         self._catalog.on_declaration(worker.id, None)
         self._catalog.on_build(worker.id, NO_BUILD)
         self._catalog.labels.pop(worker.id, None)

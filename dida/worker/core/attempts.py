@@ -124,7 +124,12 @@ class Attempts:
         seconds = self._backoff(failed) if failed.retry_after is None else self._requested(failed, failed.retry_after)
         error = bounded(str(failed), MAX_ERROR)
         self._worker.counts["retried"] += 1
-        if self.request.parent and self.request.upgraded and (failed.retry_after is not None or seconds > LONG_PAUSE):
+        parent = self.request.parent
+        if (
+            parent
+            and self.request.upgraded
+            and (failed.retry_after is not None or seconds > LONG_PAUSE or parent.paced)
+        ):
             failed.postponement = Postponement(
                 min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost, failed.continuation
             )
@@ -178,9 +183,9 @@ class Attempts:
                         return
                     unanswered = 0
             if self._budget.stopping:
-                raise StepFailed("was stopped while it waited for the rate of its queue")
+                raise StepFailed("was stopped while it waited for its rate limit")
             yield Pause(1.0)
-        raise StepFailed("was not retried: no scheduler was there to enforce the rate of its queue")
+        raise StepFailed("was not retried: no scheduler was there to enforce its rate limit")
 
     def _fence(self, least: float = 0.0) -> Work[History]:
         """Fence older executions, and return the step's calls as the journal has them."""

@@ -1,7 +1,5 @@
 """A commit is urgent exactly if a client, a flow or a free thread or process is waiting for it."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from dida.scheduler.ledger.effects import Acknowledge, Changed, Launch, Release, ResultStored
@@ -53,5 +51,5 @@ def test_a_start_in_a_rate_limited_queue_is_urgent_although_the_pool_is_busy():
         machine.urgency._would_wait_for_process = lambda job: True
         ledger.table.effects.append(Launch(POOLED, POOLED.child))
         for rate in (0, 10):
-            ledger.jobs.backlogs[POOLED.queue] = SimpleNamespace(settings=SimpleNamespace(rate=rate))
+            ledger.jobs.backlogs[POOLED.queue].set_rate(rate, 0.0)
             assert machine.urgency.is_urgent(ledger) == bool(rate)

@@ -200,3 +200,16 @@ def test_a_draining_worker_does_not_hold_up_a_change(leader):
     leader.live(30, a=image(1))
     del leader.workers["a"]  # the catalog keeps its declaration until it is gone
     assert leader.live(30, b=image(2)) == (2, 2)
+
+
+def test_a_declared_fair_queue_waits_until_every_scheduler_understands_it(leader):
+    fair = Declaration(queues=(ChangeQueue("set", "mail", concurrency=2, fair=True, per_key_rate=0.5),))
+    assert leader.live(31, a=fair) == (None, None)
+    assert "queue mail cannot be applied: fair needs a newer release" in leader.problems
+    leader.environment.scheduler_format = 6
+    leader.live(1, a=fair)
+    leader.fail_over()
+    assert leader.ledger.table[Queue]["mail"].limits == leader.ledger.table[Queue]["mail"].declared
+    assert leader.ledger.table[Queue]["mail"].limits[4:] == (True, 0.5)
+    leader.live(31, a=image(2))
+    assert leader.ledger.table[Queue]["mail"].limits[4:] == (False, 0.0)

@@ -4,10 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from dida.base.addresses import Address, NodeAddress
-from dida.errors import Unreachable
+from dida.errors import BadRequest, Unreachable
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.scheduler.core.effects import AskScheduler
-from dida.scheduler.core.election import CHECK_INTERVAL
+from dida.scheduler.core.election import CHECK_INTERVAL, NotLeading
+from dida.scheduler.ledger.rows import NO_LIMITS
 from dida.testing import local_client
 from dida.testing.ledger import LocalScheduler
 
@@ -98,7 +101,7 @@ def servers(monkeypatch):
 def upgrading(servers):
     """A cluster whose last old server has been down for a while."""
     servers.election.on_servers([SC2, SC3], removed=())
-    servers.running = {SC2: 5, SC3: 4}
+    servers.running = {SC2: LEDGER_FORMAT, SC3: 4}
     servers.look()
     del servers.running[SC3]
     servers.look()
@@ -108,10 +111,10 @@ def upgrading(servers):
 def test_a_stopped_server_holds_the_format_back_until_it_is_upgraded(upgrading):
     assert not upgrading.environment.supports(5)
     assert upgrading.status == (4, ["sc3"])
-    upgrading.running[SC3] = 5
+    upgrading.running[SC3] = LEDGER_FORMAT
     upgrading.look()
     assert upgrading.environment.supports(5)
-    assert upgrading.status == (5, [])
+    assert upgrading.status == (LEDGER_FORMAT, [])
 
 
 @pytest.mark.parametrize(
@@ -121,7 +124,7 @@ def test_a_new_leader_waits_for_a_server_that_it_has_never_heard(servers, row, i
     """Leaders before release 0.5 have recorded no format."""
     servers.record(**row)
     servers.election.on_servers([SC2, SC3], removed=())
-    servers.running = {SC2: 5}
+    servers.running = {SC2: LEDGER_FORMAT}
     servers.look()
     assert not servers.environment.supports(5)
     assert servers.environment.may_postpone == (in_use == 4)
@@ -133,14 +136,14 @@ def test_a_removed_server_holds_nothing_back(upgrading, still_named):
     upgrading.running |= still_named
     upgrading.election.on_servers([SC2], removed={"host3"})
     upgrading.look()
-    assert upgrading.status == (5, [])
+    assert upgrading.status == (LEDGER_FORMAT, [])
 
 
 @pytest.mark.parametrize("row", [{"format": 5}, {"format": 0, "upgraded": False, "may_postpone": False}])
 def test_a_stopped_server_takes_nothing_from_an_upgraded_or_a_new_ledger(servers, row):
     servers.record(**row)
     servers.election.on_servers([SC2, SC3], removed=())
-    servers.running = {SC2: 5}
+    servers.running = {SC2: LEDGER_FORMAT}
     servers.look()
     assert servers.environment.supports(5)
     assert servers.environment.upgraded and servers.environment.may_postpone
@@ -150,13 +153,13 @@ def test_a_standby_reports_the_format_and_believes_a_leader_that_has_raised_it(s
     """Its own answer from sc3 is out of date, and would lower the format after a takeover."""
     servers.stand_by()
     servers.election.on_servers([SC2, SC3], removed=())
-    servers.running = {SC2: 5, SC3: 4}
+    servers.running = {SC2: LEDGER_FORMAT, SC3: 4}
     servers.look()
     assert servers.status == (4, ["sc3"])
     del servers.running[SC3]
-    servers.record(format=5)
+    servers.record(format=LEDGER_FORMAT)
     servers.look()
-    assert servers.status == (5, [])
+    assert servers.status == (LEDGER_FORMAT, [])
 
 
 def test_outside_a_cluster_a_stopped_scheduler_is_forgotten(servers):
@@ -165,9 +168,30 @@ def test_outside_a_cluster_a_stopped_scheduler_is_forgotten(servers):
     assert servers.status == (4, ["sc3"])
     servers.running = {}
     servers.look()
-    assert servers.status == (5, [])
+    assert servers.status == (LEDGER_FORMAT, [])
 
 
 def test_the_status_names_the_workers_that_hold_the_format_back(servers):
     servers.environment.catalog.set_format("w2", 4)
     assert servers.status == (4, ["w2"])
+
+
+@pytest.mark.parametrize("limit", [{"fair": True}, {"per_key_rate": 2.0}])
+def test_a_new_limit_is_refused_until_every_scheduler_understands_it(servers, limit):
+    def set_queue(**limits):
+        next(servers.scheduler.machine.requests.change(ChangeQueue("set", "sync", **limits)))
+
+    servers.election.on_servers([SC2], removed=())
+    servers.look()
+    with pytest.raises(NotLeading, match="have said which release"):
+        set_queue(**limit)
+    servers.running[SC2] = 5
+    servers.look()
+    with pytest.raises(BadRequest, match="needs a newer release on every scheduler"):
+        set_queue(**limit)
+    assert "sync" not in servers.scheduler.ledger.jobs.backlogs
+    set_queue(fair=False, per_key_rate=0.0)
+    servers.running[SC2] = LEDGER_FORMAT
+    servers.look()
+    set_queue(**limit)
+    assert servers.scheduler.ledger.jobs.backlogs["sync"].settings.limits != NO_LIMITS

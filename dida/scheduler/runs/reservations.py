@@ -1,0 +1,54 @@
+"""Which workers serve a queue, when some are reserved for certain queues.
+
+A step's `label` lists what it needs of a worker, separated by spaces. A reservation is one more word of that list, so
+placement has no second filter: `@checkout` stands for the workers that serve that queue, and `@` alone for those that
+are not reserved. Users' labels cannot begin with that sign.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+UNRESERVED = "@"
+
+
+class Reservations:
+    """The queues of each reserved worker. Any other worker serves all queues."""
+
+    def __init__(self) -> None:
+        self.queues: dict[str, frozenset[str]] = {}
+        self._named: frozenset[str] = frozenset()
+
+    def set(self, worker: str, queues: Collection[str]) -> bool:
+        """Note a worker's queues, or with none that it is not reserved. Return True if that is a change."""
+        if frozenset(queues) == self.queues.get(worker, frozenset()):
+            return False
+        self.queues[worker] = frozenset(queues)
+        if not queues:
+            del self.queues[worker]
+        self._named = frozenset[str]().union(*self.queues.values())
+        return True
+
+    def label_for(self, queue: str) -> str:
+        """Return the word for the workers that serve a queue. It is empty while no worker is reserved."""
+        if not self.queues:
+            return ""
+        return UNRESERVED + queue if queue in self._named else UNRESERVED
+
+    def serves(self, worker: str, queue: str) -> bool:
+        """Return True if a worker takes the runs of a queue. Plain runs have the empty name."""
+        return worker not in self.queues or queue in self.queues[worker]
+
+
+def users_labels(label: str) -> str:
+    """Return a step's label without its reservation."""
+    return " ".join(each for each in label.split() if not each.startswith(UNRESERVED))
+
+
+def worker_with(label: str) -> str:
+    """Describe the workers that `Catalog.with_label` returns."""
+    labels = users_labels(label).split()
+    _, sign, rest = label.partition(UNRESERVED)
+    queue = rest.partition(" ")[0]
+    worker = f"a worker for queue {queue}" if queue else "an unreserved worker" if sign else "a worker"
+    return f"{worker} with the label{'s' * (len(labels) > 1)} {' and '.join(labels)}" if labels else worker

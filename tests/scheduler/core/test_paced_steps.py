@@ -1,0 +1,60 @@
+"""The rate of a key or an operator holds when a step does not execute as soon as it has left its queue."""
+
+import pytest
+
+from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.messages import FIRST
+from dida.scheduler.runs import reported
+from tests.support.leaders import LeadingScheduler
+
+
+def listing(leader, **more):
+    for worker in ("w1", "w2"):
+        leader.runs.catalog.on_list(worker, ["a", "b"], **more)
+
+
+@pytest.fixture
+def leader():
+    leader = LeadingScheduler()
+    listing(leader, rates={"a": 1.0})
+    return leader
+
+
+def test_a_worker_is_told_which_steps_have_a_rate(leader):
+    for operator in "ab":
+        leader.submit(operator)
+    parents = [each.request.parent for each in leader.asked(Execute)]
+    assert [(each.limited, each.paced) for each in parents] == [(True, True), (False, False)]
+
+
+def test_the_rate_counts_from_the_end_of_a_wait_for_a_thread(leader):
+    first, second = leader.submit("a"), leader.submit("a")
+    step = leader.reply(leader.asked(Execute)[0]).assignment
+    for is_queued in [True] * 12 + [False] * 3:
+        reported.on_holding(leader.runs, step.worker, first.child, 100.0, is_queued, leader.now())
+        leader.tick(0.21)
+    assert second.phase == "queued"
+    leader.tick(0.6)
+    assert second.phase == "running"
+
+
+def test_the_rate_counts_from_the_end_of_a_wait_for_a_process(leader):
+    leader.runs.catalog.on_pool("w1", 1, ["a", "b"])
+    leader.machine.election.environment.processes = lambda label: 2  # as when quick steps are committed in advance
+    del leader.workers.reachable["w2"]
+    leader.submit("b")
+    busy = leader.reply(leader.asked(Execute)[0])
+    _, second = leader.submit("a"), leader.submit("a")
+    leader.clock.advance(0.8)
+    leader.end(busy)
+    leader.tick(0.5)
+    assert (len(leader.asked(Execute)), second.phase) == (2, "queued")
+
+
+def test_a_step_that_has_waited_for_its_operator_asks_for_a_permit():
+    leader = LeadingScheduler()
+    leader.submit("late")
+    leader.runs.catalog.on_list("w1", ["late"], rates={"late": 1.0})
+    leader.tick()
+    (query,) = leader.asked(Execute)
+    assert (query.request.parent.limited, query.request.ask, query.request.epoch > FIRST) == (True, True, True)

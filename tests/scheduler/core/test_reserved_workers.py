@@ -1,0 +1,96 @@
+"""A worker that is reserved for some queues takes their runs, and nothing else."""
+
+import pytest
+
+from dida.errors import Unavailable
+from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.flows import Turn
+from dida.protocols.wire.runs import CallInfo, Cancel, Run
+from dida.scheduler.ledger.problems import problems_of
+from tests.support.leaders import LeadingScheduler
+
+
+@pytest.fixture
+def leader():
+    """Each worker has four threads and one process. `b` needs a process, and w2 is reserved for `checkout`."""
+    leader = LeadingScheduler()
+    leader.runs.catalog.on_reservation("w2", ["checkout"])
+    for worker in ("w1", "w2"):
+        leader.runs.catalog.on_pool(worker, 1, ["b"])
+    leader.ledger.answer(ChangeQueue("set", "checkout"))
+    return leader
+
+
+def workers_of(leader, kind=Execute):
+    return [each.worker for each in leader.asked(kind)]
+
+
+def test_an_urgent_run_starts_while_slow_ones_fill_the_other_workers(leader):
+    reports = [leader.submit("b") for _ in range(3)]
+    leader.submit("b", queue="checkout")
+    assert [job.phase for job in reports] == ["running", "queued", "queued"]
+    assert workers_of(leader) == ["w1", "w2"]
+    assert [each.request.parent.queue for each in leader.asked(Execute)] == ["default", "checkout"]
+
+
+def test_it_adds_room_to_its_own_queue_only(leader):
+    for queue in ("default", "checkout"):
+        for _ in range(10):
+            leader.submit("a", queue=queue)
+    backlogs = leader.ledger.jobs.backlogs
+    assert (len(backlogs["default"].running), len(backlogs["checkout"].running)) == (4, 8)
+    assert workers_of(leader)[:4] == ["w1"] * 4
+
+
+def test_other_workers_go_on_serving_its_queue(leader):
+    for _ in range(2):
+        leader.submit("b", queue="checkout")
+    assert sorted(workers_of(leader)) == ["w1", "w2"]
+
+
+def test_it_gets_no_flow_of_another_queue(leader):
+    for _ in range(4):
+        leader.submit("main")
+    assert {(each.worker, each.request.queue) for each in leader.asked(Turn)} == {("w1", "default")}
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_it_does_not_inherit_the_step_of_a_lost_worker(leader, durable):
+    for _ in range(3):
+        leader.start(leader.machine.submit(Run("in", ("a", "a"), durable=durable)))
+        leader.reply(leader.asked(Execute)[-1])
+    assert {step.worker for each in leader.asked(Execute) for step in each.request.chain} == {"w1"}
+    del leader.workers.reachable["w1"]
+    leader.workers.lost_at["w1"] = leader.now()
+    for _ in range(3):
+        leader.tick(1.1)
+    assert set(workers_of(leader)) == {"w1"}
+
+
+def test_a_plain_run_is_refused_while_every_worker_is_reserved(leader):
+    del leader.workers.reachable["w1"]
+    with pytest.raises(Unavailable, match="every worker is reserved"):
+        leader.machine.submit(Run("in", ("a",)))
+
+
+@pytest.mark.parametrize("operator", ["a", "b", "main"])
+def test_a_queue_that_no_worker_serves_is_reported_until_one_comes(leader, operator):
+    place = leader.workers.reachable.pop("w1")
+    assert problems_of(leader.ledger, ()) == []
+    job = leader.submit(operator)
+    (problem,) = problems_of(leader.ledger, ())
+    assert problem.startswith("no worker serves the queue default")
+    assert leader.machine.view_of(job).durable.waiting_for == "a worker that serves queue default"
+    leader.workers.reachable["w1"] = place
+    leader.tick()
+    assert (job.phase, problems_of(leader.ledger, ())) == ("running", [])
+
+
+def test_the_ending_of_a_task_is_recorded_while_every_worker_is_reserved(leader):
+    del leader.workers.reachable["w1"]
+    for worker in ("w1", "w2"):
+        leader.runs.catalog.set_format(worker, 6)
+    job = leader.submit("a", call=CallInfo(epilogue="b"))
+    leader.start(leader.machine.requests.change(Cancel(job.id)))
+    assert [(each.worker, each.request.call.ending) for each in leader.asked(Execute)] == [("w2", ("cancelled", ""))]
