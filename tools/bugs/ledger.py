@@ -19,13 +19,17 @@ from dida.scheduler.ledger.compensations import Compensations
 from dida.scheduler.ledger.effects import Acknowledge, Launch, Release
 from dida.scheduler.ledger.history import History
 from dida.scheduler.ledger.jobs import Jobs
+from dida.scheduler.ledger.key_rates import KeyRates
+from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.leadership import Leadership
 from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.lines import ArrivalLine, KeyTurns
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.retries import Retries
 from dida.scheduler.ledger.rotation import Rotation
 from dida.scheduler.ledger.rows import CANCELLED, COMPENSATING, Postponed, Schedule
 from dida.scheduler.ledger.schedules import Schedules
+from dida.scheduler.runs.reservations import Reservations
 from dida.storage.replication.executed import ReplyCache
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.transactions import BANK
@@ -98,15 +102,21 @@ def _cursor_begins_now(init: Any, schedules: Schedules, jobs: Jobs) -> None:
 
 
 def _newest_first(backlog: Backlog) -> None:
-    backlog._ready = sorted((priority, -number, ticket, job) for priority, number, ticket, job in backlog._ready)
+    for line in backlog._lines.values():
+        if isinstance(line, ArrivalLine):
+            line._entries = sorted((rank, -job.number, ticket, job) for rank, _, ticket, job in line)
+
+
+def _keeps_its_turn(remove: Any, turns: KeyTurns, job: Any, has_started: bool) -> None:
+    remove(turns, job, False)
 
 
 def _fewest_running_first(rotation: Rotation, backlogs: Any, room: int, now: float) -> Iterator[Any]:
     """The queue with the fewest running runs takes all that it can get, and a tie goes to the oldest queue."""
     for backlog in sorted(backlogs, key=lambda backlog: len(backlog.running)):
-        backlog.wake(rotation._labels)
-        while job := backlog.next_to_start(room, now, rotation._labels):
-            backlog.start(now, rotation._labels)
+        backlog.wake(room, now)
+        while job := backlog.next_to_start(room, now):
+            backlog.start(now)
             yield job
 
 
@@ -189,7 +199,11 @@ LEDGER_BUGS = tuple(
         ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
         ("queues do not take turns", ((Rotation, "take", _fewest_running_first),), TASKS),
-        ("a successor has a full bucket", _loaded(lambda backlog: setattr(backlog, "_last_start", 0.0)), BACKLOG),
+        ("a successor has a full bucket", _loaded(lambda backlog: backlog._starts.set("", 0.0)), BACKLOG),
+        ("keys do not take turns", around(KeyTurns, "remove", _keeps_its_turn), TASKS),
+        ("the rates of keys are ignored", ((KeyRates, "is_used_up", lambda *rest: False),), TASKS),
+        ("the rates of operators are ignored", ((LabelledSteps, "rate_of", lambda *rest: None),), TASKS),
+        ("reservations are ignored", ((Reservations, "serves", lambda *rest: True),), TASKS | {"reserved": "yes"}),
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Retries, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Retries, "retry", _from_the_start), FAILOVERS),

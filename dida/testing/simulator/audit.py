@@ -15,6 +15,7 @@ import msgspec
 from dida.base.versions import Version
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
+from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
 from dida.scheduler.ledger.leadership import Leader
 from dida.scheduler.ledger.rows import (
@@ -37,9 +38,10 @@ from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of
 from dida.testing.simulator.needs import ANY_THREAD, POOLED, place_for
 from dida.testing.simulator.operators import ATOMIC, INITIAL, Done
-from dida.testing.simulator.placements import check_labels
+from dida.testing.simulator.placements import check_labels, check_reservation
 from dida.testing.simulator.progress import Progress
 from dida.testing.simulator.runs import SimulatedRuns, Told
+from dida.testing.simulator.sharing import Sharing
 
 FRESH = "fresh"
 """The id of a retry that may repeat updates."""
@@ -70,6 +72,7 @@ class Audit:
         self.results: set[tuple[str, str]] = set()
         """The key and value of every result that was ever committed."""
         self._progress = Progress()
+        self._sharing = Sharing()
         self._queues: dict[str, Queue] = {}
         self._records: Writes = {}
         self._proposed: dict[str | None, tuple[LedgerCommit, float] | None] = {}
@@ -102,7 +105,14 @@ class Audit:
 
     def on_dispatch(self, worker: str, request: Execute) -> None:
         assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
-        check_labels(worker, request, self.jobs[request.parent.run].queue if request.parent else "")
+        queue = self.jobs[request.parent.run].queue if request.parent else ""
+        check_labels(worker, request, queue)
+        if self.world.plan.reserved:
+            check_reservation(worker, request.meta.run, queue)
+
+    def on_turn(self, worker: str, turn: Turn) -> None:
+        if self.world.plan.reserved:
+            check_reservation(worker, turn.run, turn.queue)
 
     def _on_commit(self, leader: Leader, request: LedgerCommit, proposed: float) -> None:
         assert leader.term >= self.leader.term, f"{leader.url} has committed after it was deposed"
@@ -122,6 +132,7 @@ class Audit:
         self.waits |= table[Postponed]
         self._queues |= table[Queue]
         self._progress.on_commit(leader.term, before, table[Job], self._queues)
+        self._sharing.on_commit(leader.term, proposed, before, table[Job], self._queues)
         self.results.update((row.id, row.value) for row in table[StoredResult].values())
         for job in table[Job].values():
             if job.id not in before and job.phase == DONE and job.operator in ATOMIC:
@@ -212,6 +223,9 @@ class Audit:
             assert all(job.ended and each.began >= job.ended for each in active), (
                 f"{job.id} exceeds the limit of its key"
             )
+        queue = self._queues.get(job.queue)
+        if queue is not None and (queue.fair or queue.per_key_rate):
+            return  # `Sharing` checks its order
         for other in others:
             if other.id not in before and other.start + 0.001 > job.began:
                 continue  # it arrived in the same batch, but after that start

@@ -198,6 +198,7 @@ class DurableRuns(SimulatedRuns):
         return super().program(request)
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
+        self.audit.on_turn(worker.name, turn)
         self.audit.atomic.answer(worker, turn, then)
 
     def receive(self, worker: Process, request: Execute) -> Reply:

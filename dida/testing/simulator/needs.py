@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dida.testing.simulator.operators import ANY_TASK, GPU_TASK, LIVE, POOL_TASK, PROGRAMS
+from dida.testing.simulator.operators import ANY_TASK, GPU_TASK, LIVE, POOL_TASK, PROGRAMS, RATED_TASK
 
 PROCESSES = 1
 THREADS = 3
 """Of each worker."""
-POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1], POOL_TASK)
+POOLED = (*list(PROGRAMS)[:1], *list(LIVE)[:1], POOL_TASK, RATED_TASK)
 """The operators whose steps wait at the scheduler for one of a worker's PROCESSES."""
 WORKER_LABELS = {"w1": ("gpu",), "w2": ("gpu", "eu"), "w3": ("eu",)}
 OPERATOR_LABELS = {GPU_TASK: "gpu"}
 QUEUE_LABELS = {"local": "eu"}
-TASKS = (POOL_TASK, GPU_TASK, ANY_TASK)
+OPERATOR_RATES = {RATED_TASK: 3.0}
+RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
+"""That queue exists only in a plan that reserves the worker."""
+TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 
 class Place(NamedTuple):
@@ -22,6 +25,8 @@ class Place(NamedTuple):
 
     labels: tuple[str, ...] = ()
     is_process: bool = False
+    has_rate: bool = False
+    is_reserved: bool = False
 
 
 ANY_THREAD = Place()
@@ -30,4 +35,4 @@ ANY_THREAD = Place()
 def place_for(operator: str, queue: str) -> Place:
     """Return the kind of place that an operator needs in a queue."""
     labels = filter(None, (OPERATOR_LABELS.get(operator), QUEUE_LABELS.get(queue)))
-    return Place(tuple(labels), operator in POOLED)
+    return Place(tuple(labels), operator in POOLED, operator in OPERATOR_RATES, queue == RESERVED_QUEUE)

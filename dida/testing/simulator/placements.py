@@ -6,7 +6,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
-from dida.testing.simulator.needs import POOLED, PROCESSES, WORKER_LABELS, place_for
+from dida.testing.simulator.needs import POOLED, PROCESSES, RESERVED_QUEUE, RESERVED_WORKER, WORKER_LABELS, place_for
 
 
 def check_labels(worker: str, request: Execute, queue: str) -> None:
@@ -14,6 +14,11 @@ def check_labels(worker: str, request: Execute, queue: str) -> None:
     step = request.chain[request.next - request.base]  # a worker may hand on only the end of a chain
     for label in place_for(step.operator, queue).labels:
         assert label in WORKER_LABELS[worker], f"{request.meta.run} is sent to {worker}, which lacks the label {label}"
+
+
+def check_reservation(worker: str, run: str, queue: str) -> None:
+    """Raise AssertionError if the reserved worker has got a step or a turn of another queue, or a plain run."""
+    assert worker != RESERVED_WORKER or queue == RESERVED_QUEUE, f"{run} is sent to {worker}, which is reserved"
 
 
 def check_pool(worker: str, request: Execute, runs: Runs) -> None:

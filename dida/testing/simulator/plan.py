@@ -118,6 +118,7 @@ class Plan:
     servers: bool = _option("whether the nodes of one group with majority and disks form a cluster: yes or no")
     outage: float = _fault("between outages of any node, even a needed one, with majority and disks")
     """Some of them last beyond the other faults, and the remaining nodes must then serve if they can."""
+    reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -224,6 +225,7 @@ class Plan:
             resize=NEVER,
             servers=False,
             outage=NEVER,
+            reserved=False,
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from dida.scheduler.ledger.rows import QUEUED, RUNNING, Job, Queue
-from dida.testing.simulator.needs import ANY_THREAD, THREADS, Place, place_for
+from dida.testing.simulator.needs import THREADS, Place, place_for
 
 MAX_PASSES = 3
 """The places that one queue may get while another waits for the same kind.
@@ -51,7 +51,9 @@ class Progress:
         }
         self._passes = {line: self._passes.get(line, Counter()) for line in waiting if line not in served}
         for (queue, place), passes in self._passes.items():
-            if place == ANY_THREAD:  # each queue has its own slots for these, so none takes them from another
+            if not (
+                place.labels or place.is_process
+            ):  # each queue has its own slots for these, so none takes them from another
                 continue
             for job in given:
                 if _place(job) == place:
@@ -83,6 +85,6 @@ def _is_due(job: Job) -> bool:
 
 def _has_slot(queue: Queue | None, running: int) -> bool:
     """Return True if no limit of a queue can hold its runs back, even while only one worker can be reached."""
-    if queue is not None and (queue.paused or queue.rate or queue.per_key or queue.concurrency):
+    if queue is not None and (queue.paused or queue.rate or queue.per_key or queue.per_key_rate or queue.concurrency):
         return False
     return running < THREADS

@@ -61,7 +61,7 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     if durable:
         plan = plan.with_ledger()
         if "durable" not in given and Random(f"{seed} tasks").random() < 0.5:
-            plan = evolve(plan, durable=8, tasks=50)
+            plan = evolve(plan, durable=8, tasks=50, reserved=Random(f"{seed} reserved").random() < 0.5)
     return plan.but(given)
 
 

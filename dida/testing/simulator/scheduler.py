@@ -28,10 +28,21 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.testing.simulator.flows import FLOWS
 from dida.testing.simulator.followers import Followers, Workers
-from dida.testing.simulator.needs import OPERATOR_LABELS, POOLED, PROCESSES, TASKS, THREADS, WORKER_LABELS
+from dida.testing.simulator.needs import (
+    OPERATOR_LABELS,
+    OPERATOR_RATES,
+    POOLED,
+    PROCESSES,
+    RESERVED_QUEUE,
+    RESERVED_WORKER,
+    TASKS,
+    THREADS,
+    WORKER_LABELS,
+)
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.operators import ATOMIC, LIVE, PROGRAMS, SQL_STEP, Done
 from dida.testing.simulator.placements import check_pool
+from dida.testing.simulator.plan import Plan
 from dida.testing.simulator.process import Later, Process
 
 RUN_DEADLINE = 60.0
@@ -51,6 +62,7 @@ class World(Workers, Protocol):
     cluster: Cluster
     clusters: Sequence[Cluster]
     rng: Random
+    plan: Plan
     workers: dict[str, Process]
     schedulers: dict[str, Scheduler]
     followers: Followers
@@ -89,10 +101,13 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            self.table.catalog.on_list(id, [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS], flows=FLOWS)
+            operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS]
+            self.table.catalog.on_list(id, operators, flows=FLOWS, rates=OPERATOR_RATES)
             self.table.catalog.on_labels(id, WORKER_LABELS[id], OPERATOR_LABELS)
             self.table.catalog.threads[id] = THREADS
             self.table.catalog.on_pool(id, PROCESSES, POOLED)
+        if self.world.plan.reserved:
+            self.table.catalog.on_reservation(RESERVED_WORKER, [RESERVED_QUEUE])
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
         context = Context(

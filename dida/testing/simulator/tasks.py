@@ -19,11 +19,14 @@ from dida.protocols.wire.settings import build
 from dida.scheduler.ledger.rows import CANCELLED, DONE, ENDED, Job, StoredResult
 from dida.testing.simulator.audit import Audit
 from dida.testing.simulator.live import Submit
-from dida.testing.simulator.needs import QUEUE_LABELS, TASKS
-from dida.testing.simulator.operators import FINISH, ONCE, REPORT, SLEEP
+from dida.testing.simulator.needs import QUEUE_LABELS, RESERVED_QUEUE, TASKS
+from dida.testing.simulator.operators import FINISH, ONCE, POOL_TASK, REPORT, SLEEP
 from dida.testing.simulator.runs import SimulatedRuns
 
-QUEUES = ("mail", "reports", "images", "billing", *QUEUE_LABELS)
+QUEUES = ("mail", "reports", "images", *QUEUE_LABELS)
+FAIR, METERED = "tenants", "metered"
+KEY_RATE = 3.0
+KEYS = ("big",) * 4 + ("small", "tiny", "")
 BURSTS = 2
 DURATIONS = (0.02, 0.12, 0.12, 0.3)
 """The seconds that an attempt takes before it reports its progress."""
@@ -44,22 +47,38 @@ class TaskClients:
         self._read: dict[str, str] = {}
         """The last result that each reader has got."""
         self._attempts = 0
+        self._queues = (*QUEUES, RESERVED_QUEUE) if world.plan.reserved else QUEUES
 
     def begin(self) -> None:
         """Create the queues, and send the tasks at random times."""
         rng, plan = self._rng, self._world.plan
         if not plan.tasks:
             return
-        for queue in QUEUES:
-            self._submit(ChangeQueue("set", queue, on=QUEUE_LABELS.get(queue)), lambda reply: None, 0.0)
+        for queue in self._queues:
+            self._set(ChangeQueue("set", queue, on=QUEUE_LABELS.get(queue)))
+        self._set(ChangeQueue("set", FAIR, concurrency=rng.choice((0, 1)), fair=True))
+        per_key, fair = rng.choice((0, 1, 2)), rng.random() < 0.5
+        self._set(ChangeQueue("set", METERED, per_key=per_key, fair=fair, per_key_rate=KEY_RATE))
         bursts = [rng.uniform(0, 0.7 * plan.faults) for _ in range(BURSTS)]
         for number in range(plan.tasks):
             self._send(f"job{number}", rng.choice(bursts))
 
+    def _set(self, queue: ChangeQueue, delay: float = 0.0) -> None:
+        def answered(reply: Ok) -> None:
+            if "etag" not in reply.object:  # as for a revocation
+                self._set(queue, 0.1)
+
+        self._submit(queue, answered, delay)
+
     def _send(self, task: str, delay: float) -> None:
         rng = self._rng
-        operator, queue = rng.choices(TASKS, (7, 2, 1))[0], rng.choice(QUEUES)
-        run = build(Run, input=task, operator=(operator,), id=task, durable=True, queue=queue, tags={TASK_ID: task})
+        operator, queue = rng.choices(TASKS, (6, 2, 1, 2))[0], rng.choice((*self._queues, FAIR, FAIR, METERED))
+        options: dict[str, Any] = {"queue": queue, "tags": {TASK_ID: task}}
+        if queue in (FAIR, METERED):
+            options["queue_key"] = rng.choice(KEYS)
+        if queue == FAIR:
+            operator, options["priority"] = POOL_TASK, rng.choice((0, 0, 0, 0, 1))
+        run = build(Run, input=task, operator=(operator,), id=task, durable=True, **options)
         self._submit(run, partial(self._on_sent, task), delay)
         if rng.random() < 0.2:
             self._revocations[task] = Revoke(tasks=(task,), terminate=rng.random() < 0.3)
