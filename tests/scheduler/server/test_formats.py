@@ -181,6 +181,7 @@ def test_a_new_limit_is_refused_until_every_scheduler_understands_it(servers, li
     def set_queue(**limits):
         next(servers.scheduler.machine.requests.change(ChangeQueue("set", "sync", **limits)))
 
+    servers.election.state._certain_until = float("inf")  # nothing is committed while the test skips time
     servers.election.on_servers([SC2], removed=())
     servers.look()
     with pytest.raises(NotLeading, match="have said which release"):
