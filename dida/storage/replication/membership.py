@@ -505,6 +505,8 @@ class Membership:
         found = self._left_to_commit(view)
         self._note_away(old, view)
         context.enter(view, base)
+        if old is None:
+            context.speeds.on_admitted(now)
         # A node that has promised a higher ballot enters the view but does not serve, so the view cannot become
         # complete. It keeps what it has prepared, because it has reported that to the other leader.
         follows_another = self.promised > (view.number, view.leader)

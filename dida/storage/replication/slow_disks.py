@@ -97,6 +97,10 @@ class SlowDisks:
         self._peers = {peer: seconds for peer, seconds in self._peers.items() if peer in members}
         self.slow_peers.intersection_update(members)
 
+    def on_admitted(self, now: float) -> None:
+        """End the probation of a node that has entered a view. Its first heartbeat would have it dropped again."""
+        self._set(False, now)
+
     def review_as_member(self, others: Collection[str], majority: int, now: float) -> None:
         """Decide whether it is slow. It is not unless `majority` of the `others`, who mean to stay, are far quicker."""
         times = sorted(self._peers[peer] for peer in others if peer in self._peers)

@@ -67,3 +67,14 @@ def test_a_disk_that_comes_and_goes_does_not_flap():
         disks.nodes[2].slowness = slowness
         disks.run(4.0)
     assert disks.nodes[0].replica.context.view.number - before == 3
+
+
+def test_a_member_that_is_admitted_before_the_end_of_its_probation_is_not_dropped_again():
+    disks = slowed(3, 2)
+    quick, _, slow = disks.nodes
+    slow.slowness = 0.0
+    disks.run(0.5)
+    speeds = slow.replica.context.speeds
+    speeds.worst = 0.0  # its last slow sync is so long ago that the members admit it
+    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: slow.replica.context.view is not None)
+    assert not speeds.is_slow, "its first heartbeat would have the leader drop it"
