@@ -24,6 +24,7 @@ from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
 from benchmarks.history import history, on_call
+from benchmarks.keys import keys
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
@@ -356,6 +357,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "transactions": transactions,
     "queues": ledger.queues,
     "backlog": ledger.backlog,
+    "keys": keys,
     "flows": ledger.flows,
     "one-node": ledger.one_node,
     "calls": calls,
