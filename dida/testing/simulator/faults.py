@@ -242,7 +242,7 @@ class Faults:
             return False
         self.happened["stops"] += 1
         self._then[node.name] = then
-        self.cluster.stop(node, SHORT_DRAIN if self.plan.resizes or self.plan.has_outages else DRAIN)
+        self.cluster.stop(node, SHORT_DRAIN if self.plan.resizes or self.plan.has_outages else self._drain)
         return True
 
     def _stays_without(self, node: Node) -> bool:
@@ -274,8 +274,12 @@ class Faults:
 
     def _halt_one(self, node: Node) -> None:
         if node.name in self._halting:
-            needs_both = self.plan.majority and len(self.cluster.nodes) == 2  # the other one may be back first
-            self.cluster.stop(node, SHORT_DRAIN if needs_both else DRAIN)
+            self.cluster.stop(node, self._drain)
+
+    @property
+    def _drain(self) -> float:
+        """In a majority of two, the member that stays cannot change the view alone, and so never takes over."""
+        return SHORT_DRAIN if self.plan.majority and len(self.cluster.nodes) == 2 else DRAIN
 
     def left(self, node: Node) -> None:
         """Start a node again that has shut down."""
