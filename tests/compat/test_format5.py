@@ -57,7 +57,7 @@ def test_the_ledger_keeps_declarations_builds_and_hooks(tmp_path):
     records, _ = node.state.store.page("", 1000, ledger=True)
     table = Table({key: text for key, [(_, text)] in records.items()})
     mail = table[Queue]["mail"]
-    assert mail.limits == mail.declared_limits == (3, 0.0, 0, "")
+    assert mail.limits == mail.declared == (3, 0.0, 0, "", False, 0.0)
     assert not mail.belongs_to_project
     assert list(table[DeclaredSchedule]) == ["yearly"]
     jobs = table[Job].values()
