@@ -15,6 +15,7 @@ from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
 from dida.protocols.wire.declarations import is_queue_name
+from dida.protocols.wire.defaults import LATEST
 
 TRANSPORT = "dida.celery:Transport"
 MAX_NAMED = 3
@@ -29,7 +30,7 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
     """
     tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
     found = [*_connection(app.conf), *_import_order(tasks, earlier_modules)]
-    found += [*_worker(app), *_queues(app), *_tasks(app, tasks), *_pool(app, tasks)]
+    found += [*_worker(app), *_queues(app), *_rate_limits(app, tasks), *_tasks(app, tasks), *_pool(app, tasks)]
     return [f"Celery: {text}" for text in found]
 
 
@@ -75,15 +76,20 @@ def _queues(app: Any) -> Iterator[str]:
             yield f"the queue {name!r} cannot be created: name it with up to 100 letters, digits and _.:-"
 
 
-def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
+def _rate_limits(app: Any, tasks: list[Any]) -> Iterator[str]:
     limited = [task for task in tasks if _has_rate_limit(task) and not app.conf.worker_disable_rate_limits]
-    for limit in dict.fromkeys(task.rate_limit for task in limited):
-        names = _named([task for task in limited if task.rate_limit == limit])
-        suggested = limit if "/" in str(limit) else f"{limit}/s"
+    if not limited:
+        return
+    if worker_of(app).defaults.celery_rate_limits_apply:
+        yield f"the rate_limit of {_named(limited)} holds for the whole cluster, and not for each worker"
+    else:
         yield (
-            f'the rate_limit of {names} is unsupported: use a queue with rate = "{suggested}"'
-            " under [queues.NAME] in dida.toml, which counts for the whole cluster"
+            f'the rate_limit of {_named(limited)} is ignored: set defaults = "{LATEST}" under [app] in dida.toml'
+            " to enforce it, for the whole cluster and not for each worker"
         )
+
+
+def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
     for option, holders in operator_options(tasks).items():
         yield (
             f"the option {option} of {_named(holders)} does not change where or how a Celery task runs:"

@@ -86,6 +86,8 @@ def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
     for option in sorted(Options.__annotations__.keys() - {"name"}):
         for task in tasks:
             value = inspect.getattr_static(task, option, None)
+            if option == "rate" and not isinstance(value, str):  # such as a task's own rate of interest
+                continue
             # An object, such as a database engine, is there for the task's own use.
             if type(value) in (str, bool, int, float, tuple, list, dict, type) and value:
                 found.setdefault(option, []).append(task)

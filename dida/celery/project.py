@@ -21,7 +21,7 @@ from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
 from dida.celery.outbox import configured_outbox
-from dida.celery.settings import is_built_in, is_solo, pool_defaults, queue_names
+from dida.celery.settings import is_built_in, is_solo, pool_defaults, queue_names, rate_limit_of
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
 from dida.protocols.wire.declarations import is_queue_name
@@ -102,7 +102,11 @@ class Project(Integration):
 
     def with_tasks(self, found: list[object]) -> list[object]:
         """Add the operators for the application's tasks, and its epilogue."""
-        return [*found, *map(definition_of_task, list(self.app.tasks.values())), epilogue_for(self.app)]
+        tasks = list(self.app.tasks.values())
+        if self.defaults.celery_rate_limits_apply:
+            for task in tasks:
+                definition_of_task(task).rate = rate_limit_of(task)
+        return [*found, *map(definition_of_task, tasks), epilogue_for(self.app)]
 
     def details(self, name: str) -> dict[str, Any]:
         """Return what listings add to an operator. The epilogue, which every application has, names the queues."""

@@ -1,15 +1,18 @@
-"""Reads the queues and the pool's defaults from a Celery application's configuration."""
+"""Reads the queues, the rate limits and the pool's defaults from a Celery application's configuration."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 from celery.app.routes import MapRoute, prepare
+from celery.utils.time import rate
 from kombu.common import Broadcast
 
 from dida.errors import UserError
 from dida.protocols.wire.deployments import PoolDefaults
+from dida.protocols.wire.settings import MAX_RATE
 
 
 def is_built_in(name: str) -> bool:
@@ -37,6 +40,20 @@ def queue_names(app: Any) -> list[str]:
     return sorted(
         {each if isinstance(each, str) else each.name for each in resolved if not isinstance(each, Broadcast)}
     )
+
+
+def rate_limit_of(task: Any) -> float:
+    """Return the starts per second that a task's `rate_limit` allows, or 0. Raises UserError.
+
+    Celery has copied `task_default_rate_limit` and the annotations to each task. That includes its built-in tasks,
+    which are exempt here: a limit for the whole cluster would hold up every chord.
+    """
+    if is_built_in(task.name) or task.app.conf.worker_disable_rate_limits:
+        return 0.0
+    with suppress(KeyError, TypeError, ValueError):
+        if (per_second := float(rate(task.rate_limit))) >= 0:
+            return min(per_second, MAX_RATE)
+    raise UserError(f'invalid rate_limit {task.rate_limit!r} of {task.name}: write it as "5/s", "100/m" or "1000/h"')
 
 
 def is_solo(app: Any) -> bool:

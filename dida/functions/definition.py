@@ -6,6 +6,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
 from functools import cached_property, wraps
@@ -14,7 +15,7 @@ from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
 from dida.base.adapters import ADAPTERS
 from dida.base.records import is_class_name, label_problem
-from dida.errors import InvalidValue, NonRetryable, UserError
+from dida.errors import BadRequest, InvalidValue, NonRetryable, UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
@@ -23,6 +24,7 @@ from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.signature import Input, Signature, encode_untyped
 from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.settings import MAX_RATE, parse_rate
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -52,6 +54,7 @@ class Options(TypedDict, total=False):
     backoff: float
     max_backoff: float
     on_failure: Callable[..., Any]
+    rate: float | str
     isolation: Literal["thread", "pool", "process"]
     pass_env: Sequence[str]
     on: str
@@ -79,6 +82,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
     :param on_failure: a function that is queued with a `Failure` when the step has failed for good. It makes the
         operator's runs durable.
+    :param rate: the most starts across the cluster, retries included: a number per second, or a text such as
+        ``"100/m"``. It makes the operator's runs durable.
     :param isolation: ``"pool"`` runs it in the main thread of a reusable process, which has no other step meanwhile.
         ``"process"`` runs each attempt in a new process, which gets the secrets in ``pass_env``.
     :param on: a label, such as ``"gpu"``. The step runs only on workers that were started with that ``--label``.
@@ -115,6 +120,20 @@ def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     return wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
 
 
+def _starts_per_second(rate: object, name: str) -> float:
+    """Return the value of the option `rate`. Raises TypeError."""
+    number = rate
+    if isinstance(rate, str):
+        with suppress(BadRequest):
+            number = parse_rate(rate, "rate")
+    if isinstance(number, bool) or not isinstance(number, int | float) or not 0 < number <= MAX_RATE:
+        raise TypeError(
+            f'rate of {name} must be a text such as "5/s" or "100/m", or a number per second,'
+            f" above 0 and up to {MAX_RATE:,}/s, not {rate!r}"
+        )
+    return float(number)
+
+
 class Definition:
     """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
 
@@ -125,6 +144,8 @@ class Definition:
     """True for an adapter's operator, which acts on `StepLink.ending` itself."""
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
+    rate: float = 0.0
+    """The most starts per second, or 0 for no limit."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
@@ -161,6 +182,8 @@ class Definition:
             if not (inspect.isfunction(hook) and is_class_name(hook.__name__)):
                 raise TypeError(f"on_failure of {self.name} must be a function with a name, not {hook!r}")
             self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
+        if (rate := self.options.pop("rate", None)) is not None:
+            self.rate = _starts_per_second(rate, self.name)
 
     @cached_property
     def path_end(self) -> str:
@@ -169,9 +192,9 @@ class Definition:
 
     @cached_property
     def may_run_ahead(self) -> bool:
-        """True if it is atomic, and can run in the process of the flow that calls it."""
+        """True if it is atomic, and can run in the process of the flow that calls it. Only the leader keeps a rate."""
         elsewhere = self.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
-        return self.atomic and not elsewhere
+        return self.atomic and not elsewhere and not self.rate
 
     @cached_property
     def signature(self) -> Signature:
@@ -236,6 +259,11 @@ def is_sql_step(target: Target | None) -> bool:
 def failure_hook_of(target: Target | None) -> str:
     """Return the name of an operator's `on_failure`, or an empty string if it has none."""
     return name_of(target.on_failure) if isinstance(target, Definition) and target.on_failure else ""
+
+
+def rate_of(target: Target | None) -> float:
+    """Return an operator's starts per second, or 0. A class has none, whatever its attribute `rate` may mean."""
+    return target.rate if isinstance(target, Definition) else 0.0
 
 
 def is_pooled(target: Target | None) -> bool:

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from dida.base.addresses import NodeAddress
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
-from dida.functions.definition import Definition, Target, file_of, is_sql_step, name_of
+from dida.functions.definition import Definition, Target, file_of, is_sql_step, name_of, rate_of
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.large import fetch, save
 from dida.functions.flows.replay import Replay
@@ -98,7 +98,16 @@ class LocalCatalog(Catalog):
             return False  # running it says what is wrong
 
     def needs_ledger(self, names: Collection[str], code: str) -> bool:
-        return any(self.is_flow(name) or self._is_sql_step(name) or self.failure_hook(name, code) for name in names)
+        return any(
+            self.is_flow(name) or self._is_sql_step(name) or self.failure_hook(name, code) or self.rate_of(name)
+            for name in names
+        )
+
+    def rate_of(self, operator: str) -> float:
+        try:
+            return rate_of(self.target(operator))
+        except DidaError:
+            return 0.0
 
     def failure_hook(self, name: str, code: str) -> str | None:
         try:

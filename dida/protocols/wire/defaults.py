@@ -25,6 +25,7 @@ class Settings(Protocol):
 class Defaults(Struct, frozen=True):
     """Each field is False for a project that names no release."""
 
+    celery_rate_limits_apply: bool = False
     django_tasks_have_no_time_limit: bool = False
     revocation_calls_no_errbacks: bool = False
     schedules_end_with_their_table: bool = False
@@ -36,6 +37,7 @@ LATEST = "0.6"
 RELEASES = {
     "0.5": Defaults(),
     "0.6": Defaults(
+        celery_rate_limits_apply=True,
         django_tasks_have_no_time_limit=True,
         revocation_calls_no_errbacks=True,
         schedules_end_with_their_table=True,
@@ -61,6 +63,8 @@ def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) ->
         changes.append("Django's tasks have no time limit unless you set one")
     if app.celery and not now.revocation_calls_no_errbacks:
         changes.append("a revoked or expired task calls no errbacks")
+    if app.celery and not now.celery_rate_limits_apply:
+        changes.append("a task's rate_limit is enforced")
     if has_schedules and not now.schedules_end_with_their_table:
         changes.append("a schedule ends when you remove its table")
     if drains_alone and not now.stop_honours_drain:

@@ -16,6 +16,8 @@ R = TypeVar("R", bound=msgspec.Struct)
 Duration = float | timedelta | str
 """Seconds, or a text such as `90s` or `1h30m`."""
 
+MAX_RATE = 1_000_000
+"""The highest rate, in starts per second."""
 _UNITS = {
     name: seconds
     for names, seconds in (

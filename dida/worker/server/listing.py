@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dida.interfaces import ENGINES
 from dida.protocols.wire.deployments import Manifest, label_hint
+from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.policy import engine_option, no_engine
 
@@ -37,6 +38,17 @@ class OperatorNames:
     sql_steps: Sequence[str] = ()
     failure_hooks: dict[str, str] = field(factory=dict)
     aliases: dict[str, str] = field(factory=dict)
+    rates: dict[str, float] = field(factory=dict)
+
+    def without_rated(self) -> OperatorNames:
+        """Return the list for a scheduler that would ignore the operators' rates."""
+        reason = f"its {NEEDS_UPGRADE.format('rate')}"
+        return evolve(
+            self,
+            operators={name: file for name, file in self.operators.items() if name not in self.rates},
+            unable=self.unable | dict.fromkeys(self.rates, reason),
+            rates={},
+        )
 
 
 def names_in_folder(
@@ -60,6 +72,7 @@ def names_in_folder(
         sql_steps=folder.sql_steps(able),
         failure_hooks=folder.failure_hooks(able),
         pooled=folder.pooled(able),
+        rates=folder.rates(able),
     )
 
 
@@ -79,6 +92,7 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
         failure_hooks=found.failure_hooks,
         pooled=found.pooled,
         aliases=found.aliases,
+        rates=found.rates,
     )
 
 

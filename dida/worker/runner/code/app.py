@@ -16,7 +16,7 @@ from typing import Any
 from dida.base.adapters import Adapter, declared_databases
 from dida.base.records import is_class_name
 from dida.errors import UserError
-from dida.functions.definition import Definition, Target, failure_hook_of, is_pooled, is_sql_step, registered
+from dida.functions.definition import Definition, Target, failure_hook_of, is_pooled, is_sql_step, rate_of, registered
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.functions.texts import raised
 from dida.protocols.wire.app import APP, App
@@ -355,6 +355,7 @@ class AppCode:
             pooled=pooled,
             sql_steps=tuple(name for name in self.files if is_sql_step(self._targets[name])),
             failure_hooks={name: hook for name in self.files if (hook := failure_hook_of(self._targets[name]))},
+            rates={name: rate for name in self.files if (rate := rate_of(self._targets[name]))},
             engines=engines,
             labels=labels,
             hints=self.hints,

@@ -26,7 +26,15 @@ from attrs import define, field
 
 from dida.base.records import is_class_name
 from dida.errors import DidaError, UserError
-from dida.functions.definition import Definition, Target, definition_in, failure_hook_of, is_pooled, is_sql_step
+from dida.functions.definition import (
+    Definition,
+    Target,
+    definition_in,
+    failure_hook_of,
+    is_pooled,
+    is_sql_step,
+    rate_of,
+)
 from dida.functions.middleware import MARKS
 from dida.functions.texts import raised
 from dida.protocols.wire.app import APP
@@ -289,17 +297,22 @@ class OperatorFolder:
 
     def failure_hooks(self, operators: Mapping[str, str]) -> dict[str, str]:
         """Return the `on_failure` of those operators that have one. It imports the files whose text names one."""
-        hooks = {}
-        for name, file in operators.items():
-            target = self._found[name][0] if name in self._found else None
-            if self._files[file].failure_hooks:
-                try:
-                    target = self.known(name) or self.find(name, rescan=False)
-                except LoadingError:
-                    continue  # running it says what is wrong
-            if hook := failure_hook_of(target):
-                hooks[name] = hook
-        return hooks
+        targets = {name: self._target(name, bool(self._files[file].failure_hooks)) for name, file in operators.items()}
+        return {name: hook for name, target in targets.items() if (hook := failure_hook_of(target))}
+
+    def rates(self, operators: Mapping[str, str]) -> dict[str, float]:
+        """Return the `rate` of those operators that have one. It imports the files whose text names one."""
+        targets = {name: self._target(name, self._files[file].has_rates) for name, file in operators.items()}
+        return {name: rate for name, target in targets.items() if (rate := rate_of(target))}
+
+    def _target(self, name: str, must_be_current: bool) -> Target | None:
+        """Return an operator as it was last imported, if it ever was, or import it if it must be current."""
+        if not must_be_current:
+            return self._found[name][0] if name in self._found else None
+        try:
+            return self.known(name) or self.find(name, rescan=False)
+        except LoadingError:
+            return None  # running it says what is wrong
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""

@@ -208,8 +208,16 @@ class Outline:
     @cached_property
     def failure_hooks(self) -> set[str]:
         """The source text of each `on_failure` that the decorators of its operators have."""
+        return self._given_as("on_failure")
+
+    @cached_property
+    def has_rates(self) -> bool:
+        """True if a decorator of one of its operators has a `rate`."""
+        return bool(self._given_as("rate"))
+
+    def _given_as(self, option: str) -> set[str]:
         calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
-        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == "on_failure"}
+        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == option}
 
     @cached_property
     def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:

@@ -158,6 +158,7 @@ def _inspect(
         flows=tuple(folder.flows(operators)),
         sql_steps=folder.sql_steps(operators),
         failure_hooks=folder.failure_hooks(mine),
+        rates=folder.rates(mine),
         pooled=folder.pooled(operators),
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},

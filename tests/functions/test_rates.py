@@ -1,0 +1,55 @@
+"""The option `rate` of `@dida.operator`."""
+
+import pytest
+
+import dida
+from dida.functions.definition import definition_of, may_run_ahead
+from dida.testing.ledger import LocalCatalog
+from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.server.listing import names_in_folder
+
+OPERATORS = """
+import dida
+
+LIMIT = 2 * 3
+
+@dida.operator(rate=LIMIT)
+def limited() -> None: ...
+
+@dida.operator
+def free() -> None: ...
+
+class Interest:
+    rate = 0.05
+    def configure_storage(self, storage): ...
+    def process_record(self, meta, input, previous): ...
+"""
+
+
+def operator(**options):
+    return dida.operator(lambda: None, name="call", **options)
+
+
+@pytest.mark.parametrize(("rate", "expected"), [("5/s", 5), ("30/m", 0.5), (2, 2), (0.1, 0.1), (None, 0)])
+def test_a_rate_is_a_text_or_a_number_per_second(rate, expected):
+    assert definition_of(operator(rate=rate)).rate == expected
+
+
+@pytest.mark.parametrize("rate", ["fast", "", "0/s", 0, -1, True, float("nan"), float("inf"), [5]], ids=repr)
+def test_any_other_rate_is_refused(rate):
+    with pytest.raises(TypeError, match=r'rate of call must be a text such as "5/s"'):
+        operator(rate=rate)
+
+
+def test_an_atomic_step_with_a_rate_does_not_run_ahead():
+    assert may_run_ahead(operator(atomic=True))
+    assert not may_run_ahead(operator(atomic=True, rate=1))
+
+
+def test_a_folder_lists_its_rates_before_the_first_run_and_a_class_has_none(tmp_path):
+    (tmp_path / "rated.py").write_text(OPERATORS)
+    folder = OperatorFolder(str(tmp_path))
+    assert names_in_folder(folder, (), detail=False).rates == {"limited": 6}
+    catalog = LocalCatalog(str(tmp_path))
+    assert [catalog.rate_of(name) for name in ("limited", "Interest", "unknown")] == [6, 0, 0]
+    assert catalog.needs_ledger(["limited"], "")
