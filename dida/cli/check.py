@@ -86,6 +86,8 @@ def _check_project(file: Path) -> None:
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:
                 warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
+    for doubt in declared.doubts_about_queues(found.queues):
+        warn(f"note: {doubt}")
     if project.app:
         _suggest_settings(project, project.app, found, file)
     say(f"{file}: ok")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import chdir, suppress
 from importlib import import_module
 from ipaddress import ip_address
@@ -20,7 +20,7 @@ from dida.machine.project.files import FOLDER, StateFolder
 from dida.protocols import tls
 from dida.protocols.wire.servers import MAX_SERVERS
 from dida.services.security import TLS
-from dida.supervisor.node_options import ROLES, node_options
+from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
 CONTRADICTIONS = ("give all of", "give only one of", "must be at least twice", "by --replication-factor")
 """How nodes word a refusal of options that contradict each other, wherever the system runs."""
@@ -31,10 +31,16 @@ def check_nodes(project: Project, file: Path) -> None:
 
     Any other refusal is a warning, because a flag such as `--tls`, or another machine, may supply what is missing.
     """
+    _check_tables(project, file, ROLES)
+    for name, alone in reserved_projects(project, str(file)).items():
+        _check_tables(alone, file, {f"workers.{name}": "worker"})
+
+
+def _check_tables(project: Project, file: Path, roles: Mapping[str, str]) -> None:
     options = [node_option(each) for each in node_options(project, str(file), standby=project.cluster is not None)]
     is_member = StateFolder.of_project(file.parent).membership.is_dir()  # it inherits further options from its cluster
     in_cluster = project.cluster is not None or is_member
-    for table, role in ROLES.items():
+    for table, role in roles.items():
         own = [word for its_role, word in options if its_role == role]
         if own:
             words = [*_managed_options(role, project, file.absolute(), in_cluster), *own]

@@ -119,17 +119,23 @@ def top(url: str | None) -> None:
 @asks
 def workers(url: str | None, form: str) -> None:
     """List workers with their active steps, slots and memory (verb: workers)."""
+    from dida.protocols.wire.durable import NO_QUEUE
+
     with system(url) as d:
         found = d.workers()
+        reserved = {name for each in found for name in each.get("queues", ())}
+        for name in sorted(reserved and reserved - {queue.name for queue in d.queues()}):
+            warn(f"warning: a worker is reserved for {name}, but {NO_QUEUE.format(name)}")
     rows = [["worker", "active", "ever", "url", "state", "processes", "threads", "memory"]]
     for each in found:
         state = "leaving" if each["leaving"] else "ready" if each["reachable"] else "silent"
         slots = ["{used} used, {free} free".format(**it) if it else "-" for it in (each.processes, each.threads)]
         memory = f"{each.memory / 2**20:.0f} MiB" if each.memory else "-"
         rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state, *slots, memory])
-    if any("labels" in each for each in found):
-        labels = ["labels", *(" ".join(each.get("labels", ())) for each in found)]
-        rows = [[*row, cell] for row, cell in zip(rows, labels, strict=True)]
+    for member in ("queues", "labels"):
+        if any(member in each for each in found):
+            cells = [member, *(" ".join(each.get(member, ())) for each in found)]
+            rows = [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
     if any("build" in each for each in found):
         builds = ["build", *(each.get("build", "") for each in found)]
         rows = [[*row, cell] for row, cell in zip(rows, builds, strict=True)]

@@ -43,9 +43,15 @@ def _queue_rows(queues: Sequence[QueueInfo]) -> list[list[str]]:
         late = each.get("late", each.oldest_wait)
         row = [each.name, state, *map(str, counts)]
         rows.append([*row, *(str(limit or "-") for limit in limits), f"{late:.0f} s"])
-    if any(each.on for each in queues):
-        for row, label in zip(rows, ["on", *(each.on for each in queues)], strict=True):
-            row.append(label or "-")
+    rare = {
+        "per-key rate": [_rate(each.per_key_rate) if each.per_key_rate else "" for each in queues],
+        "fair": ["yes" if each.fair else "" for each in queues],
+        "on": [each.on or "" for each in queues],
+    }
+    for title, cells in rare.items():
+        if any(cells):
+            for row, cell in zip(rows, [title, *cells], strict=True):
+                row.append(cell or "-")
     return rows
 
 
@@ -91,6 +97,8 @@ def queue() -> None:
 @click.option("--concurrency", type=int, help="maximum concurrent runs")
 @click.option("--rate", help="maximum starts, retries included: 5/s, 100/m, 1000/h")
 @click.option("--per-key", type=int, help="maximum concurrent runs with the same --queue-key")
+@click.option("--per-key-rate", help="maximum starts with the same --queue-key, such as 10/m")
+@click.option("--fair/--no-fair", default=None, help="let the keys take turns, within a priority")
 @click.option("--on", metavar="LABEL", help="run only on workers with this label; '' removes it")
 @asks
 def set_queue(name: str, url: str | None, form: str, **limits: Any) -> None:

@@ -43,6 +43,10 @@ worker-nodes = 1
 #
 # [queues.mail]
 # rate = "5/s"
+# fair = true  # queue keys, such as tenants, take turns
+#
+# [workers.mail]  # one more worker, for these queues only
+# queues = ["mail"]
 #
 # [schedules.morning]
 # cron = "0 8 * * *"

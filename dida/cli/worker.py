@@ -18,6 +18,14 @@ PORT = click.IntRange(1, 65_535)
 
 @click.command()
 @click.option("--label", "labels", multiple=True, help="label of this worker, such as gpu; repeatable")
+@click.option(
+    "--queues",
+    "-Q",
+    multiple=True,
+    metavar="NAMES",
+    envvar="DIDA_QUEUES",
+    help="take only the runs of these queues, such as checkout,mail  [env: DIDA_QUEUES]",
+)
 @click.option("--processes", type=COUNT, help="size of the pool (default: worker_concurrency, or the CPU quota)")
 @click.option("--threads", type=COUNT, help="threads for synchronous operators (default 32)")
 @click.option(
@@ -30,6 +38,7 @@ PORT = click.IntRange(1, 65_535)
 @click.option("--probe-port", type=PORT, help="port of /healthz and /readyz (default: the first free one from 8081)")
 def worker(
     labels: tuple[str, ...],
+    queues: tuple[str, ...],
     processes: int | None,
     threads: int | None,
     log_format: str | None,
@@ -50,11 +59,16 @@ def worker(
     from dida.protocols.security.client import TOKEN, require_tls
     from dida.protocols.security.variables import secret_from
     from dida.protocols.wire.cluster import parse_host_name
+    from dida.protocols.wire.reservation import parse_queues
 
     require_tls()
     for label in filter(None, labels):
         if problem := label_problem(label):
             raise UserError(f"--label: {problem}")
+    try:
+        reserved = [name for text in queues if text for name in parse_queues(text.rstrip(","))]
+    except UserError as problem:
+        raise UserError(f"--queues: {problem}") from None
     if not os.environ.get("DIDA_URL"):
         raise UserError("DIDA_URL is not set: name the servers, as in DIDA_URL=a,b,c")
     if not (token := secret_from(TOKEN).strip()):
@@ -67,6 +81,7 @@ def worker(
 
     flags = {
         "label": list(filter(None, labels)) if labels else None,
+        "queues": reserved if queues else None,
         "processes": processes,
         "threads": threads,
         "log-format": log_format,

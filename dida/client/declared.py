@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,11 +13,13 @@ import msgspec
 from dida.errors import BadRequest, UserError
 from dida.functions.encoding import encode
 from dida.machine.project.config import CONFIG, Project, known_settings
+from dida.machine.project.reserved import reserved_queues
 from dida.protocols.wire import calendar
 from dida.protocols.wire.declarations import MAX_DECLARATION, Declaration
 from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.options import ScheduleOptions, sent, to_members
+from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
@@ -25,7 +27,8 @@ if TYPE_CHECKING:
 
 DEPLOYED = " (deployed)"
 """Follows the file in `declared_by` if `dida deploy` has applied it."""
-QUEUE = ("concurrency", "rate", "per-key", "on")
+QUEUE = ("concurrency", "rate", "per-key", "per-key-rate", "fair", "on")
+NO_LIMITS = {"concurrency": 0, "rate": 0, "per_key": 0, "per_key_rate": 0, "fair": False, "on": ""}
 SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up")
 SCHEDULE_OPTIONS = tuple(name.replace("_", "-") for name in sent(ScheduleOptions))
 
@@ -40,10 +43,13 @@ class Declared:
         self._path = str(config.parent.resolve() / config.name) if config else ""
         self._declarer = f"{socket.gethostname()}:{self._path}" if config else ""
         self._ends_schedules = config is not None and defaults_of(project.app).schedules_end_with_their_table
-        self.queues = _tables("queues", project.queues, QUEUE, concurrency=0, rate=0, per_key=0, on="")
+        self.queues = _tables("queues", project.queues, QUEUE, **NO_LIMITS)
+        self._reserved = reserved_queues(project, CONFIG)
         self.schedules = _tables("schedules", project.schedules, SCHEDULE + SCHEDULE_OPTIONS, input="")
         self._has_framework = bool(project.app and project.app.celery)
-        self.is_empty = not (self.queues or self.schedules or self._has_framework or self._ends_schedules)
+        self._has_django = bool(project.app and project.app.django)
+        has_tables = bool(self.queues or self.schedules or self._reserved)
+        self.is_empty = not (has_tables or self._has_framework or self._ends_schedules)
         self.warnings: list[str] = []
         """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
         for name, settings in self.queues.items():
@@ -71,15 +77,25 @@ class Declared:
         return declaration
 
     def check(self, client: Client) -> None:
-        """Do `_check_queues` before a deployment, unless the new code may name further queues."""
-        if not self._has_framework:
+        """Raise UserError before a deployment if they could not be applied after it."""
+        self._check_limits(client)
+        if not self._has_framework:  # otherwise the new code may name further queues
             self._check_queues(client)
+
+    def _check_limits(self, client: Client) -> None:
+        """Raise UserError if the scheduler is too old for a queue's limits."""
+        from dida.client.lowlevel import check_queue_limits  # `dida check` needs no client
+
+        for name, settings in self.queues.items():
+            with _located("queues", name):
+                check_queue_limits(client, build(ChangeQueue, action="set", name=name, **settings))
 
     def _check_queues(self, client: Client) -> None:
         """Raise UserError if a schedule names a queue that is neither declared nor in the system."""
         for name, settings in self.schedules.items():
             queue = settings.get("queue")
-            if queue and queue not in self.queues and all(each.name != queue for each in client.queues()):
+            is_declared = queue in self.queues or queue in self._reserved
+            if queue and not is_declared and all(each.name != queue for each in client.queues()):
                 raise UserError(f"{CONFIG} [schedules.{name}]: there is no queue {queue}: add [queues.{queue}]")
 
     @property
@@ -91,11 +107,15 @@ class Declared:
         """Return the system's schedules that are not declared, except those that are known to be made by hand."""
         return [each.name for each in client.schedules() if not each.manual and each.name not in self.schedules]
 
-    def _create_framework_queues(self, client: Client) -> list[str]:
-        """Create the missing queues that only the settings of the workers' code name, and return a line for each."""
-        if not self._has_framework:
+    def _framework_queues(self, client: Client) -> set[str]:
+        """Return the queues that the settings of the workers' code name."""
+        operators = client.operators() if self._has_framework else []
+        return {name for operator in operators for name in operator.queues or ()}
+
+    def _create_named_queues(self, client: Client) -> list[str]:
+        """Create the missing queues that only a framework or a reserved worker names, and return a line for each."""
+        if not (named := self._framework_queues(client) | self._reserved.keys()):
             return []
-        named = {name for operator in client.operators() for name in operator.queues or ()}
         missing = sorted(named - self.queues.keys() - {each.name for each in client.queues() if not each.undeclared})
         for name in missing:
             client.set_queue(name)
@@ -103,7 +123,8 @@ class Declared:
 
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
         """Create or update them all, delete the file's former schedules, and return a line for each."""
-        created = self._create_framework_queues(client)
+        self._check_limits(client)
+        created = self._create_named_queues(client)
         self._check_queues(client)
         declarer = self._declarer + DEPLOYED if is_deployment and self._declarer else self._declarer
         for name, settings in self.queues.items():
@@ -132,6 +153,18 @@ class Declared:
             if is_own and schedule.name not in self.schedules:
                 dropped.append(schedule.name)
         return dropped
+
+    def doubts_about_queues(self, named: Collection[str]) -> list[str]:
+        """Return a line for each queue of a reserved worker that has no table, and is not `named` by the code."""
+        known = {*self.queues, *named, *(each["queue"] for each in self.schedules.values() if each.get("queue"))}
+        doubts = ((table, doubt_about(name, known)) for name, table in self._reserved.items())
+        return [f"{CONFIG} {table}: {doubt}" for table, doubt in doubts if doubt]
+
+    def doubts_in_system(self, client: Client) -> list[str]:
+        """Return the same for the code that the workers run."""
+        if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
+            return []
+        return self.doubts_about_queues(self._framework_queues(client))
 
     def warnings_about_others(self, client: Client) -> list[str]:
         """Name the schedules that this file lacks, and that `dida up` has applied at another host or path."""

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
 from dida.client.conversation import Operator
+from dida.client.sharing import check_limits_known
 from dida.client.sync import Client
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import Run
 
@@ -26,6 +28,11 @@ def ask_leader(client: Client, request: Request) -> Mapping[str, Any]:
 def leader_reply(client: Client, request: Request) -> Ok:
     """Do the same, and return the whole reply."""
     return client._drive(client._talk.ask_leader(request))
+
+
+def check_queue_limits(client: Client, change: ChangeQueue) -> None:
+    """Raise BadRequest if the scheduler would ignore a limit that the request sets."""
+    client._drive(check_limits_known(client._talk, change))
 
 
 def bypass_stand_in(client: Client) -> None:

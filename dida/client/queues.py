@@ -9,6 +9,7 @@ from typing import Any, Literal, Unpack
 from dida.client.conversation import Call, Conversation, Operator, check_options_known
 from dida.client.driver import driven
 from dida.client.results import QueueInfo, ScheduleInfo
+from dida.client.sharing import check_limits_known
 from dida.errors import BadRequest
 from dida.functions.encoding import encode
 from dida.protocols.wire.durable import LABEL_IGNORED, ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
@@ -47,17 +48,21 @@ class QueuesAndSchedules:
         concurrency: int | None = None,
         rate: float | str | None = None,
         per_key: int | None = None,
+        per_key_rate: float | str | None = None,
+        fair: bool | None = None,
         on: str | None = None,
         declared: bool = False,
     ) -> Call[QueueInfo]:
         """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`.
 
+        `per_key_rate` is a rate for each `queue_key`. With `fair`, the keys take turns within a priority.
         With `on`, only workers with that label execute its runs; an empty text removes the label.
         `declared` marks it as part of `dida.toml`, so that no `dida worker` changes it.
         """
-        reply = yield from self._change(
-            ChangeQueue, "set", name, concurrency=concurrency, rate=rate, per_key=per_key, on=on, declared=declared
-        )
+        limits = {"concurrency": concurrency, "rate": rate, "per_key": per_key, "per_key_rate": per_key_rate}
+        change = build(ChangeQueue, action="set", name=name, **limits, fair=fair, on=on, declared=declared)
+        yield from check_limits_known(self._talk, change)
+        reply = yield from self._talk.ask_leader(change)
         if on and "on" not in reply.object:
             raise BadRequest(LABEL_IGNORED)
         return QueueInfo(reply.object)

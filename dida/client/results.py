@@ -107,6 +107,10 @@ class QueueInfo(_Members):
     concurrency: int | None
     rate: float | None
     per_key: int | None
+    per_key_rate: float | None
+    """The most starts per second with the same key."""
+    fair: bool | None
+    """True if its keys take turns."""
     on: str | None
     """The label of the workers that execute its runs."""
     paused: bool
@@ -190,6 +194,8 @@ class WorkerInfo(_Members):
     """The same for its pool."""
     memory: int | None
     """In bytes, with all its child processes."""
+    queues: list[str] | None
+    """The queues that it is reserved for. Any other worker serves all of them."""
 
 
 class OperatorInfo(_Members):

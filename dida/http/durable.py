@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 
 from dida.client import calls
 from dida.client.conversation import Call, check_options_known
+from dida.client.sharing import check_limits_known
 from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
 from dida.http import conditions
@@ -45,11 +46,13 @@ def in_body(name: str, option: Option) -> Option:
 
 
 class QueueSettings(Struct, forbid_unknown_fields=True):
-    """Limits that are left out stay as they are; 0 removes one. `rate` is per second, or a text like `100/m`."""
+    """Limits that are left out stay as they are; 0 removes one. A rate is per second, or a text like `100/m`."""
 
     concurrency: Limit | None = None
     rate: Annotated[float, Meta(ge=0)] | str | None = None
     per_key: Limit | None = None
+    per_key_rate: Annotated[float, Meta(ge=0)] | str | None = None
+    fair: Annotated[bool, Meta(description="whether its keys take turns, within a priority")] | None = None
     on: Annotated[str, Meta(description="the label of its workers; empty for any worker")] | None = None
 
 
@@ -123,8 +126,11 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
     if wanted or unwanted:
         kind, strong = CONDITIONAL[kind], [tag.removeprefix("W/") for tag in unwanted or ()]
         members |= {"if_match": wanted, "if_none_match": strong, "id": key_of(request)}
+    change = build(kind, action=action, name=name, **members)
     try:
-        reply = yield from request.talk.ask_leader(build(kind, action=action, name=name, **members))
+        if isinstance(change, ChangeQueue):
+            yield from check_limits_known(request.talk, change)
+        reply = yield from request.talk.ask_leader(change)
     except Forbidden:
         return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
     except UnknownVerb:

@@ -18,6 +18,7 @@ from dida.machine.project.config import Project, app_config, load, resolved
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import MAX_INSTALL_TIMEOUT
+from dida.protocols.wire.reservation import parse_queues
 from dida.services import engines
 from dida.services.memory import MIB, cores, half_of_memory, memory_size
 from dida.services.node import (
@@ -164,6 +165,7 @@ class Options(NodeOptions):
         self.schedulers: list[Address] = []
         self.engines: dict[str, str] = {}
         self.labels: list[str] = []
+        self.queues: list[str] = []
         self.modules: list[str] = []
         self.roots: list[str] = []
         self.app: AppOrigin | None = None
@@ -189,6 +191,13 @@ class Options(NodeOptions):
         if problem := label_problem(text):
             raise usage.UsageError(f"--label: {problem}")
         self.labels.append(text)
+
+    def opt_queues(self, text: str) -> None:
+        """reserve the worker for the durable runs of these queues; repeatable, or with commas"""
+        try:
+            self.queues += parse_queues(text)
+        except UserError as problem:
+            raise usage.UsageError(f"--queues: {problem}") from None
 
     def opt_engine(self, text: str) -> None:
         """engine for operators that name it, as dask=tcp://HOST:8786; repeatable (also DIDA_ENGINES, with commas)"""
@@ -222,7 +231,7 @@ class Options(NodeOptions):
         """Return a name that the workers of one `dida up` have in common, unless this pool has a size of its own."""
         if self["stands-in-for"]:
             return str(self["stands-in-for"])
-        if self["processes"] or self["workers-per-machine"] == 1:
+        if self["processes"] or self.queues or self["workers-per-machine"] == 1:
             return ""
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
 
@@ -278,6 +287,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         app=options.app,
         pool_group=options.pool_group(),
         build=build,
+        queues=options.queues,
         declaration=options.declaration if options.foreground else None,
     )
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

@@ -39,6 +39,8 @@ def _apply(declared: Declared, state: SystemState, reporter: Reporter) -> None:
             reporter.say(line)
         for warning in declared.warnings_about_others(client):
             reporter.warn(warning)
+        for doubt in declared.doubts_in_system(client):
+            reporter.warn(f"note: {doubt}")
         if warning := missing_operators_warning(client, declared.operators):
             reporter.warn(warning)
 

@@ -33,6 +33,7 @@ SHORTEST, LONGEST = 20.0, 3650 * 86_400.0
 """The limits of `certificate-lifetime`, in seconds."""
 PER_MACHINE = {"label", "listen", "host", "files", "operators", "modules", "path", "setup", "django", "env-file"} | {
     "celery",
+    "queues",
     "public-name",
     "public-certificate",
     "public-key",
@@ -188,5 +189,5 @@ def found(machine: MachineFolder, name: str, settings: ClusterSettings, project:
     assert project.data is not None
     cluster = str(project.storage.get("cluster", "dida"))
     prepare_founding(Path(project.data), cluster, lambda text: reporter.say(f"data     {text}"))
-    registrar.found(machine, name, settings, project.worker_nodes, utc())
+    registrar.found(machine, name, settings, project.all_workers, utc())
     reporter.say(f"cluster  founded on {name}")

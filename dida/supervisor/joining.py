@@ -156,7 +156,7 @@ def _enrol(
     is_called_back = will_listen and (must_be_reached or is_new_server)  # a new server counts towards the majority
     with _replacing(folder) as new:
         with answering(address, said.ports.for_call_back(role)) if is_called_back else nullcontext("") as nonce:
-            machine = membership.join(new, server, token, name, project.worker_nodes, said.authority, nonce)
+            machine = membership.join(new, server, token, name, project.all_workers, said.authority, nonce)
         with membership.finishing_join():
             if is_new_server:
                 founding.set_old_records_aside(Path(project.data or ""), folder.path.parent, reporter)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from attrs import frozen
+from attrs import field, frozen
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.errors import UserError
@@ -63,6 +63,11 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
     return True
 
 
+def option_prefix(table: str) -> str:
+    """Return what stands before the name of a worker's option. `table` is empty unless the worker is reserved."""
+    return f"workers.{table}." if table else "worker."
+
+
 @frozen
 class Layout:
     """This machine's nodes, and the nodes of the whole system that they are told about."""
@@ -73,6 +78,8 @@ class Layout:
     schedulers: Sequence[Node]
     expected_workers: Sequence[Node] = ()
     """Those that a scheduler waits for when it starts. All workers register by themselves."""
+    reserved: Mapping[str, str] = field(factory=dict)
+    """The name of each reserved worker's table, by id. These workers have the highest numbers."""
 
     def of_role(self, role: str) -> list[Node]:
         """Return this machine's nodes of one role."""
@@ -80,6 +87,10 @@ class Layout:
 
     def request(self, node: Node, options: Sequence[str]) -> Start:
         """Return the request that starts a node. `options` are those of all roles, as `ROLE.NAME=VALUE`."""
+        if table := self.reserved.get(node.id):
+            prefix = option_prefix(table)
+            options = [f"worker.{each.removeprefix(prefix)}" for each in options if each.startswith(prefix)]
+        options = [each for each in options if not each.startswith("workers.")]
         own = [word for role, word in map(node_option, options) if role == node.role]
         if node.role in ("worker", "http"):
             own += [f"--scheduler={each.address}" for each in self.schedulers]
@@ -90,6 +101,7 @@ class Layout:
             storage=[str(StorageAddress(int(it.id.removeprefix("s")), it.id, it.address)) for it in self.storage],
             worker=[str(NodeAddress(each.id, each.address)) for each in self.expected_workers],
             options=own,
+            only_this=bool(table),
         )
 
 
@@ -100,19 +112,25 @@ def on_one_machine(project: Project, free: FreePorts, running: Mapping[str, Addr
         return Node(role, id, running.get(id) or Address("localhost", port or free.take(role)))
 
     storage = [node("storage", f"s{number + 1}") for number in range(project.storage_nodes)]
-    workers = [node("worker", f"w{number + 1}") for number in range(project.worker_nodes)]
+    workers = [node("worker", f"w{number + 1}") for number in range(project.all_workers)]
     schedulers = [node("scheduler", f"sc{number + 1}") for number in range(project.scheduler_nodes)]
     if project.http and "g1" not in running and not is_free(project.http):
         raise UserError(f"port {project.http} is in use or not permitted: choose another --http")
     gateway = node("http", "g1", project.http)
-    return Layout(node("pcs", "pcs"), [*storage, *workers, *schedulers, gateway], storage, schedulers, workers)
+    nodes = [*storage, *workers, *schedulers, gateway]
+    return Layout(node("pcs", "pcs"), nodes, storage, schedulers, workers, _reserved(nodes, list(project.workers)))
 
 
-def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int) -> Layout:
-    """Lay out one machine of a cluster."""
+def _reserved(nodes: Sequence[Node], tables: Sequence[str]) -> dict[str, str]:
+    ids = [node.id for node in nodes if node.role == "worker"]
+    return dict(zip(ids[len(ids) - len(tables) :], tables, strict=True))
+
+
+def in_cluster(settings: ClusterSettings, name: str, role: Role, workers: int, tables: Sequence[str] = ()) -> Layout:
+    """Lay out one machine of a cluster. `workers` includes the reserved ones, whose `tables` are named."""
     pcs, *nodes = (Node(*each) for each in settings.nodes_of(name, role, workers))
     storage, schedulers = ([Node(kind, *it) for it in settings.on_servers(kind)] for kind in ("storage", "scheduler"))
-    return Layout(pcs, nodes, storage, schedulers)
+    return Layout(pcs, nodes, storage, schedulers, reserved=_reserved(nodes, tables))
 
 
 def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:

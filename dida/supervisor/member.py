@@ -45,7 +45,8 @@ class Member:
             self.name = machine.name
             self._settings = self._updated(machine)
         role = "server" if machine is None else machine.role
-        self.layout: Layout = in_cluster(self._settings, self.name, role, worker_count(project, flags))
+        workers = worker_count(project, flags)
+        self.layout: Layout = in_cluster(self._settings, self.name, role, workers, list(project.workers))
         self.address = founding.listening_address(self.name, self._settings.servers)
         if LISTED in flags:
             self.address = address_to_bind(self.name, tuple(flags[LISTED])) or self.address
@@ -88,8 +89,8 @@ class Member:
     def certify(self) -> None:
         """Keep the settings of a running machine, and get certificates for any new workers."""
         machine = self.save()
-        if machine.workers < self._project.worker_nodes or not machine.renew_at:
-            renew(self.folder, max(machine.workers, self._project.worker_nodes))
+        if machine.workers < self._project.all_workers or not machine.renew_at:
+            renew(self.folder, max(machine.workers, self._project.all_workers))
 
     def _has_damaged_certificate(self, machine: Machine) -> bool:
         """Return True if a renewal must replace one. Raises UserError if it is the one that a renewal needs."""

@@ -10,6 +10,7 @@ import msgspec
 
 from dida.errors import UserError
 from dida.machine.project.config import Project, known_settings
+from dida.machine.project.reserved import reserved_workers
 from dida.protocols.wire.app import APP, App
 
 ROLES = {"storage": "storage", "worker": "worker", "scheduler": "scheduler", "gateway": "http"}
@@ -50,6 +51,15 @@ def node_options(project: Project, file: str, standby: bool = False) -> list[str
         if (settings := getattr(project, table))
         for option in _role_options(role, settings, f"{file} [{table}]")
     ]
+
+
+def reserved_projects(project: Project, file: str) -> dict[str, Project]:
+    """Return the settings as each reserved worker sees them: it is the only worker. Raises UserError."""
+    found = {}
+    for name, table in reserved_workers(project, file).items():
+        _role_options("worker", project.workers[name], f"{file} [workers.{name}]")
+        found[name] = msgspec.structs.replace(project, worker=table, worker_nodes=1, workers={})
+    return found
 
 
 def _role_options(role: str, settings: Mapping[str, Any], where: str) -> list[str]:

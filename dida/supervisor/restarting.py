@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
+from typing import Any
 
 from attrs import frozen
 from msgspec import Struct, json, structs
@@ -43,12 +44,14 @@ class WorkerSettings(Struct, frozen=True):
 
     count: int
     options: list[str]
+    reserved: dict[str, Any] = {}
+    """The `[workers.NAME]` tables. `count` does not include them."""
 
 
 def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcontext) -> None:
     """Restart one node, `workers` or `all` with the current `dida.toml`. Raises DidaError.
 
-    `folder` is the `.dida` of the working directory.
+    `folder` is the `.dida` of the working directory. The name of a reserved worker's table stands for its id.
     """
     files = StateFolder(folder)
     if running_pid(folder) is None or (state := read_state(folder)) is None:
@@ -92,7 +95,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         if what in ("all", "workers"):
             _retire(control, layout, what, reporter)
         if machine is not None and machine.role != "server":
-            write(files.workers, json.encode(WorkerSettings(project.worker_nodes, options)), 0o600)
+            write(files.workers, json.encode(WorkerSettings(project.worker_nodes, options, project.workers)), 0o600)
     if what == "all" and not declared.is_empty:
         declare(declared, state, reporter)
 
@@ -109,10 +112,12 @@ def restart_workers(
     with alone_in(files.logs), closing(Control(Address.parse(state.pcs), state.tls, reporter)) as control:
         if files.workers.exists():
             saved = decoding.decode(files.workers.read_bytes(), type=WorkerSettings)
-            project = structs.replace(project, worker_nodes=saved.count)
+            project = structs.replace(project, worker_nodes=saved.count, workers=saved.reserved)
             options = saved.options
         machine = MachineFolder(files.membership).machine
-        layout = cluster_layout(machine.settings, machine.name, machine.role, project.worker_nodes)
+        layout = cluster_layout(
+            machine.settings, machine.name, machine.role, project.all_workers, list(project.workers)
+        )
         replacer = Replacer(control, folder, project, layout, options, in_cluster=True, reporter=reporter)
         for node in layout.of_role("worker"):
             replacer.replace(node)
@@ -124,6 +129,7 @@ def _chosen(
 ) -> list[Node]:
     """Return the nodes in the order of their restarts. Raises UserError if one could lose records."""
     nodes = [node for node in layout.nodes if what in ("all", node.id) or (what, node.role) == ("workers", "worker")]
+    nodes = nodes or [node for node in layout.nodes if layout.reserved.get(node.id) == what]
     if not nodes:
         known = ", ".join(node.id for node in layout.nodes)
         raise DidaError(NO_SUCH_NODE, what, f"this machine has {known}; workers and all name several")

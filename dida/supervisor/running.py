@@ -23,6 +23,7 @@ from dida.machine.pcs.backups import store_system_name
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
+from dida.machine.project.reserved import reserved_queues
 from dida.machine.project.state import generation_of
 from dida.protocols.clock import sleep, time_of_day
 from dida.protocols.security.files import write
@@ -178,7 +179,7 @@ class Supervisor:
         environment = {"DIDA_TLS": str(folder.path), "DIDA_TOKENS": str(folder.path / TOKENS)}
         state = self._state(layout, certificate)
         self._duties = Duties(machine.name, self._reporter)
-        renewal = RenewCertificates(folder, self._project.worker_nodes)
+        renewal = RenewCertificates(folder, self._project.all_workers)
         obstacle = renewal.prepare_start(time_of_day())
         pcs = PcsProcess(layout.pcs, self._logs, words, environment, certificate, self._reporter)
         with self._until_interrupted(state, lambda: self._stop(pcs, state)) as interruptible:
@@ -244,6 +245,8 @@ class Supervisor:
         tables: list[object] = [self._project.queues, self._project.schedules]
         if self._project.schedules and self._project.app and self._project.app.defaults:
             tables.append(self._project.app.defaults)  # applying them once more records whose they are
+        if reserved := sorted(reserved_queues(self._project, CONFIG)):
+            tables.append(reserved)
         applied = json.encode(tables, enc_hook=str)
         is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
         if not note.exists() and not is_founder:

@@ -33,6 +33,8 @@ def check_after_nodes(script: Path, content: bytes, layout: Layout) -> None:
     from dida.console.puppetmaster.script import parse_script
     from dida.services.stock import stock_folder
 
+    if layout.reserved:
+        raise UserError("a script's system has no reserved workers: remove the [workers.NAME] tables, or the script")
     lines = parse_script("\n".join(node_lines(layout)).encode())
     lines += parse_script(content, str(script))
     if wrong := checking.check(lines, [stock_folder("pmscripts")], ()):

@@ -14,7 +14,8 @@ from dida.machine.cluster.folder import Machine
 from dida.machine.project.config import CLUSTER_DATA, CONFIG, Cluster, Project, load, resolved
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.machine.project.state import generation_of
-from dida.supervisor.node_options import ROLES, node_options
+from dida.supervisor.layout import option_prefix
+from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 
 OF_ONE_MACHINE = ("storage_nodes", "scheduler_nodes")
 """Settings that the list of servers replaces."""
@@ -53,7 +54,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
     if LISTED in flags:
-        project = _without_application(project)
+        project = structs.replace(_without_application(project), workers={})
         if machine is None:
             cluster = structs.replace(project.cluster or Cluster(), servers=tuple(flags[LISTED]))
             project = structs.replace(project, cluster=cluster)
@@ -79,13 +80,17 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
 
 def _for_local(project: Project) -> Project:
     """Return the settings for `--local`: the project's code, queues and limits, but none of the places that it uses."""
-    tables = {
-        role: {name: value for name, value in _kebab(getattr(project, role)).items() if name not in NOT_FOR_LOCAL}
-        for role in ROLES
-    }
+    tables = {role: _local_options(getattr(project, role)) for role in ROLES}
+    tables["workers"] = {name: _local_options(table) for name, table in project.workers.items()}
     project = structs.replace(project, cluster=None, backup=None, blobs=None, tls=None, http=None, **tables)
     data = str(StateFolder(Path(FOLDER)).local_data)
     return structs.replace(project, data=data, storage_nodes=1, scheduler_nodes=1)
+
+
+def _local_options(table: Any) -> Any:
+    if not isinstance(table, dict):  # a later check reports it
+        return table
+    return {name: value for name, value in _kebab(table).items() if name not in NOT_FOR_LOCAL}
 
 
 def _without_application(project: Project) -> Project:
@@ -97,7 +102,7 @@ def _without_application(project: Project) -> Project:
 
 def worker_count(project: Project, flags: Mapping[str, Any]) -> int:
     """Return the number of workers on a cluster's machine."""
-    return 0 if LISTED in flags else project.worker_nodes
+    return 0 if LISTED in flags else project.all_workers
 
 
 def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -125,7 +130,10 @@ def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) 
 
 
 def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "", is_local: bool = False) -> list[str]:
-    """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError."""
+    """Return the options of all nodes, as `ROLE.NAME=VALUE`. Raises UserError.
+
+    A reserved worker has a whole set of its own, with the prefix of its table in place of the role.
+    """
     options = [f"{role}.listen={listen}" for role in ROLES.values() if listen]
     options += [f"storage.drain={HAND_OVER}"] * in_cluster
     options += ["scheduler.local"] * is_local
@@ -141,6 +149,9 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "",
         options.append(f"worker.app={Path(CONFIG).absolute()}")
     elif project.operators and "operators" not in project.worker:
         options.append(f"worker.operators={os.path.abspath(project.operators)}")
+    for name, alone in reserved_projects(project, CONFIG).items():
+        own = (each for each in options_of(alone, root, in_cluster, listen) if each.startswith("worker."))
+        options += (option_prefix(name) + each.removeprefix("worker.") for each in own)
     return options
 
 

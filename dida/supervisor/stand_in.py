@@ -1,15 +1,15 @@
 """A temporary worker that takes new steps while a machine's only worker finishes a long one before its restart.
 
-A draining worker keeps its id and its port, so the stand-in takes those of a second worker. The scheduler counts the
-steps of both against one pool (`dida.scheduler.runs.pools`).
+A draining worker keeps its id and its port, so the stand-in takes those of one more worker. The scheduler counts the
+steps of both against one pool (`dida.scheduler.runs.pools`). A reserved worker is the only one of its kind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from attrs import define
+from attrs import define, evolve
 
 from dida.base.addresses import Address
 from dida.errors import DidaError, plain
@@ -18,13 +18,17 @@ from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import Project
 from dida.machine.project.files import StateFolder
 from dida.supervisor.control import Control
-from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_certificates
+from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_certificates, option_prefix
 
 
-def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project) -> bool:
-    """Return True if that node is the only worker, and has no limit on its threads that two workers would exceed."""
+def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project, reserved: Mapping[str, str] = {}) -> bool:
+    """Return True if that worker is the only one of its kind, and has no limit on its threads that two would exceed."""
     workers = [entry.id for entry in entries if entry.role == "worker" and entry.state != "ended"]
-    return project.worker_nodes == 1 and workers == [id] and "threads" not in project.worker
+    if "threads" in project.worker:
+        return False
+    if id in reserved:
+        return id in workers and "threads" not in project.workers[reserved[id]]
+    return project.worker_nodes == 1 and [each for each in workers if each not in reserved] == [id]
 
 
 @define
@@ -42,12 +46,17 @@ class StandIn:
         """Start the stand-in if the worker needs one, without waiting for it. A failure does not stop the restart."""
         try:
             entries = self._control.table().nodes
-            if not may_stand_in(worker.id, entries, self._project):
+            if not may_stand_in(worker.id, entries, self._project, layout.reserved):
                 return
             node = self._certified_node(entries)
-            shared = [each for each in options if not each.startswith("worker.metrics=")]  # that port is taken
+            if any(entry.id == node.id and entry.state != "ended" for entry in entries):
+                return  # the settings no longer ask for that worker, but it has not been stopped yet
+            prefix = option_prefix(table := layout.reserved.get(worker.id, ""))
+            if table:
+                layout = evolve(layout, reserved={node.id: table})
+            shared = [each for each in options if not each.startswith(f"{prefix}metrics=")]  # that port is taken
             self.id = node.id
-            self._control.start(layout, [node], [*shared, f"worker.stands-in-for={worker.id}"])
+            self._control.start(layout, [node], [*shared, f"{prefix}stands-in-for={worker.id}"])
         except DidaError as problem:
             self._say(f"waiting  no worker can stand in for {worker.id}: {plain(problem)}")
             return
@@ -73,14 +82,15 @@ class StandIn:
     def _certified_node(self, entries: Sequence[NodeEntry]) -> Node:
         membership = MachineFolder(StateFolder(self._folder).membership)
         machine = membership.read()
+        number = self._project.all_workers + 1
         if machine is not None:
             from dida.client.membership import renew
 
-            if machine.workers < 2:
-                renew(membership, 2)
-            return in_cluster(machine.settings, machine.name, machine.role, 2).of_role("worker")[-1]
+            if machine.workers < number:
+                renew(membership, number)
+            return in_cluster(machine.settings, machine.name, machine.role, number).of_role("worker")[-1]
         free = FreePorts(self._project.ports, [Address.parse(entry.url).port for entry in entries])
-        node = Node("worker", "w2", Address("localhost", free.take("worker")))
+        node = Node("worker", f"w{number}", Address("localhost", free.take("worker")))
         if self._project.tls:
             issue_certificates(StateFolder(self._folder).tls, [node])
         return node

@@ -25,7 +25,7 @@ from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
-from dida.protocols.wire.live import AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
+from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.protocols.wire.logs import ReadLogs
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, Status, System
 from dida.protocols.wire.results import GetResults, PutResult
@@ -56,7 +56,11 @@ def local_client(folder: str = "operators") -> LocalClient:
     """
     client = LocalClient(LocalSystem(folder))
     code = app_for(folder)
-    Declared(Project(app=code.app if code else None, queues=project_around(Path(folder)).queues)).apply(client)
+    project = project_around(Path(folder))
+    tables = Project(
+        app=code.app if code else None, queues=project.queues, worker=project.worker, workers=project.workers
+    )
+    Declared(tables).apply(client)
     return client
 
 
@@ -194,7 +198,7 @@ class LocalSystem(Driver):
             case System():
                 return whole([ADDRESS], [NodeAddress("sc1", ADDRESS.address)])
             case Status():
-                return Ok((), {"ready": True, "hostname": socket.gethostname()})
+                return Ok((), {"ready": True, "hostname": socket.gethostname(), "format": LEDGER_FORMAT})
         reply = self.storage.node.answer(request)
         if scheduler.ledger.jobs.waiters.keys:
             scheduler.settle()

@@ -13,9 +13,12 @@ export default function queues(main, { signal }) {
   ]));
 }
 
+const pace = (rate) => (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`);
+
 function row(queue) {
-  const { name, concurrency, rate, per_key: perKey } = queue;
-  const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && (rate < 1 ? `${rounded(60 * rate)}/min` : `${count(rate)}/s`), perKey && `${perKey} per key`, queue.on && `on ${queue.on}`];
+  const { name, concurrency, rate, per_key: perKey, per_key_rate: perKeyRate } = queue;
+  const limits = [concurrency && `concurrency ${count(concurrency)}`, rate && pace(rate), perKey && `${perKey} per key`,
+    perKeyRate && `${pace(perKeyRate)} per key`, queue.fair && "fair", queue.on && `on ${queue.on}`];
   return [runsLink({ queue: name }, name), state(queue.paused ? "paused" : queue.undeclared ? "waiting" : "active"),
     count(queue.scheduled ?? "–"), count(queue.due ?? queue.queued), count(queue.executing ?? queue.running), // 0.4.0 has only the coarser figures
     took(1000 * (queue.late ?? queue.oldest_wait) || null), limits.filter(Boolean).join(", ") || "none",

@@ -10,5 +10,9 @@ const row = (worker) => [shortId(worker.id), state(worker.leaving ? "leaving" : 
 
 export default function workers(signal) {
   const columns = ["worker", "state", "active steps:number", "pool processes:number", "threads:number", "memory:number"];
-  return section("Workers", polled(signal, 3000, async () => table(columns, (await get("v1/workers", signal)).workers.map(row), "None is known.")));
+  return section("Workers", polled(signal, 3000, async () => {
+    const found = (await get("v1/workers", signal)).workers;
+    if (!found.some((worker) => worker.queues)) return table(columns, found.map(row), "None is known.");
+    return table([...columns, "queues:text"], found.map((worker) => [...row(worker), worker.queues?.join(", ") ?? "all"]));
+  }));
 }

@@ -98,6 +98,8 @@ class Start(Request, frozen=True):
     """The node begins with an empty data folder: the one that is there gets another name."""
     options: Members | None = None
     """Further options of the node, in place of --node-option. They hold for later nodes of its role, too."""
+    only_this: bool = False
+    """True if the `options` do not hold for later nodes."""
     permission: ClassVar[Permission] = Permission.ADMIN
 
 

@@ -164,10 +164,13 @@ class Processes:
             self._put_aside(Path(data_folder(self.data, request.id)))
         if request.role == "storage":
             words.append(f"--max-memory={self._share(request)}")
-        if request.options is not None:
-            others = [(role, word) for role, word in self.node_options if role != request.role]
-            self.node_options = [*others, *((request.role, word) for word in request.options)]
-        words += [word for role, word in self.node_options if role == request.role]
+        if request.options is None:
+            words += [word for role, word in self.node_options if role == request.role]
+        else:
+            words += request.options
+            if not request.only_this:
+                others = [(role, word) for role, word in self.node_options if role != request.role]
+                self.node_options = [*others, *((request.role, word) for word in request.options)]
         self.retired.pop(request.id, None)
         for old in [node for node in self._nodes.values() if not node.alive][: -MAX_ENDED or None]:
             del self._nodes[old.entry.id]

@@ -70,6 +70,13 @@ class Project(Struct, frozen=True, rename="kebab"):
     gateway: dict[str, Any] = {}
     queues: dict[str, Any] = {}
     schedules: dict[str, Any] = {}
+    workers: dict[str, Any] = {}
+    """The table of each reserved worker, by name."""
+
+    @property
+    def all_workers(self) -> int:
+        """The number of workers on a machine, including the reserved ones."""
+        return self.worker_nodes + len(self.workers)
 
 
 def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
@@ -101,6 +108,10 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             settings["backup"] = known_settings(settings["backup"], Backup.__struct_fields__, f"{path} [backup]")
         for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
             settings[name] = _spell_infinity(with_floats(settings[name], but=""))
+        if not isinstance(reserved := settings.get("workers", {}), dict):
+            raise UserError(f"{path}: invalid workers: set worker-nodes to their number, or add a [workers.NAME] table")
+        for name, options in reserved.items():
+            reserved[name] = _spell_infinity(with_floats(options, but=""))
         return decoding.convert({**defaults, **settings}, kind)
     except FileNotFoundError:
         return decoding.convert(defaults, kind)

@@ -57,6 +57,11 @@ class ChangeQueue(Request, frozen=True):
     """True if its keys take turns."""
     per_key_rate: Rate | None = None
 
+    @property
+    def sharing_limit(self) -> str:
+        """The name of a limit that it sets, and that a scheduler before format 6 would ignore. It may be empty."""
+        return "fair" if self.fair else "per-key-rate" if self.per_key_rate else ""
+
     def __post_init__(self) -> None:
         if self.on and label_problem(self.on):
             raise ValueError(label_problem(self.on))

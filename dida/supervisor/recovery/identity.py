@@ -41,9 +41,9 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
         _write_authority(membership.path, setup, secrets)
         servers = {key: False for key, it in secrets.roster.members.items() if it.role == "server"}
         roster = secrets.roster.merged(Roster(removed=servers))
-        registrar.enrol_first(membership, target.name, settings, target.project.worker_nodes, utc(), roster)
+        registrar.enrol_first(membership, target.name, settings, target.project.all_workers, utc(), roster)
     else:
-        registrar.found(membership, target.name, settings, target.project.worker_nodes, utc())
+        registrar.found(membership, target.name, settings, target.project.all_workers, utc())
     earlier = MachineFolder(StateFolder(folder.parent).membership).read()
     membership.change(flags=earlier.flags if earlier else {})
     Generations(membership.path).begin(new)

@@ -17,6 +17,7 @@ from dida.worker.core.deltas import Deltas
 from dida.worker.core.effects import Report
 from dida.worker.core.leader import KnownLeader
 from dida.worker.core.reports import Outcomes
+from dida.worker.core.reservation import Reservation
 from dida.worker.core.steps import Steps
 from dida.worker.core.timing import Timing
 
@@ -39,6 +40,7 @@ class WorkerState:
     timing: Timing = Timing()
     gossip_delay: float = 0.0
     leaving: bool = False
+    reservation: Reservation = Factory(Reservation)
     steps: Steps = Factory(Steps)
     deltas: Deltas = Factory(Deltas)
     leader: KnownLeader = Factory(KnownLeader)
@@ -64,6 +66,9 @@ class WorkerState:
                 self.steps.revive(request.meta.run)
         if self.steps.cancelled(request.meta.run):
             raise DidaError(SUPERSEDED, f"run {request.meta.run} was cancelled")
+        if self.reservation.queues:
+            refusal = refusal or self.reservation.refusal_of_step(request)
+            request = self.reservation.without_foreign_turn(request)
         refusal = "does not know the step" if request.repeated else refusal
         if refusal and not self.steps.covers(request):
             raise Unavailable(f"{self.id} {refusal}: try another worker")

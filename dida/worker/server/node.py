@@ -10,7 +10,7 @@ import os
 import socket
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from threading import Lock
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import asdict, replace
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
+from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress
 from dida.base.metrics import Metric, gauge
@@ -40,12 +41,14 @@ from dida.protocols.wire.cluster import ClusterSettings
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Build, Inspect
 from dida.protocols.wire.flows import SEMANTICS, Turn
-from dida.protocols.wire.live import LEDGER_FORMAT
+from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_UPGRADE
 from dida.protocols.wire.logs import LogLine, ReadLogs, ReadWorkLog
 from dida.protocols.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
+from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.runs import Drain, ListOperators
 from dida.protocols.wire.whole import Schedulers, whole
 from dida.worker.core.reports import Outcomes
+from dida.worker.core.reservation import Reservation
 from dida.worker.core.run_logs import RunLogs
 from dida.worker.core.state import WorkerState
 from dida.worker.core.timing import Timing
@@ -60,6 +63,7 @@ from dida.worker.server.driver import StepDriver
 from dida.worker.server.execution import Operators
 from dida.worker.server.holding import HeldSteps
 from dida.worker.server.listing import OperatorNames
+from dida.worker.server.older_schedulers import OlderSchedulers
 from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
@@ -74,6 +78,8 @@ MAX_STEPS = 10_000
 
 TURN = 0.005
 """Time in which steps begin one after the other before everything else gets its turn, in seconds."""
+
+_log = Logger()
 
 
 class WorkerNode(NodeCommands):
@@ -99,11 +105,12 @@ class WorkerNode(NodeCommands):
         pool_group: str = "",
         declaration: Declaration | None = None,
         build: str = "",
+        queues: Iterable[str] = (),
     ) -> None:
         """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
         process is the worker's own; `on_end` is called when the worker has been drained. An `app`
         takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency.
-        Only a `dida worker` has a `declaration` and a `build`."""
+        Only a `dida worker` has a `declaration` and a `build`. With `queues`, it is reserved for them."""
         self.ephemeral = declaration is not None
         self._declaration = declaration
         self.build = build
@@ -116,6 +123,10 @@ class WorkerNode(NodeCommands):
         self.storage_client = StorageClient(reactor, max_line=max_line)
         name = f"{me.id}.{uuid.uuid4().hex[:6]}"
         self.state = WorkerState(me.id, name, reactor.seconds, Outcomes(max_line), timing, gossip_delay)
+        self._queues = tuple(dict.fromkeys(queues))
+        self.state.reservation = Reservation(self._queues)
+        self._older = OlderSchedulers(reactor.seconds, bool(self._queues), declaration)
+        self._unchecked_queues = list(self._queues)
         self.steps, self.counts = self.state.steps, self.state.counts
         self._logs, self._logs_lock = RunLogs(name, time_of_day()), Lock()
         operators.log.keep = self._keep_line
@@ -310,6 +321,8 @@ class WorkerNode(NodeCommands):
         return Ok()
 
     def cmd_turn(self, request: Turn) -> Answer:
+        if refusal := self.state.reservation.refusal(request.queue):
+            raise Unavailable(f"it {refusal}")
         return Deferred.fromCoroutine(self._turns.answer(request))
 
     def _keep_line(self, root: str, line: LogLine) -> None:
@@ -375,6 +388,11 @@ class WorkerNode(NodeCommands):
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         self.versions.resize_pool()
         self.versions.relays.follow(request)
+        is_older = self._older.on_request(request)
+        if is_older and self._queues:
+            return ok(operators={}, threads=0, format=LEDGER_FORMAT)
+        if is_older:
+            names = names.without_rated()
         more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
@@ -388,6 +406,8 @@ class WorkerNode(NodeCommands):
             "sql_steps": names.sql_steps,
             "failure_hooks": names.failure_hooks,
             "pooled": names.pooled,
+            "rates": names.rates,
+            "queues": self._queues,
             "aliases": request.semantics and names.aliases,
             "processes": request.semantics and self.operators.processes.size,
             "pool_group": request.semantics and self._pool_group,
@@ -398,6 +418,8 @@ class WorkerNode(NodeCommands):
         more["format"] = LEDGER_FORMAT if request.semantics else 0
         if self._declaration is not None and request.semantics:
             named = self.versions.app.manifest.queues if self.versions.app else ()
+            if names.operators and not names.loading:
+                self._check_queues({*named, *(queue.name for queue in self._declaration.queues)})
             more["declares"] = grammar.unstructure(self._declaration.with_queues(named))
         return ok(
             operators=names.operators,
@@ -406,11 +428,23 @@ class WorkerNode(NodeCommands):
             **{name: value for name, value in more.items() if value},
         )
 
+    def _check_queues(self, known: Collection[str]) -> None:
+        """Warn once about each of its queues that may be misspelt."""
+        while self._unchecked_queues:
+            if doubt := doubt_about(self._unchecked_queues.pop(0), known):
+                _log.warn("--queues: {doubt}", doubt=doubt)
+
     def cmd_build(self, request: Build) -> Answer:
         return Deferred.fromCoroutine(self.bundles.build(request))
 
     def cmd_inspect(self, request: Inspect) -> Answer:
-        return Deferred.fromCoroutine(self.bundles.inspect(request))
+        return Deferred.fromCoroutine(self._inspect(request, self._older.are_present))
+
+    async def _inspect(self, request: Inspect, has_older_scheduler: bool) -> Reply:
+        reply = await self.bundles.inspect(request)
+        if has_older_scheduler and (rates := reply.object.get("rates")):
+            raise BadRequest(NEEDS_UPGRADE.format(f"the rate of {min(rates)}"))
+        return reply
 
     def follow_servers(self, settings: ClusterSettings) -> None:
         """Use the schedulers and the storage nodes of the listed servers."""
@@ -466,6 +500,7 @@ class WorkerNode(NodeCommands):
             stuck_threads=self.operators.threads.stuck,
             **({"runners": runners} if runners else {}),
             **({"labels": self.operators.labels} if self.operators.labels else {}),
+            **({"queues": self._queues} if self._queues else {}),
             **(self.versions.app.status() if self.versions.app else {}),
             defaults=self.versions.defaults,
             **self.versions.relays.status(),

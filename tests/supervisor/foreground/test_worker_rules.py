@@ -59,3 +59,9 @@ def test_only_a_default_port_moves_when_it_is_taken():
         assert second.getsockname()[1] > port
         with pytest.raises(UserError, match="in use: choose another --port"):
             network.listen("127.0.0.1", port, 1, "--port")
+
+
+def test_the_flag_queues_replaces_those_of_the_file_and_ignores_reserved_tables(tmp_path):
+    (tmp_path / "dida.toml").write_text(f'{APP}[worker]\nqueues = "a,b"\n[workers.c]\nqueues = "c"')
+    for flags, queues in (({}, ["a", "b"]), ({"queues": ["d"]}, ["d"]), ({"queues": []}, [])):
+        assert WorkerSettings(tmp_path, flags).options({}, {"id": "w", "url": "localhost:1"}).queues == queues

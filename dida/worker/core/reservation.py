@@ -1,0 +1,38 @@
+"""The work that a reserved worker accepts.
+
+The leader sends it nothing else, but an older scheduler or another worker's handoff may. The refusal is transient,
+so that they try another worker.
+"""
+
+from __future__ import annotations
+
+from attrs import frozen
+from msgspec.structs import replace
+
+from dida.protocols.wire.chains import Execute
+
+
+@frozen
+class Reservation:
+    """A worker without `queues` is not reserved, and accepts everything."""
+
+    queues: tuple[str, ...] = ()
+
+    def refusal(self, queue: str) -> str:
+        """Return why the worker takes no work of that queue; empty if it does. A plain run's queue is empty."""
+        if not self.queues or queue in self.queues:
+            return ""
+        return f"is reserved for {', '.join(self.queues)}"
+
+    def refusal_of_step(self, request: Execute) -> str:
+        """Return the same for a step. Any worker may record how a run has ended."""
+        if request.call is not None and request.call.ending:
+            return ""
+        return self.refusal(request.parent.queue if request.parent else "")
+
+    def without_foreign_turn(self, request: Execute) -> Execute:
+        """Leave the turn after a step to the leader if the calling flow is in another queue."""
+        parent = request.parent
+        if parent is None or parent.turn is None or not self.refusal(parent.turn.queue):
+            return request
+        return replace(request, parent=replace(parent, turn=None))

@@ -1,0 +1,46 @@
+"""What a worker does about schedulers that would ignore its reservation, its rates or its queues' limits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from twisted.logger import Logger
+
+from dida.protocols.wire.declarations import Declaration
+from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
+from dida.protocols.wire.runs import ListOperators
+
+RECENTLY = 10.0
+"""The seconds for which an older scheduler counts after it has asked. A leader asks just before it deploys code."""
+
+_log = Logger()
+
+
+class OlderSchedulers:
+    """Tells them by their requests for the operators, and logs each consequence once."""
+
+    def __init__(self, now: Callable[[], float], is_reserved: bool, declaration: Declaration | None) -> None:
+        self._now = now
+        self._asked_at = -inf
+        self._warnings = [
+            f"the queue {queue.name} is declared, but not fully applied: {NEEDS_UPGRADE.format(queue.sharing_limit)}"
+            for queue in (declaration.queues if declaration else ())
+            if queue.sharing_limit
+        ]
+        if is_reserved:
+            self._warnings.append(f"an older scheduler gets no operators: {NEEDS_UPGRADE.format('a reserved worker')}")
+
+    def on_request(self, request: ListOperators) -> bool:
+        """Return True if an older scheduler has sent the request. A client names no `semantics`."""
+        if not request.semantics or request.format >= SHARING_FORMAT:
+            return False
+        self._asked_at = self._now()
+        while self._warnings:
+            _log.warn("{text}", text=self._warnings.pop(0))
+        return True
+
+    @property
+    def are_present(self) -> bool:
+        """True if one has asked recently."""
+        return self._now() - self._asked_at < RECENTLY

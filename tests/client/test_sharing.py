@@ -1,0 +1,48 @@
+"""`fair` and `per_key_rate` in Python and in `dida.toml`, also with a scheduler that is too old for them."""
+
+import pytest
+
+from dida.cli.queues import _queue_rows
+from dida.client.declared import Declared
+from dida.errors import BadRequest, UserError
+from dida.machine.project.config import Project
+from dida.testing import client as testing
+
+
+@pytest.fixture
+def d(tmp_path):
+    with testing.local_client(str(tmp_path)) as client:
+        yield client
+
+
+def queue(d, name):
+    return next((each for each in d.queues() if each.name == name), None)
+
+
+def test_a_table_sets_them_and_leaving_them_out_removes_them(d):
+    Declared(Project(queues={"sync": {"fair": True, "per-key-rate": "30/m"}})).apply(d)
+    found = d.set_queue("sync", concurrency=2)
+    assert (found.fair, found.per_key_rate) == (True, 0.5)
+    assert [row[-2:] for row in _queue_rows([found])] == [["per-key rate", "fair"], ["30/m", "yes"]]
+    Declared(Project(queues={"sync": {}})).apply(d)
+    assert (queue(d, "sync").fair, queue(d, "sync").per_key_rate) == (None, None)
+
+
+@pytest.mark.parametrize("limit", [{"fair": True}, {"per_key_rate": "1/s"}])
+def test_nothing_changes_if_the_scheduler_is_too_old(d, monkeypatch, limit):
+    monkeypatch.setattr(testing, "LEDGER_FORMAT", 5)
+    with pytest.raises(BadRequest, match="needs a newer release on every scheduler"):
+        d.set_queue("sync", concurrency=1, **limit)
+    declared = Declared(Project(queues={"first": {}, "sync": limit}))
+    for action in (declared.check, declared.apply):
+        with pytest.raises(UserError, match=r"\[queues.sync\]: .* needs a newer release"):
+            action(d)
+    assert (queue(d, "first"), queue(d, "sync")) == (None, None)
+    assert d.set_queue("sync", fair=False, per_key_rate=0).name == "sync"
+
+
+def test_the_queue_of_a_reserved_worker_is_created_and_keeps_its_limits(d):
+    d.set_queue("mail", concurrency=3)
+    Declared(Project(workers={"urgent": {"queues": "checkout,mail"}})).apply(d)
+    assert queue(d, "checkout") is not None
+    assert queue(d, "mail").concurrency == 3
