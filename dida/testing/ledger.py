@@ -68,6 +68,7 @@ class LocalCatalog(Catalog):
         self.given: dict[str, Operator] = {}
         self._by_file: dict[str, dict[str, Operator]] = {}
         self.threads["w1"] = THREADS
+        self.has_rates = True  # no worker lists them, so `rate_of` must always be asked
         self.blobs = local_blobs()
         self.is_app = app_for(folder) is not None
         self._folder = folder

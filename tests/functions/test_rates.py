@@ -53,3 +53,13 @@ def test_a_folder_lists_its_rates_before_the_first_run_and_a_class_has_none(tmp_
     catalog = LocalCatalog(str(tmp_path))
     assert [catalog.rate_of(name) for name in ("limited", "Interest", "unknown")] == [6, 0, 0]
     assert catalog.needs_ledger(["limited"], "")
+
+
+def test_the_fixture_spaces_the_starts(dida_client):
+    @dida.operator(rate="1/h")
+    def hourly() -> None: ...
+
+    first, second = dida_client.submit(hourly), dida_client.submit(hourly)
+    assert (first.status().phase, second.status().phase) == ("done", "queued")
+    dida_client.advance(3700)
+    assert second.status().phase == "done"

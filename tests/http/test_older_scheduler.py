@@ -1,13 +1,15 @@
-"""Conditional requests while the scheduler is of a release that has no conditions."""
+"""Requests whose conditions or limits an older scheduler would ignore."""
 
 import pytest
+from attrs import evolve
 
 from dida.client.conversation import Conversation
-from dida.errors import UnknownVerb
+from dida.errors import BadRequest, UnknownVerb
 from dida.http.api import match
+from dida.http.durable import QueueSettings
 from dida.http.exchange import Exchange
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
-from dida.protocols.wire.messages import Ok, verb_of
+from dida.protocols.wire.messages import Ok, Status, verb_of
 
 
 class Older(Conversation):
@@ -27,3 +29,22 @@ def test_a_condition_is_refused_rather_than_ignored(kind, method):
     with pytest.raises(StopIteration) as end:
         next(route.answer(request))
     assert (end.value.value.status, "too old" in end.value.value.members["detail"]) == (501, True)
+
+
+class BehindNewerStandby(Conversation):
+    """A standby of format 6 answers until a request that only the leader can answer has found one of format 5."""
+
+    knows_leader = False
+
+    def ask_leader(self, request, slow=False):
+        yield from ()
+        assert not isinstance(request, ChangeQueue), "it would ignore the limit"
+        self.knows_leader |= not isinstance(request, Status)
+        return Ok((), {"leading": self.knows_leader, "format": 5 if self.knows_leader else 6})
+
+
+def test_a_new_limit_is_refused_rather_than_ignored():
+    route, words = match("PUT", "", ("v1", "queues", "x"))
+    request = Exchange(BehindNewerStandby(None, "s", float), words, {}, None, None, None, None)
+    with pytest.raises(BadRequest, match="fair needs a newer release"):
+        next(route.answer(evolve(request, body=QueueSettings(fair=True))))
