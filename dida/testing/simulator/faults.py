@@ -252,6 +252,8 @@ class Faults:
         """
         if self._dispensable(node):
             return True
+        if self._needs_both and not self.plan.disks:  # it would return without its vote
+            return False
         newest = self.cluster.newest_view()
         others = [
             n.replica.context for n in self.cluster.nodes.values() if n is not node and n.replica and not n.paused
@@ -278,8 +280,12 @@ class Faults:
 
     @property
     def _drain(self) -> float:
+        return SHORT_DRAIN if self._needs_both else DRAIN
+
+    @property
+    def _needs_both(self) -> bool:
         """In a majority of two, the member that stays cannot change the view alone, and so never takes over."""
-        return SHORT_DRAIN if self.plan.majority and len(self.cluster.nodes) == 2 else DRAIN
+        return self.plan.majority and len(self.cluster.nodes) == 2
 
     def left(self, node: Node) -> None:
         """Start a node again that has shut down."""
