@@ -45,6 +45,8 @@ class Children:
         self._runs = runs
         self._builds = ledger.jobs.flows.builds
         self.times = StepTimes()
+        self._has_paced = False
+        """True once a step has had the rate of a key or an operator."""
 
     def launch(self, launch: Launch, workers: Places) -> RunRecord:
         """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
@@ -64,6 +66,7 @@ class Children:
             call = replace(call or CallInfo(), ending=job.settling)
         backlog = ledger.jobs.backlogs[job.queue]
         is_paced = bool(backlog.own_rates(job))
+        self._has_paced |= is_paced
         run = RunRecord(
             id=launch.child,
             input=input,
@@ -184,10 +187,11 @@ class Children:
         if run.parent and self._ledger.jobs.backlogs[job.queue].own_rates(job):
             run.parent = replace(run.parent, limited=True, paced=True, admitted=None)
             run.sealed = False  # a worker asks before any execution but the first
+            self._has_paced = True
 
     def on_waiting(self, runs: Iterable[RunRecord], until: float) -> None:
         """Note that launched steps do not execute before that time. The rates of keys and operators count from then."""
-        for run in runs:
+        for run in runs if self._has_paced else ():
             if run.parent and run.parent.paced and (job := self.job_of(run)):
                 for rate in self._ledger.jobs.backlogs[job.queue].own_rates(job):
                     rate.count_from(until)

@@ -97,18 +97,22 @@ class Compensations:
 
     def _would_deadlock(self, owner: Job, queue: str, key: str) -> bool:
         """Return True if a key is held by the owner's own lineage, or by a run that waits for that."""
-        waiting, own, seen = (
-            list(self._jobs.backlogs[queue].holding(key)),
-            set(self._families.lineage(owner)),
-            set[Job](),
-        )
+        backlogs = self._jobs.backlogs
+        if backlogs[queue].settings.per_key_rate and not backlogs[queue].settings.per_key:
+            return False  # no holder blocks it, and without its key it would escape the rate
+        waiting, own = list(backlogs[queue].holding(key)), set(self._families.lineage(owner))
+        seen_runs, seen_keys = set[Job](), {(queue, key)}
         while waiting:
             if (job := waiting.pop()) in own:
                 return True
-            if job not in seen:
-                seen.add(job)
-                backlog = self._jobs.backlogs[job.queue]
-                waiting += backlog.holding(job.queue_key) if job in backlog.queued else self._families.children_of(job)
+            if job in seen_runs:
+                continue
+            seen_runs.add(job)
+            if job not in backlogs[job.queue].queued:
+                waiting += self._families.children_of(job)
+            elif (job.queue, job.queue_key) not in seen_keys:
+                seen_keys.add((job.queue, job.queue_key))
+                waiting += backlogs[job.queue].holding(job.queue_key)
         return False
 
     def note_failure(self, job: Job) -> None:

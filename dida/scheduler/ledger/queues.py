@@ -72,6 +72,7 @@ class Backlog:
 
     def delay(self, job: Job) -> None:
         """Queue a run that is not due yet."""
+        self._drop_keys(job)  # a debounced run may have got them while it waited for a rate or a worker
         self.queued[job] = 0
         self.delayed.add(job)
 
@@ -252,11 +253,14 @@ class Backlog:
         """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
         if self._key_rates.starts or self.settings.per_key_rate:
-            for entry in self._key_rates.due(now):
-                self._push(entry)
+            self._wake_keys(now)
         for need, line in self._lines.items():
             if need is not None and self._labels.free(need) > 0:
                 self._open[need] = line
+
+    def _wake_keys(self, now: float) -> None:
+        for entry in self._key_rates.due(now):
+            self._push(entry)
 
     def next_to_start(self, room: int, now: float) -> Job | None:
         """Return the first run that can start now, and set aside those before it that cannot."""
@@ -294,7 +298,9 @@ class Backlog:
         if rates and not self._labels.stranded(job):
             for rate in rates:
                 rate.use(now)
-        self._key_rates.watch(job.queue_key)
+        if self.settings.per_key_rate:
+            self._key_rates.watch(job.queue_key)
+            self._wake_keys(now)  # a high rate allows the key's next start at once
 
     def _wait_for_slot(self, room: int, now: float) -> float:
         """Return the seconds until the queue's own limits let the first run start; NEVER if time will not do."""

@@ -1,8 +1,12 @@
 """The rate of a key or an operator holds when a step does not execute as soon as it has left its queue."""
 
+from unittest.mock import MagicMock
+
 import pytest
 
 from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import FIRST
 from dida.scheduler.runs import reported
 from tests.support.leaders import LeadingScheduler
@@ -51,6 +55,12 @@ def test_the_rate_counts_from_the_end_of_a_wait_for_a_process(leader):
     assert (len(leader.asked(Execute)), second.phase) == (2, "queued")
 
 
+def test_waiting_steps_are_not_looked_at_while_none_has_a_rate(leader):
+    leader.submit("b")
+    leader.machine.term.children.on_waiting(waiting := MagicMock(), leader.now())
+    waiting.__iter__.assert_not_called()
+
+
 def test_a_step_that_has_waited_for_its_operator_asks_for_a_permit():
     leader = LeadingScheduler()
     leader.submit("late")
@@ -58,3 +68,10 @@ def test_a_step_that_has_waited_for_its_operator_asks_for_a_permit():
     leader.tick()
     (query,) = leader.asked(Execute)
     assert (query.request.parent.limited, query.request.ask, query.request.epoch > FIRST) == (True, True, True)
+
+
+def test_no_flow_runs_ahead_while_the_keys_of_the_default_queue_have_a_rate():
+    leader = LeadingScheduler()
+    leader.ledger.answer(ChangeQueue("set", "default", per_key_rate=1))
+    leader.submit("main")
+    assert leader.asked(Turn)[-1].request.ahead is None

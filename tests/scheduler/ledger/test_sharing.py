@@ -10,9 +10,10 @@ import pytest
 from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
+from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.rates import SPACING
-from dida.scheduler.ledger.rows import Postponed
+from dida.scheduler.ledger.rows import PendingCompensation, Postponed
 from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.runs import Runs
@@ -175,6 +176,65 @@ def test_a_leader_that_sleeps_as_told_reaches_the_rate_and_never_exceeds_it(limi
     assert [later - earlier for earlier, later in pairwise(starts)] == pytest.approx([SPACING] * 9)
 
 
+def test_a_key_with_a_high_rate_keeps_its_order_and_starts_several_runs_in_a_batch():
+    it = Tenants(per_key_rate=1000)
+    runs = [it.send("x") for _ in range(100)]
+    started = it.advance()
+    for _ in range(5):
+        runs.append(it.send("x"))
+        started += it.advance(0.01)
+    assert started == runs[:50]
+
+
+@pytest.mark.parametrize(("limits", "operator"), [({"per_key_rate": 1}, "a"), ({}, "rated")])
+def test_a_run_that_is_debounced_while_it_waits_for_a_rate_gives_up_its_key(limits, operator):
+    it = Tenants(per_key=1, **limits)
+    first = it.send("x", operator)
+    it.send("x", operator, unique="u", debounce=0.25)
+    it.advance()
+    it.finish(first)
+    assert it.advance(0.5) == []
+    it.send("x", operator, unique="u", debounce=60)
+    other = it.send("x")
+    assert it.advance(1) == [other]
+
+
+def compensate(it, owner, key):
+    """Fail a run that owes a compensation with that queue key, and return the compensation."""
+    row = PendingCompensation("undo", "a", "in", "q", options=CallOptions(queue_key=key))
+    it.jobs.compensations.register(it.jobs.all[owner], "call", row)
+    it.jobs.end(it.jobs.all[owner], "failed")
+    return row.id
+
+
+def test_a_compensation_counts_against_the_rate_of_its_key():
+    it = Tenants(per_key_rate=1)
+    it.send("x")
+    (owner,) = it.advance()
+    undo = compensate(it, owner, "x")
+    assert (it.advance(0.5), it.advance(0.6)) == ([], [undo])
+
+
+def test_a_compensation_does_not_wait_for_a_key_that_its_own_flow_holds():
+    it = Tenants(per_key=1, per_key_rate=1)
+    it.send("x")
+    (owner,) = it.advance()
+    undo = compensate(it, owner, "x")
+    assert it.advance(2) == [undo]
+
+
+def test_a_compensation_looks_once_at_the_runs_that_hold_its_key(monkeypatch):
+    it = Tenants()
+    owner = it.send("y")
+    for _ in range(50):
+        it.send("x", "rated")
+    it.advance()
+    backlog = it.jobs.backlogs["q"]
+    monkeypatch.setattr(backlog, "holding", holding := Mock(wraps=backlog.holding))
+    compensate(it, owner, "x")
+    assert holding.call_count == 1
+
+
 def test_queues_take_turns_for_the_rate_of_an_operator():
     it = Tenants()
     for queue in ("default",) * 5 + ("q",) * 5:
@@ -213,6 +273,41 @@ def test_a_permit_counts_against_every_rate_of_its_run():
     assert it.answer(Permit(run, within=2)).object == {"again": True}
     assert float(it.answer(Permit(run, within=5)).words[0]) == pytest.approx(4 * SPACING)
     assert (it.advance(5), it.advance(0.5), it.advance(3)) == ([], [same_operator], [same_key])
+
+
+def test_a_key_goes_on_when_the_run_whose_turn_it_was_is_cancelled():
+    it = Tenants(concurrency=2, per_key_rate=1)
+    first, cancelled, last = (it.send("x") for _ in range(3))
+    other = it.send("y")
+    assert (it.advance(), it.advance(2)) == ([first, other], [])
+    it.answer(Cancel(cancelled))
+    it.finish(first)
+    assert it.advance() == [last]
+
+
+def test_settling_a_step_counts_against_no_rate():
+    it = Tenants(per_key_rate=1)
+    job = it.jobs.all[it.send("x", "rated")]
+    assert len(it.jobs.backlogs["q"].rates(job)) == 2
+    job.settling = ("cancelled", "")
+    assert it.jobs.backlogs["q"].rates(job) == []
+
+
+def test_a_new_rate_of_an_operator_applies_to_the_runs_that_wait_for_the_old_one():
+    it = Tenants()
+    first, second = it.send("", "rated"), it.send("", "rated")
+    assert it.advance() == [first]
+    it.environment.catalog.on_list("w1", OPERATORS, rates={"rated": 10.0})
+    assert it.advance(0.2) == [second]
+
+
+@pytest.mark.parametrize(("limits", "operator"), [({"per_key_rate": 1}, "a"), ({}, "rated")])
+def test_a_new_leader_assumes_that_each_key_and_operator_has_just_started_a_run(limits, operator):
+    it = Tenants(**limits)
+    first, second = it.send("x", operator), it.send("x", operator)
+    assert it.advance() == [first]
+    it.fail_over()
+    assert (it.advance(0.5), it.advance(0.6)) == ([], [second])
 
 
 def test_idle_keys_leave_nothing_behind():
