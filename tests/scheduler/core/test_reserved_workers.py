@@ -3,11 +3,12 @@
 import pytest
 
 from dida.errors import Unavailable
-from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.chains import Adopt, Execute
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.runs import placement
 from tests.support.leaders import LeadingScheduler
 
 
@@ -66,6 +67,28 @@ def test_it_does_not_inherit_the_step_of_a_lost_worker(leader, durable):
     for _ in range(3):
         leader.tick(1.1)
     assert set(workers_of(leader)) == {"w1"}
+
+
+def test_it_does_not_inherit_a_plain_run_that_a_new_scheduler_has_adopted(leader):
+    leader.start(leader.machine.submit(Run("in", ("a",))))
+    request = leader.reply(leader.asked(Execute)[-1])
+    leader.restart()
+    leader.runs.catalog.on_reservation("w2", ["checkout"])
+    leader.report(Adopt(request=request))
+    assert list(placement.eligible(leader.runs, leader.runs[request.meta.run], leader.workers.reachable)) == ["w1"]
+
+
+def test_its_flows_do_not_run_ahead_since_their_calls_are_in_the_default_queue(leader):
+    for _ in range(4):
+        leader.submit("main", queue="checkout")
+    assert {(each.worker, bool(each.request.ahead)) for each in leader.asked(Turn)} == {("w1", True), ("w2", False)}
+
+
+def test_runs_that_already_wait_for_a_process_get_one_when_a_worker_is_reserved_for_them(leader):
+    _, waiting = leader.submit("b"), leader.submit("b")
+    leader.runs.catalog.on_reservation("w2", ["default"])
+    leader.tick()
+    assert waiting.phase == "running"
 
 
 def test_a_plain_run_is_refused_while_every_worker_is_reserved(leader):

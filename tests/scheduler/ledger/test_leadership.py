@@ -150,23 +150,26 @@ def test_an_oversized_batch_is_all_or_nothing(recovery, monkeypatch):
     assert outcomes == sorted(outcomes)
 
 
+@pytest.mark.parametrize("limit", ["rate", "per_key_rate", "operator"])
 @pytest.mark.parametrize("stall", ["commit", "linger"])
-def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall):
+def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall, limit):
     storage, leader, _ = elected()
     leader.ledger.environment.room = lambda: 10
-    leader.ledger.answer(ChangeQueue("set", "slow", rate=1.0))
+    leader.ledger.answer(ChangeQueue("set", "slow", **({} if limit == "operator" else {limit: 1.0})))
+    if limit == "operator":
+        leader.ledger.environment.catalog.on_list("w1", ["a"], rates={"a": 1.0})
     for input in "ab":
-        leader.ledger.answer(Run(input, ("a",), queue="slow"))
+        leader.ledger.answer(Run(input, ("a",), queue="slow", queue_key="key"))
     if stall == "linger":
         leader.ledger.jobs.flows.runnable[None] = None
-    while not leader.ledger.jobs.backlogs["slow"].started:
+    while not leader.ledger.jobs.backlogs["slow"].running:
         storage.now = leader.wakes
         leader.step()
     storage.now = leader.wakes = storage.now + 2
     storage.run(0.9, leader)
-    assert len(leader.ledger.jobs.backlogs["slow"].started) == 1
+    assert len(leader.ledger.jobs.backlogs["slow"].running) == 1
     storage.run(1.2, leader)
-    assert len(leader.ledger.jobs.backlogs["slow"].started) == 2
+    assert len(leader.ledger.jobs.backlogs["slow"].running) == 2
 
 
 @pytest.mark.parametrize(("is_urgent", "delay"), [(True, 0.0), (False, leadership.COMMIT_DELAY)])

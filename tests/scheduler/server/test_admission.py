@@ -31,13 +31,14 @@ class Telling(Silent):
     def __init__(self, *operators: str) -> None:
         super().__init__()
         self.operators: Mapping[str, str] | None = dict.fromkeys(operators, "file.py")
+        self.queues: tuple[str, ...] = ()
         self.asked = 0
         self.waiting: list[Deferred[Reply]] = []
 
     def cmd_operators(self, request: ListOperators) -> Answer:
         self.asked += 1
         if self.operators is not None:
-            return ok(operators=self.operators)
+            return ok(operators=self.operators, queues=self.queues)
         self.waiting.append(Deferred())
         return self.waiting[-1]
 
@@ -145,3 +146,19 @@ async def test_a_list_that_was_right_before(system: System) -> None:
     for _ in range(3):
         assert isinstance(await system.ask("run 13 B"), Ok)
     assert (len(one.requests), len(two.requests)) == (0, 3)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_waits_for_a_worker_that_is_not_reserved(system: System) -> None:
+    reserved, late = Telling("A"), Telling("A")
+    reserved.queues = ("checkout",)
+    scheduler = system.start(0, (system.node("w1", reserved),))
+    await until(lambda: scheduler.runs.catalog.reservations.queues and scheduler.workers.ready)
+    replies: list[Reply] = []
+    system.ask("run 13 A").addCallback(replies.append)
+    for _ in range(3):
+        await system.ask("workers")
+    assert not replies
+    await system.ask(f"worker w2 {system.node('w2', late).address}")
+    await until(lambda: replies and late.requests)
+    assert not reserved.requests

@@ -1,0 +1,34 @@
+"""Where a step waits for a short retry."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from dida.protocols.wire.chains import Parent
+from dida.protocols.wire.records import Meta
+from dida.worker.core.attempts import Attempts
+from dida.worker.core.budget import Budget
+from dida.worker.core.effects import Pause, StepFailed
+from dida.worker.core.state import WorkerState
+from tests.support.runs import step_request
+
+
+def fail_once(paced):
+    """Return what the worker does after an attempt has failed with a backoff of 0.1 s."""
+    request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, paced=paced), upgraded=True)
+    work = Attempts(WorkerState("w1", "life", lambda: 0.0, Mock()), request, Budget(request, 0.0)).execute()
+    next(work)
+    failure = StepFailed("no")
+    failure.retries, failure.backoff = 1, 0.1
+    return work.throw(failure)
+
+
+def test_a_short_retry_waits_on_its_worker():
+    assert fail_once(paced=False) == Pause(0.1)
+
+
+def test_it_waits_in_the_ledger_if_its_key_or_operator_has_a_rate():
+    with pytest.raises(StepFailed) as caught:
+        fail_once(paced=True)
+    assert caught.value.postponement.seconds == 0.1
