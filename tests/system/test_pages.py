@@ -313,6 +313,18 @@ def test_the_list_has_all_runs_after_a_rush(system: System, page: Page) -> None:
     page.get_by_text("600 of ").wait_for()
 
 
+def test_a_reserved_worker_names_its_queues(system: System, page: Page) -> None:
+    words = ("--id=w3", f"--url=localhost:{free_port()}", f"--scheduler={system.state['urls'][0]}")
+    reserved = NodeProcess("dida-worker", *words, "--queues=checkout,mail", folder=system.folder)
+    try:
+        page.goto("/nodes")
+        row = page.get_by_role("row", name="w3 worker").filter(has_text="executed 0")
+        assert "failed 0, reserved for checkout, mail" in row.inner_text()
+        assert "reserved" not in page.get_by_role("row", name="w1 worker").inner_text()
+    finally:
+        reserved.end()
+
+
 def test_a_worker_is_drained(system: System, page: Page) -> None:
     """After a second click; it then ends, and the other one executes all steps."""
     page.goto("/nodes")

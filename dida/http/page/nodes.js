@@ -8,6 +8,7 @@ import { code, nodeName, note, problem, state, table } from "./ui.js";
 
 const SHORT = { storage: ["view", "records", "reads", "writes", "updateifs"], worker: ["active", "executed", "failed"], scheduler: ["runs", "going_on", "done", "failed"] };
 const counters = (node) => (SHORT[node.role] ?? []).filter((name) => name in node).map((name) => `${name.replace("going_on", "in progress")} ${node[name]}`).join(", ");
+const summary = (node) => node.role === "worker" && node.queues ? `${counters(node)}, reserved for ${node.queues.join(", ")}` : counters(node);
 
 export default function nodes(main, { signal }) {
   const list = h("div");
@@ -19,7 +20,7 @@ export default function nodes(main, { signal }) {
     if (kind !== "nodes") return;
     known = data.nodes;
     render(list, table(["node", "role", "address", "state", "details:text", "actions:actions single"], known.map((node) => [
-      [...nodeName(node), node.ephemeral && note(node.hostname)], node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || counters(node),
+      [...nodeName(node), node.ephemeral && note(node.hostname)], node.role, code(node.url.replace("http://", "")), state(node.state), node.problem || summary(node),
       button("Look", () => look(node), { "aria-label": `Look at ${node.id}` })]), "No node is known."));
   }, signal);
 
