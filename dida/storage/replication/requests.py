@@ -258,12 +258,12 @@ class Requests:
 
     def _without_dead(self, after: Timestamp) -> tuple[Timestamp, Timestamp]:
         """Return the entries of `after` that are lost, and `after` without the entries of removed incarnations."""
-        live = self.state.table
         lost: Timestamp = {}
         gone = set()
         for stream, count in after.items():
             incarnation = incarnation_of(stream)
-            if incarnation in live or incarnation == self.context.incarnation:
+            # Only a member counts as living. A joiner may be a dead incarnation whose request was read late.
+            if self.context.member(incarnation) is not None or incarnation == self.context.incarnation:
                 if not self.config.majority and is_commit(stream) and self._is_from_other_side(stream, count):
                     lost[stream] = count
                 continue

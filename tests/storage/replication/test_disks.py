@@ -29,7 +29,7 @@ from dida.protocols.wire.messages import (
 from dida.storage.replication import gossip
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Copied, Entered
-from dida.storage.replication.messages import Ended, Install, Load, Prepare, Record, Release, Wanted
+from dida.storage.replication.messages import Ended, Install, Join, Load, Prepare, Record, Release, Wanted
 from dida.storage.replication.outputs import GivenUp, Persist
 from dida.storage.replication.recovery import replay
 from dida.testing.simulator.network import Cluster, Network, digest
@@ -1208,3 +1208,17 @@ def test_a_refusal_is_on_disk_before_the_client_has_it() -> None:
     assert disks.serve(one)
     assert isinstance(reply_to(disks, one, Write("key", "b")), Ok)
     assert isinstance(reply_to(disks, one, replace(request, retry=True)), No)
+
+
+def test_a_late_join_of_a_dead_incarnation_does_not_make_requests_wait_for_its_updates():
+    disks = Disks()
+    leader, other, restarted = disks.nodes
+    disks.write(restarted, "key")
+    seen, former = disks.replies["key"].object["after"], restarted.replica.context.me
+    disks.crash(restarted)
+    assert disks.serve(leader, other)
+    leader.replica.on_peer("token", Join(member=former), disks.cluster.time(leader))
+    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: former.component in leader.replica.state.table)
+    disks.cluster.ask(leader.url, Read("key", after=seen), "read")
+    disks.run(0.05)
+    assert isinstance(disks.replies.get("read"), Ok)

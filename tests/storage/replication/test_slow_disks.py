@@ -71,7 +71,7 @@ def test_a_disk_that_comes_and_goes_does_not_flap():
 
 def test_a_member_that_is_admitted_before_the_end_of_its_probation_is_not_dropped_again():
     disks = slowed(3, 2)
-    quick, _, slow = disks.nodes
+    slow = disks.nodes[2]
     slow.slowness = 0.0
     disks.run(0.5)
     speeds = slow.replica.context.speeds
