@@ -17,6 +17,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
+from dida.scheduler.ledger.epilogues import records_ending
 from dida.scheduler.ledger.leadership import Leader
 from dida.scheduler.ledger.rows import (
     DONE,
@@ -107,7 +108,7 @@ class Audit:
         assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
         queue = self.jobs[request.parent.run].queue if request.parent else ""
         check_labels(worker, request, queue)
-        if self.world.plan.reserved:
+        if self.world.plan.reserved and not (request.parent and records_ending(self.jobs[request.parent.run])):
             check_reservation(worker, request.meta.run, queue)
 
     def on_turn(self, worker: str, turn: Turn) -> None:
