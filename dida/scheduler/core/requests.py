@@ -61,9 +61,25 @@ class LedgerRequests:
         is_unsure = not ledger.environment.scheduler_format
         if is_unsure and isinstance(request, Run) and ledger.declarations.may_create(options_of(request)["queue"]):
             raise NotLeading("a new queue waits until the other schedulers have said which release they are")
-        if (reply := self._election.guarded(ledger.answer, request)) is None:
+        if isinstance(request, ChangeQueue) and request.action == "purge":
+            return (yield from self._purge(request))
+        return (yield from self._apply(request))
+
+    def _apply(self, request: Request) -> Work[Ok]:
+        if (reply := self._election.guarded(self._election.ledger().answer, request)) is None:
             raise DidaError(INTERNAL, "a bug at the scheduler; its log has the details")
         return (yield from self.committed(request, reply))
+
+    def _purge(self, request: ChangeQueue) -> Work[Ok]:
+        """Purge one batch after the other. If half of the deadline passes first, the reply says that there is more."""
+        ends, purged = self._context.now() + request.deadline / 2, 0
+        while True:
+            reply = yield from self._apply(request)
+            if "purged" not in reply.object:  # a condition is not met
+                return reply
+            purged += reply.object["purged"]
+            if "more" not in reply.object or self._context.now() >= ends:
+                return Ok((), {**reply.object, "purged": purged})
 
     def committed(self, request: Request, reply: Ok) -> Work[Ok]:
         """Return the reply once all changes so far are committed."""

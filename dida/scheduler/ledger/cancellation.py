@@ -15,8 +15,8 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import ACTIVE, CANCELLED, COMPENSATING, ENDED, PARKED, QUEUED, WAITING, Job
 
-MAX_PURGED = 50_000
-"""The most runs that one request purges: more would hold up the heartbeat."""
+PURGE_BATCH = 1000
+"""The most runs that are purged in one batch: more would hold up the heartbeat."""
 FORCE_AFTER = 10.0
 """Seconds after which a second cancellation ends a flow without asking its code."""
 
@@ -43,13 +43,13 @@ class Cancellation:
         (self._flows.force_cancellation if self._is_overdue(job) else self.request)(job)
         return True
 
-    def purge(self, backlog: Backlog) -> int:
-        """Cancel the queued runs of a queue, except compensations and epilogues, and return their number."""
+    def purge(self, backlog: Backlog) -> tuple[int, bool]:
+        """Cancel queued runs, except compensations and epilogues. Return their number, and whether more may be left."""
         wanted = (job for job in backlog.queued if not (job.began or self._is_immune(job) or is_epilogue(job)))
-        jobs = list(islice(wanted, MAX_PURGED))
+        jobs = list(islice(wanted, PURGE_BATCH))
         for job in jobs:
             self.cancel(job)
-        return len(jobs)
+        return len(jobs), len(jobs) == PURGE_BATCH
 
     def _is_immune(self, job: Job) -> bool:
         return any(each.undoing for each in self._families.lineage(job))

@@ -36,7 +36,6 @@ from dida.protocols.wire.records import short_id
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.run_ids import LENGTH, computed, outbox_run_id
 from dida.protocols.wire.runs import FAILED, OUTBOX_KEY, Cancel, Run
-from dida.scheduler.ledger.cancellation import MAX_PURGED
 from dida.scheduler.ledger.commands import Commands
 from dida.scheduler.ledger.conditions import etag, holds
 from dida.scheduler.ledger.declarations import Declarations
@@ -293,8 +292,8 @@ class Ledger:
             backlogs[it.name] = Backlog(Queue(it.name), -NEVER, self.jobs.labels)
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
-            purged = self.jobs.cancellation.purge(backlog)
-            return Ok((), {"purged": purged, **({"more": True} if purged == MAX_PURGED else {})})
+            purged, has_more = self.jobs.cancellation.purge(backlog)
+            return Ok((), {"purged": purged, **({"more": True} if has_more else {})})
         if it.action == "delete":
             self._delete(backlog)
             return Ok()

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain
 
 from dida.errors import Unavailable, plain
+from dida.scheduler.ledger.epilogues import records_ending
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
+from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
@@ -42,6 +45,11 @@ def _is_unserved(ledger: Ledger, queue: str) -> bool:
     return bool(room) and not ledger.jobs.labels.threads_for(queue, room)
 
 
+def _bookkeeping(backlog: Backlog) -> int:
+    """Return the number of a queue's runs that even a reserved worker takes."""
+    return sum(map(records_ending, chain(backlog.queued, backlog.running)))
+
+
 def _unserved_queues(ledger: Ledger) -> list[str]:
     if not ledger.environment.catalog.reservations.queues:
         return []
@@ -49,7 +57,7 @@ def _unserved_queues(ledger: Ledger) -> list[str]:
     problems = [
         f"no worker serves the queue {name}, which has due runs: start one without --queues, or with --queues {name}"
         for name, backlog in sorted(ledger.jobs.backlogs.items())
-        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog)
+        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog) > _bookkeeping(backlog)
     ]
     return problems[:MAX_MISSING_WORKERS]
 

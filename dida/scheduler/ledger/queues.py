@@ -18,6 +18,8 @@ from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
 
 NEVER = float("inf")
+MAX_MOVES = 2000
+"""The most entries of one queue that a tick moves aside. A long backlog would otherwise hold up the heartbeat."""
 
 
 def _keys(job: Job) -> list[tuple[bool, str]]:
@@ -64,6 +66,7 @@ class Backlog:
         self._starts = Starts(now)
         self._threads = 0
         """Of the workers that serve this queue."""
+        self._moves_left = 0
         self._cancelled = 0
         """An upper limit for the entries whose runs are no longer queued."""
         self._tickets = count(1)
@@ -252,6 +255,7 @@ class Backlog:
     def wake(self, room: int, now: float) -> None:
         """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
+        self._moves_left = MAX_MOVES
         if self._key_rates.starts or self.settings.per_key_rate:
             self._wake_keys(now)
         for need, line in self._lines.items():
@@ -264,7 +268,7 @@ class Backlog:
 
     def next_to_start(self, room: int, now: float) -> Job | None:
         """Return the first run that can start now, and set aside those before it that cannot."""
-        while not self._wait_for_slot(room, now):
+        while self._moves_left and not self._wait_for_slot(room, now):
             line = self._first_line()
             _, _, ticket, job = self._open[line].first()
             if self.queued.get(job) != ticket:  # it was cancelled
@@ -285,6 +289,7 @@ class Backlog:
                 self._open.pop(need, None)
             else:
                 return job
+            self._moves_left -= 1
         return None
 
     def start(self, now: float) -> None:

@@ -18,6 +18,7 @@ from dida.scheduler.core.effects import (
     RunEnded,
     TellWorkers,
 )
+from dida.scheduler.ledger import cancellation
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
 from tests.support.leaders import LeadingScheduler, failure_of
@@ -356,3 +357,27 @@ def test_a_deposed_leader_ends_its_term_although_the_storage_then_falls_silent(l
     leader.tick(HEARTBEAT)
     leader.answer(leader.to_storage[0], DidaError("lost-update", object={"lost": {"2:other": 5}}))
     assert leader.machine.term is None
+
+
+def test_a_large_purge_commits_in_batches_and_answers_once(leader, monkeypatch):
+    monkeypatch.setattr(cancellation, "PURGE_BATCH", 2)
+    leader.ledger.answer(ChangeQueue("pause", "default"))
+    jobs = [leader.submit("a") for _ in range(5)]
+    leader.delay()
+    replies = leader.start(leader.machine.requests.change(ChangeQueue("purge", "default")))
+    assert [job.phase for job in jobs] == ["cancelled"] * 2 + ["queued"] * 3
+    leader.release()
+    leader.settle()
+    assert replies == [Ok((), {"purged": 5})]
+
+
+def test_a_purge_that_runs_out_of_time_says_that_there_is_more(leader, monkeypatch):
+    monkeypatch.setattr(cancellation, "PURGE_BATCH", 2)
+    leader.ledger.answer(ChangeQueue("pause", "default"))
+    for _ in range(5):
+        leader.submit("a")
+    leader.delay()
+    replies = leader.start(leader.machine.requests.change(ChangeQueue("purge", "default", deadline=1.0)))
+    leader.clock.advance(0.6)
+    leader.release()
+    assert replies == [Ok((), {"purged": 2, "more": True})]

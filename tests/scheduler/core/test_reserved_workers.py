@@ -117,3 +117,6 @@ def test_the_ending_of_a_task_is_recorded_while_every_worker_is_reserved(leader)
     job = leader.submit("a", call=CallInfo(epilogue="b"))
     leader.start(leader.machine.requests.change(Cancel(job.id)))
     assert [(each.worker, each.request.call.ending) for each in leader.asked(Execute)] == [("w2", ("cancelled", ""))]
+    for _ in range(3):
+        leader.start(leader.machine.requests.change(Cancel(leader.submit("a", call=CallInfo(epilogue="b")).id)))
+    assert not [each for each in problems_of(leader.ledger, ()) if "no worker serves" in each]

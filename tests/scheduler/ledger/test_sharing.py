@@ -12,6 +12,7 @@ from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.runs import Cancel
+from dida.scheduler.ledger import queues
 from dida.scheduler.ledger.rates import SPACING
 from dida.scheduler.ledger.rows import PendingCompensation, Postponed
 from dida.scheduler.ledger.views import Views
@@ -372,3 +373,13 @@ def test_the_catalog_has_the_lowest_rate_and_keeps_it_while_no_worker_lists_the_
     assert (catalog.rate_of("mail"), catalog.needs_ledger(["mail"], "")) == (0.0, False)
     catalog.on_bundle("code", Manifest({"mail": "mail.py"}, rates={"mail": 3.0}))
     assert (catalog.of("code").rate_of("mail"), catalog.needs_ledger(["mail"], "code")) == (3.0, True)
+
+
+def test_a_long_backlog_is_sorted_over_several_ticks(monkeypatch):
+    """Otherwise the heartbeat would wait for it."""
+    monkeypatch.setattr(queues, "MAX_MOVES", 10)
+    it = Tenants()
+    pooled = [it.send("", "pooled") for _ in range(27)]
+    last = it.send("", "a")
+    assert (it.advance(), it.idle) == (pooled[:2], 0)
+    assert (it.advance(), it.advance()) == ([], [last])
