@@ -1216,9 +1216,13 @@ def test_a_late_join_of_a_dead_incarnation_does_not_make_requests_wait_for_its_u
     disks.write(restarted, "key")
     seen, former = disks.replies["key"].object["after"], restarted.replica.context.me
     disks.crash(restarted)
-    assert disks.serve(leader, other)
-    leader.replica.on_peer("token", Join(member=former), disks.cluster.time(leader))
-    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: former.component in leader.replica.state.table)
+    disks.start(restarted)
+    assert disks.serve(leader, other, restarted)
+    disks.run(0.5)
+    now = disks.cluster.time(leader)
+    leader.replica.on_peer("token", Join(cluster="dida", sender=former.component, member=former), now)
+    leader.replica.joining.load_joiners(now)
+    assert former.component in leader.replica.state.table
     disks.cluster.ask(leader.url, Read("key", after=seen), "read")
     disks.run(0.05)
     assert isinstance(disks.replies.get("read"), Ok)
