@@ -43,7 +43,7 @@ groups:
         expr: sum(rate(dida_runs_total{outcome="failed"}[5m])) / sum(rate(dida_runs_total[5m])) > 0.05
         for: 5m
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the runs fail: dida runs --state failed"
+          summary: "{{ $value | humanizePercentage }} of the runs fail: dida runs --state failed --no-expected"
       # Only the leader reports these two. While there is none, the last value stands, so that the alert stays active.
       - alert: ScheduleFailing
         expr: |

@@ -35,7 +35,7 @@ tests:
       - eval_time: 15m
         alertname: RunsFail
         exp_alerts:
-          - exp_annotations: {summary: "10% of the runs fail: dida runs --state failed"}
+          - exp_annotations: {summary: "10% of the runs fail: dida runs --state failed --no-expected"}
       - eval_time: 10m
         alertname: ReplicationLags
         exp_alerts:
@@ -70,6 +70,7 @@ tests:
       - {series: 'dida_ready{node="s1"}', values: "1x30"}
       - {series: 'dida_runs_total{outcome="done"}', values: "0+90x30"}
       - {series: 'dida_runs_total{outcome="failed"}', values: "0+1x30"}
+      - {series: 'dida_runs_total{outcome="expected"}', values: "0+50x30"}
       - {series: 'dida_replication_lag_records{node="s1", peer="s2"}', values: "3x30"}
       - {series: 'dida_view_changes_total{node="s1"}', values: "1x30"}
       - {series: 'dida_memory_used_bytes{node="s1"}', values: "5x30"}

@@ -36,7 +36,7 @@ from dida.celery.ending import Ending
 from dida.celery.epilogue import fail_successors, info_of, stored_success
 from dida.celery.interception import build_tracer, intercepting
 from dida.celery.message import TaskMessage
-from dida.celery.outcome import Outcome
+from dida.celery.outcome import Outcome, is_in_throws
 from dida.celery.sending import holds_back
 from dida.celery.time_limits import TimeLimits
 from dida.celery.worker import worker_of
@@ -308,11 +308,22 @@ class Delivery:
         failed.final = True
         raise failed
 
+    def _is_expected(self, problem: BaseException) -> bool:
+        """Return True if the task has raised an error in its `throws`. A lost process or a hard timeout is none."""
+        outcome = self._ending.outcome
+        if not self._worker.defaults.celery_throws_are_expected or outcome is None or outcome.kind != "raised":
+            return False
+        if self._ending.is_inherited and outcome.values.get("expected"):  # the copy may have lost its class
+            return True
+        return is_in_throws(self._task, problem)
+
     def _fail(self, problem: BaseException, trace: str = "") -> NoReturn:
         described = raised(problem)
-        replacements.report_failure(self._task.app, self._message, described.kind, described.text)
+        expected = self._is_expected(problem)
+        replacements.report_failure(self._task.app, self._message, described.kind, described.text, expected)
         failed = StepFailed(described.reason, kind=described.failure_kind)
         failed.final = True
+        failed.expected = expected
         failed.error = described.kind, described.text
         failed.trace = bounded(trace.rstrip(), MAX_TRACE)
         raise failed from problem

@@ -51,7 +51,12 @@ class Outcome:
     @classmethod
     def of_exception(cls, task: Any, problem: BaseException) -> Outcome:
         """Return the outcome of a task that has raised."""
-        values = {"trace": bounded("".join(traceback.format_exception(problem)), MAX_TRACE), "text": saferepr(problem)}
+        values: dict[str, Any] = {
+            "trace": bounded("".join(traceback.format_exception(problem)), MAX_TRACE),
+            "text": saferepr(problem),
+        }
+        if is_in_throws(task, problem):
+            values["expected"] = True
         with suppress(Exception):  # encoding may run the application's code
             values["exception"] = task.backend.prepare_exception(problem)
         return cls("raised", values)
@@ -105,6 +110,14 @@ class Outcome:
             except Exception:  # noqa: BLE001 - deserializing may run the application's code
                 outcome.is_complete = False
         return outcome
+
+
+def is_in_throws(task: Any, problem: BaseException) -> bool:
+    """Return True if the task lists that exception in its `throws`."""
+    try:
+        return isinstance(problem, tuple(task.throws) if isinstance(task.throws, list) else task.throws)
+    except TypeError:  # it is None, or has something else than classes
+        return False
 
 
 def _accepted(task: Any) -> set[str]:

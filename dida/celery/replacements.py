@@ -31,11 +31,11 @@ def report_result(app: Any, message: TaskMessage, output: str) -> None:
         _store(app, stamp_of(message.headers["stamps"]), {"output": output})
 
 
-def report_failure(app: Any, message: TaskMessage, kind: str, text: str) -> None:
+def report_failure(app: Any, message: TaskMessage, kind: str, text: str, expected: bool = False) -> None:
     """Store a task's failure, if it is part of the replacement of a direct call."""
     stamp = stamp_of(message.headers.get("stamps"))
     if stamp:
-        _store(app, stamp, {"error": [kind, text]})
+        _store(app, stamp, {"error": [kind, text], "expected": expected})
 
 
 def outcome(app: Any, message: TaskMessage, context: Context) -> str:
@@ -48,6 +48,7 @@ def outcome(app: Any, message: TaskMessage, context: Context) -> str:
     kind, text = found["error"]
     failed = StepFailed(f"was replaced by a task that raised {kind}: {text}")
     failed.final = True
+    failed.expected = bool(found.get("expected"))
     failed.error = kind, text
     raise failed
 

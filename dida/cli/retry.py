@@ -48,7 +48,7 @@ def retry(
         raise click.UsageError("expected either RUN or --failed")
     if fresh and continue_:
         raise click.UsageError("--fresh and --continue are mutually exclusive")
-    if not failed and (dry_run or limit or any(filters.values())):
+    if not failed and (dry_run or limit or any(filters.values()) or filters["expected"] is not None):
         raise click.UsageError("--dry-run and the filters need --failed")
     if filters["phase"] not in (None, "failed", "cancelled", "parked"):
         raise click.UsageError("only failed, cancelled and parked runs can be retried: change --phase")
@@ -57,7 +57,8 @@ def retry(
         if run is not None:
             follow(d.find(run_named(d, run)).retry(fresh, continue_=continue_), detach, timeout, form)
             return
-        found = _matching(d, {**filters, "phase": filters["phase"] or "failed"}, limit)
+        filters |= {"phase": filters["phase"] or "failed", "expected": bool(filters["expected"])}
+        found = _matching(d, filters, limit)
         if dry_run:
             emit_runs(form, {"runs": [each for each in found if _is_accepted(d, each.run, fresh, continue_)]})
         else:

@@ -93,6 +93,11 @@ with_history_filters = _options(
     click.option("--app", help="filter by application or schedule"),
     click.option("--operator", help="filter by operator"),
     click.option("--cause", metavar="ID", help="filter by a cause from dida failures; four digits are enough"),
+    click.option(
+        "--expected/--no-expected",
+        default=None,
+        help="include expected errors; by default failures, retry and --cause leave them out",
+    ),
     click.option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
     click.option("--until", help="minimum age, or a date"),
     click.option(

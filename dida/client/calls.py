@@ -210,6 +210,8 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
         - `until`: a minimum age, or such a time.
         - `tags`: tags that the run must all have.
         - `cause`: the id of a cause from `dida failures`, or at least its first four digits.
+        - `expected`: whether to include the runs that failed with an expected error. By default they are included,
+          unless you give a `cause`. Pass False to select runs for a retry.
         - `key`: an idempotency key.
         - `record`: the key of a record that the run has changed.
         - `limit`: the size of the page, 1,000 by default.

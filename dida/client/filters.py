@@ -39,6 +39,7 @@ class RunFilters(TypedDict, total=False):
     key: str | None
     record: str | None
     cause: str | None
+    expected: bool | None
     limit: int | None
     start: str | None
 

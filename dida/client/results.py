@@ -45,6 +45,8 @@ class RunInfo(_Members):
     ms: float
     reason: str | None
     cause: str | None
+    expected: bool | None
+    """True if it has failed with an expected error."""
     application: str | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
@@ -70,6 +72,8 @@ class RunStatus(_Members):
     """Why that output could not be fetched."""
     reason: str | None
     cause: str | None
+    expected: bool | None
+    """True if it has failed with an expected error."""
     traceback: str | None
     warnings: list[str] | None
     queue: str | None

@@ -381,7 +381,9 @@ class RunCalls(BlobCalls):
                 not run.get("cause", "").startswith(request.cause) for run in found.get("runs", ())
             ):
                 raise BadRequest("the gateway is too old to filter by cause: upgrade it")
-            runs |= {run["run"]: RunInfo(run) for run in found.get("runs", ())}
+            for run in found.get("runs", ()):
+                if request.lists_expected or not run.get("expected"):  # a node of release 0.5 ignores that filter
+                    runs[run["run"]] = RunInfo(run)
             if "next" not in found or len(runs) >= request.limit:
                 return RunPage(found, runs=list(runs.values()))
             part = replace(request, from_=found["next"], limit=request.limit - len(runs))

@@ -21,7 +21,8 @@ def failures_table(groups: Rows, page: Page) -> list[str]:
     lines = [head]
     for row, group in zip(aligned, groups, strict=True):
         place = f" in {group['function']}" if group["function"] else ""
-        description = printable(f"    {group['operator']}: {group['type']}{place}")
+        mark = f" ({group['expected']} expected)" if "expected" in group else ""
+        description = printable(f"    {group['operator']}: {group['type']}{place}{mark}")
         message = cut(printable(f"    {exception_first(group['reason'])}"), page.width)
         lines += [row, description, page.paint(FAINT, message)]
     return lines

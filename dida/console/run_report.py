@@ -54,6 +54,7 @@ class Outcome:
     build: str = ""
     warnings: tuple[str, ...] = ()
     tags: dict[str, str] | None = None
+    expected: bool = False
     archived: bool = False
     cut: bool = False
 
@@ -74,6 +75,7 @@ def run_report(
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
+    label += " (expected)" * outcome.expected
     lines = [f"run      {short_id(outcome.run)}  {outcome.stage or label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph("arguments" if outcome.arguments else "input", outcome.arguments or outcome.input, width)
     if submitted is not None:

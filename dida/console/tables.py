@@ -266,13 +266,19 @@ def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str
     return {"call": calls}
 
 
+def _reason(run: Mapping[str, Any]) -> str:
+    if run.get("phase") != "failed":
+        return ""
+    return ("expected: " if run.get("expected") else "") + exception_first(run.get("reason", ""))
+
+
 def _detail_cells(runs: Sequence[Mapping[str, Any]], with_task_ids: bool) -> dict[str, list[str]]:
     """Return those of the optional columns in which some run has a value."""
     tags = [{key: it for key, it in run.get("tags", {}).items() if with_task_ids or key != "task_id"} for run in runs]
     cells = {
         "waiting for": [run.get("waiting_for", "") for run in runs],
         "tags": [tags_text(each) for each in tags],
-        "reason": [exception_first(run.get("reason", "")) if run.get("phase") == "failed" else "" for run in runs],
+        "reason": [_reason(run) for run in runs],
     }
     return {name: texts for name, texts in cells.items() if any(texts)}
 

@@ -51,6 +51,7 @@ class Options(TypedDict, total=False):
     timeout: float
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    expected: type[BaseException] | tuple[type[BaseException], ...]
     backoff: float
     max_backoff: float
     on_failure: Callable[..., Any]
@@ -79,6 +80,8 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param timeout: seconds for one attempt, or ``math.inf``; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
+    :param expected: the exceptions that are refusals, and not faults. They fail the run, but are not retried unless
+        ``retry_on`` names them, and ``dida failures``, bulk retries and the alert leave them out.
     :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
     :param on_failure: a function that is queued with a `Failure` when the step has failed for good. It makes the
         operator's runs durable.
@@ -120,6 +123,14 @@ def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
     return wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
 
 
+def _exceptions(given: Any, what: str) -> tuple[type[BaseException], ...]:
+    """Return the value of an option that names exceptions. Raises TypeError."""
+    kinds = tuple(given) if isinstance(given, list | tuple | set) else (given,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise TypeError(f"{what} must be an exception class or a tuple of them, not {given!r}")
+    return kinds
+
+
 def _starts_per_second(rate: object, name: str) -> float:
     """Return the value of the option `rate`. Raises TypeError."""
     number = rate
@@ -144,6 +155,8 @@ class Definition:
     """True for an adapter's operator, which acts on `StepLink.ending` itself."""
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
+    expected: tuple[type[BaseException], ...] = ()
+    """The exceptions that mark a failure as expected."""
     rate: float = 0.0
     """The most starts per second, or 0 for no limit."""
 
@@ -166,10 +179,8 @@ class Definition:
         self.label: str = self.options.get("on") or ""
         if (label := self.options.pop("on", None)) is not None and (problem := label_problem(label)):
             raise TypeError(f"{self.name} has an {problem}")
-        given = self.options.get("retry_on", BaseException)
-        kinds = self.options["retry_on"] = tuple(given) if isinstance(given, list | tuple | set) else (given,)
-        if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-            raise TypeError(f"retry_on of {self.name} must be an exception class or a tuple of them, not {given!r}")
+        self.options["retry_on"] = _exceptions(self.options.get("retry_on", BaseException), f"retry_on of {self.name}")
+        self.expected = _exceptions(self.options.pop("expected", ()), f"expected of {self.name}")
         if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
             raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds")
         if not isinstance(self.options.get("inline", False), bool):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 import msgspec
 
@@ -26,8 +26,13 @@ class Failure:
     """The exception's traceback, if there is one."""
     input: str | None = None
     """The step's input as it was encoded, or None if that takes more than 128 KiB."""
+    expected: bool = False
+    """True if the exception is one of the operator's ``expected`` errors."""
 
 
 def encode_failure(failure: Failure) -> str:
-    """Return the input for a hook."""
-    return msgspec.json.encode(failure).decode()
+    """Return the input for a hook. Release 0.5 does not know `expected`, so that is left out unless it is true."""
+    members = asdict(failure)
+    if not failure.expected:
+        del members["expected"]
+    return msgspec.json.encode(members).decode()

@@ -106,6 +106,8 @@ class RunFilterQuery(Query):
     """The run that was started with this `Idempotency-Key`."""
     cause: CauseId | None = None
     """Failed runs with this cause."""
+    expected: bool | None = None
+    """Whether to include expected errors. By default, failures and searches by cause leave them out."""
     sent_by: Name | None = None
     """Runs that were sent by the run with this whole id."""
 

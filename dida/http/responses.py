@@ -377,6 +377,8 @@ class FailureGroup:
     """The failed runs with one cause. `first` and `last` are Unix times, and `example` is the run that failed last."""
 
     cause: str
+    expected: int | None
+    """How many of them had an expected error, if any."""
     operator: str
     type: str
     function: str

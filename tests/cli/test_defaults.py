@@ -67,7 +67,7 @@ def test_the_setting_outside_its_table_is_shown_its_place():
 def test_the_setting_is_suggested_only_where_it_changes_something():
     assert not what_would_change(App(("tasks",)), has_schedules=False, drains_alone=False)
     assert not what_would_change(App(django="s", celery="c", defaults=LATEST), has_schedules=True, drains_alone=True)
-    assert len(what_would_change(App(django="s", celery="c"), has_schedules=True, drains_alone=True)) == 5
+    assert len(what_would_change(App(django="s", celery="c"), has_schedules=True, drains_alone=True)) == 6
 
 
 def test_the_status_names_the_workers_that_ignore_the_setting():

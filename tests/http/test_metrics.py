@@ -83,6 +83,7 @@ def test_every_node_counts(targets: dict[str, str]) -> None:
         assert found[id]["process_cpu_seconds_total"] > 0
     assert found["sc1"]['dida_runs_total{"outcome": "done"}'] == 1
     assert found["sc1"]['dida_runs_total{"outcome": "failed"}'] == 1
+    assert found["sc1"]['dida_runs_total{"outcome": "expected"}'] == 0
     assert found["w1"]['dida_step_duration_seconds_count{"operator": "Sleeps", "outcome": "done"}'] == 1
     assert found["s1"]['dida_replication_lag_records{"peer": "s2"}'] >= 0
     assert found["gateway"]['dida_http_requests_total{"path": "/v1/runs", "status": "200"}'] == 2

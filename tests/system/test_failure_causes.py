@@ -20,6 +20,10 @@ import dida
 def pay(ctx: dida.Context, text: str) -> None:
     if not ctx.state.get("fixed", bool, default=False):
         raise (KeyError if text == "key" else ValueError)(text)
+
+@dida.operator(expected=KeyError)
+def book(ctx: dida.Context, text: str) -> None:
+    pay(ctx, text)
 """
 
 
@@ -64,6 +68,18 @@ def test_only_the_runs_of_one_cause_are_retried(url):
         assert listed("failures") == [rare]
         assert [(it["operator"], it["runs"], it["failures"]) for it in listed("operators")] == [("pay", 3, 1)]
         assert command("operators", "--since", "1h").splitlines()[1].split()[:3] == ["pay", "3", "1"]
+
+        d.state.set("fixed", False)
+        refused = [d.options(durable=durable).submit("book", "key") for durable in (True, False)]
+        assert all(run.outcome().shown["expected"] for run in refused)
+        assert listed("failures") == [rare]
+        assert "KeyError in mine.py:pay (2 expected)" in command("failures", "--expected")
+        assert "failed (expected)" in command("show", refused[0].id)
+        d.state.set("fixed", True)
+        command("retry", "--failed")
+        assert [run.status().phase for run in refused] == ["failed", "failed"]
+        command("retry", "--failed", "--expected")
+        assert [(run.status().phase, run.status().expected) for run in refused] == [("done", None)] * 2
 
 
 def test_a_period_selects_failures_by_when_they_happened(url):

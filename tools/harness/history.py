@@ -33,7 +33,7 @@ def order(number: int, start: float, parent: str = "") -> Entry:
     return entry_of(run, 0, start, keyed=False)
 
 
-def failure(number: int, start: float, error: str = "ValueError") -> Entry:
+def failure(number: int, start: float, error: str = "ValueError", expected: bool = False) -> Entry:
     """Return the entry of a run that has waited for two seconds, and raised that error after 30 ms."""
     trace = f'Traceback (most recent call last):\n  File "/app/shop.py", line {number}, in ship\n{error}: {number}'
     run = RunView(
@@ -45,7 +45,7 @@ def failure(number: int, start: float, error: str = "ValueError") -> Entry:
         [Assignment("ship", 0, "w1", "", 0)],
         ms=30.0,
         began=start + 2,
-        failure=RunFailure(f"ship at position 0 on w1 raised {error}: {number}", 0, "", trace, None, 1),
+        failure=RunFailure(f"ship at position 0 on w1 raised {error}: {number}", 0, "", trace, None, 1, "", expected),
         durable=Durable("failed", "default"),
     )
     return entry_of(run, 0, start + 2.03, keyed=False)

@@ -27,7 +27,7 @@ export default function live(main, { query, signal }) {
   let nodes = [];
   const ends = []; // how many runs had ended, and when
 
-  get(`v1/runs?phase=failed&limit=${FAILURES}`, signal).then((page) => {
+  get(`v1/runs?phase=failed&expected=false&limit=${FAILURES}`, signal).then((page) => {
     failed = [...failed, ...page.runs.filter((run) => !runs.has(run.run) && !failed.some((each) => each.run === run.run))].slice(0, FAILURES);
   }, () => {}); // the sections above report an outage
 
@@ -38,7 +38,7 @@ export default function live(main, { query, signal }) {
     ends.push([Date.now() / 1000, data.done, data.failed]);
     while (ends[0][0] < ends.at(-1)[0] - WINDOW) ends.shift();
     for (const run of data.runs) runs.set(run.run, run.flow ? { ...run, steps: [] } : run); // a flow occupies no worker
-    failed = [...data.runs.filter((run) => phaseOf(run) === "failed"), ...failed.filter((run) => !data.runs.some((each) => each.run === run.run))].slice(0, FAILURES);
+    failed = [...data.runs.filter((run) => phaseOf(run) === "failed" && !run.expected), ...failed.filter((run) => !data.runs.some((each) => each.run === run.run))].slice(0, FAILURES);
     for (const [id, run] of runs) if (lastActive(run) < clock() - WINDOW - 5) runs.delete(id);
   }, signal);
 

@@ -65,6 +65,16 @@ export async function retryRuns(runs) {
   return report("Retried", runs, refused);
 }
 
+/** Retry the chosen runs. Those with an expected error are left out, unless the user includes them. */
+export async function retrySelection(runs) {
+  const others = runs.filter((run) => !run.expected);
+  if (others.length === runs.length) return retryRuns(runs);
+  const include = h("input", { type: "checkbox" });
+  const why = h("p", {}, `${plural(runs.length - others.length, "run")} failed with an expected error. A retry may do what was refused.`);
+  if (!(await dialog("Retry the chosen runs?", "Retry", [why, h("label", {}, "Include expected errors", include)]))) return "";
+  return retryRuns(include.checked ? runs : others);
+}
+
 export function toolbar(run) {
   const cancel = async () => (await confirmed("Cancel this run?", run.flow ? "Its calls are cancelled too, and its compensations run." : "What it has already written stays.", "Cancel run")) && cancelRuns([run]);
   const fresh = async () => (await confirmFresh([run])) && report("Retried", [run], await applyToAll([run], "retry", { fresh: true }));

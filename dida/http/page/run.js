@@ -13,7 +13,7 @@ import steps from "./steps.js";
 import { withoutColours } from "./text.js";
 import { tracebackView } from "./traceback.js";
 import flowTree from "./tree.js";
-import { code, facts, link, runLink, runsLink, section, state, value } from "./ui.js";
+import { code, facts, link, runLink, runsLink, section, state, tag, value } from "./ui.js";
 
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
@@ -66,7 +66,7 @@ function summary(run) {
   const args = run.arguments ?? messageArguments(run.input);
   const given = args ? { arguments: value(args) } : { input: run.input ? value(run.input) : "–" };
   return h("div", { className: "sheet", "data-key": "summary" }, facts("facts", {
-    state: state(phaseOf(run)),
+    state: [state(phaseOf(run)), run.expected && tag("expected")],
     flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
     submitted: run.start > 0 && time(run.start),
     elapsed: open && run.start > 0 && age(run.start),
@@ -81,7 +81,7 @@ function summary(run) {
     application: !run.schedule && run.application,
     parent: run.parent && runLink(run.parent),
     "sent by": run.sent_by && runLink(run.sent_by),
-    cause: run.cause && runsLink({ cause: run.cause, operator: run.parent && run.operator }, code(run.cause)),
+    cause: run.cause && runsLink({ cause: run.cause, operator: run.parent && run.operator, expected: run.expected }, code(run.cause)),
   }), facts("facts long", { ...given, output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
 }
 

@@ -4,7 +4,7 @@ import { get, listRuns, now, path } from "./api.js";
 import { h, render } from "./dom.js";
 import { count, phaseOf, plural } from "./format.js";
 import { polled } from "./poll.js";
-import { canCancel, canRetry, cancelSelection, retryRuns } from "./run-actions.js";
+import { canCancel, canRetry, cancelSelection, retrySelection } from "./run-actions.js";
 import { runRows, selectable } from "./run-rows.js";
 import { containsText, runSearch, tryListing } from "./run-search.js";
 import { watch } from "./stream.js";
@@ -32,6 +32,7 @@ function filterForm(query, oninput) {
     Queue: text("queue"),
     ...(query.has("application") && { Application: text("application") }),
     ...(query.has("cause") && { Cause: text("cause") }),
+    ...(query.has("expected") && { "Expected errors": choice("expected", ["true", "included"], ["false", "left out"]) }),
     ...(query.has("sent_by") && { "Sent by": text("sent_by") }),
     Tags: h("input", { name: "tag", size: 12, type: "search", placeholder: "customer=7", value: query.get("tag") }),
     Key: text("key"),
@@ -43,7 +44,7 @@ function filterForm(query, oninput) {
 /** The complete tags in a text such as "customer=7, city=New York". */
 const tagsIn = (text) => text.trim().split(/[\s,]+(?=[\w.:-]+=)/).filter((each) => /^[\w.:-]+=/.test(each));
 
-function matcher({ state, operator, queue, application, text, since, tag, key, cause, sent_by }) {
+function matcher({ state, operator, queue, application, text, since, tag, key, cause, expected, sent_by }) {
   const tags = tagsIn(tag);
   const from = since && !cause ? now() - since : 0; // with a cause, the server selects by the time of the failure
   const part = text.trim().toLowerCase();
@@ -51,14 +52,15 @@ function matcher({ state, operator, queue, application, text, since, tag, key, c
     && (!queue || run.queue === queue) && (!application || run.application === application)
     && tags.every((each) => Object.entries(run.tags ?? {}).some((pair) => pair.join("=") === each))
     && (!cause || run.cause?.startsWith(cause)) && (!sent_by || run.sent_by === sent_by)
+    && (!run.expected || (expected ? expected === "true" : !cause))
     && (!key || run.id === key || run.key === key)
     && (!operator || run.operators.some((name) => name.includes(operator)))
     && (!part || containsText(run, part));
 }
 
 /** Yield the pages to show. The server finds older runs and the calls of flows, but matches whole operator names only. */
-async function* pages({ state, operator, queue, application, since, tag, key, cause, sent_by, text }, find, signal) {
-  const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, sent_by, tag: tagsIn(tag), since: since && now() - since };
+async function* pages({ state, operator, queue, application, since, tag, key, cause, expected, sent_by, text }, find, signal) {
+  const filter = { [state === "going on" ? "state" : "phase"]: state === "scheduled" ? "queued" : state, queue, application, key, cause, expected, sent_by, tag: tagsIn(tag), since: since && now() - since };
   if (text.trim() && !key) yield* find(text.trim(), filter, signal);
   if (operator) yield* tryListing({ ...filter, operator }, KEPT, signal);
   yield* listRuns(filter, KEPT, signal);
@@ -84,7 +86,7 @@ export default function runs(main, { query, signal }) {
   const total = h("p", { className: "quiet", role: "status" });
   const behind = h("p", { className: "quiet", hidden: true }, "Catching up: some runs may be missing.");
   const more = button("", () => { rows.element.scrollTop = 0; arrange(); }, { hidden: true });
-  const bulk = [["Retry", canRetry, retryRuns], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
+  const bulk = [["Retry", canRetry, retrySelection], ["Cancel", canCancel, cancelSelection]].map(([verb, applies, apply]) => {
     const targets = () => [...chosen].map((id) => known.get(id)).filter((run) => run && applies(run));
     const perform = () => { const found = targets(); choose(found, false); return apply(found); };
     return { verb, targets, element: action(`${verb} chosen runs`, "runner", perform, { disabled: true }) };

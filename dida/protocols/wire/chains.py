@@ -394,6 +394,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """The type's name and the message of that, from a child."""
     kind: str = ""
     """What similar failures are grouped by: a type of exception, or such as `timeout`. Release 0.5 sends none."""
+    expected: bool = False
+    """True if the operator has declared this error as expected."""
     unresumable: bool = False
     """True if the step cannot go on from its journal: only a fresh retry can help."""
     settled: bool = False

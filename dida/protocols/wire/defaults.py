@@ -26,6 +26,7 @@ class Defaults(Struct, frozen=True):
     """Each field is False for a project that names no release."""
 
     celery_rate_limits_apply: bool = False
+    celery_throws_are_expected: bool = False
     django_tasks_have_no_time_limit: bool = False
     revocation_calls_no_errbacks: bool = False
     schedules_end_with_their_table: bool = False
@@ -38,6 +39,7 @@ RELEASES = {
     "0.5": Defaults(),
     "0.6": Defaults(
         celery_rate_limits_apply=True,
+        celery_throws_are_expected=True,
         django_tasks_have_no_time_limit=True,
         revocation_calls_no_errbacks=True,
         schedules_end_with_their_table=True,
@@ -65,6 +67,8 @@ def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) ->
         changes.append("a revoked or expired task calls no errbacks")
     if app.celery and not now.celery_rate_limits_apply:
         changes.append("a task's rate_limit is enforced")
+    if app.celery and not now.celery_throws_are_expected:
+        changes.append("an error in a task's throws counts as expected")
     if has_schedules and not now.schedules_end_with_their_table:
         changes.append("a schedule ends when you remove its table")
     if drains_alone and not now.stop_honours_drain:

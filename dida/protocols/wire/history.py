@@ -53,13 +53,14 @@ class DeleteRuns(ListRuns, frozen=True):
     @property
     def is_everything(self) -> bool:
         """True if it deletes all ended runs."""
-        return self.all and not self.has_filter and self.application is None and self.record is None
+        is_unfiltered = not self.has_filter and self.application is None and self.record is None
+        return self.all and is_unfiltered and self.lists_expected
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.state == GOING_ON or self.phase not in (None, *ENDINGS):
             raise ValueError("only ended runs can be deleted: cancel the others first")
-        if self.runs and (self.all or self.has_filter or self.application is not None):
+        if self.runs and (self.all or self.has_filter or self.application is not None or not self.lists_expected):
             raise ValueError("give either the ids of runs or filters, not both")
         if vague := [name for name in self.runs if "-" not in name]:
             raise ValueError(f"{vague[0]!r} may mean several runs: give the id as dida runs lists it")
@@ -70,6 +71,10 @@ class DeleteRuns(ListRuns, frozen=True):
 class ListFailures(ListRuns, frozen=True):
     usage: ClassVar[str] = "failures"
     about: ClassVar[str] = "the commonest causes of the failed runs that match the filters of `runs`"
+
+    @property
+    def lists_expected(self) -> bool:
+        return bool(self.expected)
 
     @property
     def selects_by_end(self) -> bool:

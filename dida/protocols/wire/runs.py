@@ -151,7 +151,7 @@ class ListRuns(Request, frozen=True):
     usage: ClassVar[str] = "runs"
     about: ClassVar[str] = (
         "the runs, newest first; {limit, state, phase, queue, operator, application, since, until, age, key, record,"
-        " tags, cause, from}"
+        " tags, cause, expected, from}"
     )
     limit: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 1000
     state: str | None = None
@@ -181,6 +181,13 @@ class ListRuns(Request, frozen=True):
     """Failed runs with this cause (`dida.scheduler.runs.causes`)."""
     sent_by: Name | None = None
     """Runs that were sent by the run with this whole id."""
+    expected: bool | None = None
+    """Whether to include the runs that failed with an expected error. By default, only a search by cause does not."""
+
+    @property
+    def lists_expected(self) -> bool:
+        """True if it also finds the runs that failed with an expected error."""
+        return self.cause is None if self.expected is None else self.expected
 
     @property
     def lists_calls(self) -> bool:

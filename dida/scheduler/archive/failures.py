@@ -15,7 +15,7 @@ import msgspec
 from dida.base import decoding
 from dida.errors import Unavailable
 from dida.protocols.wire.history import ENDINGS
-from dida.scheduler.runs.archived import MAX_CAUSES, Search, failure_group, with_cause
+from dida.scheduler.runs.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
 from dida.scheduler.runs.causes import Cause, whole_cause
 
 FAILED = ENDINGS.index("failed")
@@ -36,6 +36,11 @@ INSERT INTO failures SELECT place, id, ended, NULL FROM runs WHERE ending = {FAI
 COMMIT;
 """  # noqa: S608
 _HAS_TERM = f" AND EXISTS (SELECT 1 FROM terms WHERE term = ? AND ending = {FAILED} AND place = f.place AND id = f.id)"  # noqa: S608
+IS_EXPECTED = f"""
+EXISTS (SELECT 1 FROM terms WHERE term = {term(*EXPECTED)}
+AND ending = {FAILED} AND place = {{0}}.place AND id = {{0}}.id)
+"""  # noqa: S608
+"""The condition that an entry has failed with an expected error. It takes the alias of the entry's table."""
 
 
 def prepare(db: sqlite3.Connection) -> None:
@@ -63,6 +68,8 @@ def matching(db: sqlite3.Connection, search: Search) -> tuple[str, list[object]]
         raise Unavailable(f"the causes of {left:,} failures from an earlier release are still being found: try again")
     clauses = "FROM failures f WHERE ? AND (place, id) <= (?, ?) AND ended >= ? AND ended < ?"
     clauses += _HAS_TERM * len(search.terms)
+    if not search.lists_expected:
+        clauses += f" AND NOT {IS_EXPECTED.format('f')}"
     parameters: list[object] = [FAILED in search.endings, *search.first, *search.failed_within, *search.terms]
     if search.cause is None:
         return clauses, parameters
@@ -76,13 +83,14 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
     """Return the reply to `failures`. The entries of `open_runs` do not count, because those are being retried."""
     clauses, parameters = matching(db, search)
     query = f"""
-    SELECT count(*), min(ended), max(ended), substr(max(printf('%016d', ended) || id), 17)
+    SELECT count(*), min(ended), max(ended), substr(max(printf('%016d', ended) || id), 17),
+    sum({IS_EXPECTED.format("f") if search.lists_expected else 0})
     {clauses} AND id NOT IN (SELECT value FROM json_each(?)) GROUP BY +cause ORDER BY 1 DESC, cause
     """  # noqa: S608
     rows = db.execute(query, (*parameters, msgspec.json.encode(open_runs).decode())).fetchall()
     described = "SELECT json_extract(detail, '$.cause'), json_extract(summary, '$.reason') FROM runs WHERE id = ?"
     groups = []
-    for count, first, last, example in rows[:MAX_CAUSES]:
+    for count, first, last, example, expected in rows[:MAX_CAUSES]:
         cause, reason = db.execute(described, (example,)).fetchone()
-        groups.append(failure_group(decoding.decode(cause, type=Cause), count, first, last, example, reason))
+        groups.append(failure_group(decoding.decode(cause, type=Cause), count, expected, first, last, example, reason))
     return {"failures": groups, "total": len(rows)}

@@ -296,7 +296,10 @@ class Archive:
         for ending in search.endings:
             bounds = (ending, *search.first, search.last)
             terms = self._rarest_first(db, search.terms, bounds)
-            yield _RANGE + _ALSO * (len(terms) - 1), (terms[0], *bounds, *terms[1:])
+            clauses = _RANGE + _ALSO * (len(terms) - 1)
+            if ending == failures.FAILED and not search.lists_expected:
+                clauses += f" AND NOT {failures.IS_EXPECTED.format('t')}"
+            yield clauses, (terms[0], *bounds, *terms[1:])
 
     def _rarest_first(self, db: sqlite3.Connection, terms: list[int], bounds: tuple[Any, ...]) -> list[int]:
         """Of two terms that fill the sample, the rarer is the one whose sample reaches further back."""

@@ -5,6 +5,7 @@ Each function is a generator that yields after every run, so that its caller can
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator
 from typing import Any
 
@@ -26,6 +27,7 @@ Scan = Generator[None, None, dict[str, Any]]
 def failures(ended: Ended, request: ListRuns) -> Scan:
     """Group the failed runs that match by their causes. Raises BadRequest if the request's cause is ambiguous."""
     found: dict[Cause, list[tuple[int, str, str]]] = {}
+    expected: Counter[Cause] = Counter()
     for kept in ended.all():
         yield
         if kept.phase != FAILED or not ended.has(kept):
@@ -35,13 +37,16 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
             continue
         if request.key in (None, run.client_id) and matches(run, request) and run.cause and run.failure:
             found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, run.failure.reason))
+            expected[run.cause] += run.is_expected
     if request.cause:
         whole_cause(request.cause, [cause.id for cause in found])
     groups = []
     for cause in sorted(found, key=lambda cause: (-len(found[cause]), cause.id))[:MAX_CAUSES]:
         runs = found[cause]
         last, example, reason = max(runs)
-        groups.append(failure_group(cause, len(runs), min(runs)[0], last, example, cut(reason, MAX_REASON)))
+        groups.append(
+            failure_group(cause, len(runs), expected[cause], min(runs)[0], last, example, cut(reason, MAX_REASON))
+        )
     return {"failures": groups, "total": len(found)}
 
 

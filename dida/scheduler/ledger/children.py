@@ -313,6 +313,7 @@ class Children:
                 run.error,
                 run.failed_attempt,
                 run.failure_kind,
+                run.expected,
             )
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
 

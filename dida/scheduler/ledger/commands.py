@@ -72,7 +72,8 @@ class Commands:
             cause = "\n".join(filter(None, (f"run {call.id}: {call.failure.reason}", call.failure.traceback)))
             trace = f"{bounded(cause, 4 * MAX_TRACE)}\n\n{CAUSED}\n\n{trace}"
         reason = f"{job.operator} {end.value}{IDLE_RETRY * job.idle_retry}"
-        return Failure(reason, worker, "", trace, end.error, kind=end.failure_kind)
+        expected = call is not None and self._jobs.has_expected_error(call) and _passes_on(end, call)
+        return Failure(reason, worker, "", trace, end.error, kind=end.failure_kind, expected=expected)
 
     def _progress(self, job: Job) -> None:
         if job.idle_retry:
@@ -150,6 +151,12 @@ class Commands:
         else:
             self._retries.requeue(child, job.fresh)
             child.code = job.code
+
+
+def _passes_on(end: Command, call: Job) -> bool:
+    """Return True if a flow ends with the error of that call, and not with one that it has raised in handling it."""
+    error = call.failure.error if call.failure else None
+    return not end.failure_kind and end.error is not None and error is not None and end.error[0] == error[0]
 
 
 def configure(child: Job, parent: Job, number: int, call: Command) -> None:

@@ -63,7 +63,8 @@ def _failure(job: Job, input: str) -> Failure:
     assert job.failure is not None
     type_name, message = job.failure.error or ("", job.failure.reason)
     is_large = size_on_line(input) > MAX_INPUT or value_reference(input) is not None
-    return Failure(job.id, job.operator, type_name, message, job.failure.traceback, None if is_large else str(input))
+    kept = None if is_large else str(input)
+    return Failure(job.id, job.operator, type_name, message, job.failure.traceback, kept, job.failure.expected)
 
 
 def records_ending(job: Job) -> bool:

@@ -141,6 +141,10 @@ class Jobs:
             raise BadRequest(NO_QUEUE.format(name))
         return self.backlogs[name]
 
+    def has_expected_error(self, job: Job) -> bool:
+        """Return True if a job's failure is an expected error, and no failed compensation needs attention."""
+        return job.failure is not None and job.failure.expected and not self.compensations.failed.get(job.id)
+
     def check_room(self) -> None:
         """Raise Unavailable if no new run is accepted."""
         if self.open >= self.environment.max_backlog:

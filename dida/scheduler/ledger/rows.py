@@ -46,6 +46,8 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     """The number of the attempt that failed; 0 if that is unknown."""
     kind: str = ""
     """What similar failures are grouped by; empty if only the reason can tell."""
+    expected: bool = False
+    """True for an error that its operator has declared as expected."""
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):

@@ -145,6 +145,7 @@ class Views:
                 failure.error,
                 failure.attempt,
                 failure.kind,
+                jobs.has_expected_error(job),
             ),
         )
 

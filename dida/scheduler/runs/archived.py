@@ -30,6 +30,8 @@ RECENT = 600.0
 _NEVER = 2**63 - 1
 _TOP = ("top", "")
 """The term of every run that is not a call of a flow."""
+EXPECTED = ("expected", "")
+"""The term of every run that has failed with an expected error."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
 
@@ -46,6 +48,7 @@ class Search(NamedTuple):
     cause: str | None = None
     failed_within: tuple[int, int] = (0, _NEVER)
     """For a search of failures, their earliest time and the time that they precede, in milliseconds since 1970."""
+    lists_expected: bool = True
 
 
 def position(start: float, id: str) -> Position:
@@ -89,8 +92,9 @@ def search(request: ListRuns, first: Position | None) -> Search:
     last = _place_from(request.since or 0.0)
     terms = _terms(pairs if request.lists_calls else [*pairs, _TOP], request.tags)
     if request.selects_by_end:
-        return Search(terms, endings, first or (_NEVER, ""), 0, request.cause, (last // 10**6, end // 10**6))
-    return Search(terms, endings, min(first or (end, ""), (end, "")), last)
+        within = last // 10**6, end // 10**6
+        return Search(terms, endings, first or (_NEVER, ""), 0, request.cause, within, request.lists_expected)
+    return Search(terms, endings, min(first or (end, ""), (end, "")), last, lists_expected=request.lists_expected)
 
 
 def _shortened(value: Any, length: int, items: int, most: int = MAX_VALUE) -> Any:
@@ -142,6 +146,7 @@ def entry_of(
     written = dict.fromkeys(it.key for step in run.steps for it in step.records if it.how not in run.READS)
     pairs = [
         ("parent", parent) if parent else _TOP,
+        *([EXPECTED] if run.is_expected else []),
         ("application", run.application),
         ("sent_by", run.call.sent_by or None),
         ("queue", run.durable.queue if run.durable else None),
@@ -164,9 +169,13 @@ def with_cause(summary: str, detail: str) -> tuple[str, str, str]:
     return cause.id, _encode(msgspec.json.decode(summary) | {"cause": cause.id}).decode(), _encode(parts).decode()
 
 
-def failure_group(cause: Cause, count: int, first_ms: int, last_ms: int, example: str, reason: str) -> dict[str, Any]:
-    """Return a cause as `failures` lists it."""
+def failure_group(
+    cause: Cause, count: int, expected: int, first_ms: int, last_ms: int, example: str, reason: str
+) -> dict[str, Any]:
+    """Return a cause as `failures` lists it. `expected` says how many of its runs had an expected error."""
     figures = {"count": count, "first": first_ms / 1000, "last": last_ms / 1000}
+    if expected:
+        figures["expected"] = expected
     return {"cause": cause.id, **msgspec.structs.asdict(cause), **figures, "example": example, "reason": reason}
 
 

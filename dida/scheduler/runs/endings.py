@@ -55,6 +55,7 @@ def on_failed(
     epoch: Epoch | None = None,
     final: bool = True,
     kind: str = "",
+    expected: bool = False,
 ) -> RunRecord | None:
     """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports.
 
@@ -72,7 +73,7 @@ def on_failed(
         run.current_since, run.redispatch_reason = now, "it depended on lost updates"
         return None
     run.steps = steps(chain, run.why, run.printed) if chain else run.executed
-    run.reason, run.failure_kind = reason, kind
+    run.reason, run.failure_kind, run.expected = reason, kind, expected
     run.failed_at = position
     run.lost_updates = {s: n for s, n in (lost or {}).items() if s in run.since}
     if after is not None:
@@ -99,7 +100,7 @@ def amend(
     `outputs`: of the steps that have committed after all, by position; the run got no further than the last one.
     """
     if reason != run.reason:
-        run.reason, run.failure_kind = reason, ""
+        run.reason, run.failure_kind, run.expected = reason, "", False
     if outputs:
         chain = [replace(each, output=outputs.get(each.position, each.output)) for each in run.chain]
         run.steps = steps(chain[: max(outputs) + 1], run.why, run.printed)

@@ -35,6 +35,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     """What the operator has printed of which it failed."""
     traceback: str = ""
     failure_kind: str = ""
+    expected: bool = False
     round: int = 0
     after: Timestamp = {}
     gone: Timestamp = {}
@@ -95,6 +96,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         printed=run.printed.get(run.failed_at, "") if run.failed_at is not None else "",
         traceback=run.traceback,
         failure_kind=run.failure_kind,
+        expected=run.expected,
         round=run.round,
         after=run.after,
         gone=run.lost_updates,
@@ -129,6 +131,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         failed_at=kept.failed_at,
         traceback=kept.traceback,
         failure_kind=kept.failure_kind,
+        expected=kept.expected,
         round=kept.round,
         client_id=kept.client_id,
         application=kept.application,

@@ -106,6 +106,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
         it.lost,
         epoch,
         kind=it.kind,
+        expected=it.expected,
     )
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0

@@ -38,6 +38,7 @@ def matches(run: RunView, request: ListRuns) -> bool:
         and (request.until is None or time < request.until)
         and request.tags.items() <= run.tags.items()
         and (request.cause is None or (run.cause is not None and run.cause.id.startswith(request.cause)))
+        and (request.lists_expected or not run.is_expected)
         and (request.record is None or bool(run.wrote(request.record)))
         and (request.operator is None or any(step.operator == request.operator for step in run.chain))
     )

@@ -119,6 +119,8 @@ class RunRecord:
     """For each step, what its operator has printed."""
     failure_kind: str = ""
     """What similar failures are grouped by; empty if only the reason can tell."""
+    expected: bool = False
+    """True if it has failed with an expected error."""
     traceback: str = ""
     """The traceback of the failure."""
     active_worker: str = ""

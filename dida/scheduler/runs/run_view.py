@@ -84,6 +84,7 @@ class RunFailure(NamedTuple):
     error: tuple[str, str] | None
     attempt: int
     kind: str = ""
+    expected: bool = False
 
 
 class RunView(Struct, frozen=True):
@@ -133,7 +134,14 @@ class RunView(Struct, frozen=True):
             context = StepContext(run.call.form if run.call else "", run.defaults.get(run.failed_at or 0, ""))
             printed = "" if run.failed_at is None else run.printed.get(run.failed_at, "")
             failure = RunFailure(
-                run.reason, run.failed_at, printed, run.traceback, run.error, run.failed_attempt, run.failure_kind
+                run.reason,
+                run.failed_at,
+                printed,
+                run.traceback,
+                run.error,
+                run.failed_attempt,
+                run.failure_kind,
+                run.expected,
             )
         return cls(
             run.id,
@@ -171,6 +179,11 @@ class RunView(Struct, frozen=True):
         step = self.failed_step
         return cause_of(step.operator if step else "", self.failure.reason, self.failure.traceback, self.failure.kind)
 
+    @property
+    def is_expected(self) -> bool:
+        """True if it has failed with an expected error."""
+        return self.failure is not None and self.failure.expected and self.phase == FAILED
+
     def wrote(self, key: str) -> list[Version]:
         """Return the versions of a record that it has made, as far as that is known here."""
         touches = (touch for step in self.steps for touch in step.records if touch.key == key)
@@ -200,7 +213,8 @@ def _optional(run: RunView) -> Mapping[str, object]:
         names["cause"] = cause.id
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
         names["last_error"] = it.last_retry[2]
-    members = {member: value for member, value in {**names, "tags": run.tags}.items() if value}
+    optional = {**names, "tags": run.tags, "expected": run.is_expected}
+    members = {member: value for member, value in optional.items() if value}
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
 

@@ -36,6 +36,8 @@ class Runs(RunIndex):
         self.policy = policy
         self.deadline = deadline
         self.started = self.done = self.failed = 0
+        self.expected = 0
+        """How many of the failed runs had an expected error."""
         self.durations = {DONE: Durations(LONG_BOUNDS), FAILED: Durations(LONG_BOUNDS)}
         self.provisional: set[RunRecord] = set()
         """Failed runs that may turn out to be done, and so are not counted yet."""
@@ -114,6 +116,7 @@ class Runs(RunIndex):
         if run.parent is None:
             self.done += run.state == DONE
             self.failed += run.state == FAILED
+            self.expected += run.expected
             self.durations[run.state].add(run.ms / 1000)
         return run
 

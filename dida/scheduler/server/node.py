@@ -274,7 +274,8 @@ class SchedulerNode(ClientVerbs):
     def metrics(self) -> Iterator[Metric]:
         """Return the metrics of the runs."""
         runs = self.runs
-        outcomes = [({"outcome": "done"}, runs.done), ({"outcome": "failed"}, runs.failed)]
+        counts = {"done": runs.done, "failed": runs.failed - runs.expected, "expected": runs.expected}
+        outcomes = [({"outcome": outcome}, count) for outcome, count in counts.items()]
         yield Metric("runs_total", "Finished runs.", outcomes, counter=True)
         yield gauge("runs_active", "Active runs.", runs.going_on + self._open_jobs)
         yield from ledger_metrics(self.election)

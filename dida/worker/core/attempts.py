@@ -92,6 +92,7 @@ class Attempts:
                 self.request = replace(self.request, number=history.number)
                 if isinstance(problem, NotDeterministic) and failed is not None:
                     failed.args, failed.mark, failed.unresumable = (f"{failed}; then, {problem}",), problem.mark, True
+                    failed.expected = False
                     raise failed from None
                 if isinstance(problem, StepLost | NotDeterministic) or problem.lack:
                     raise

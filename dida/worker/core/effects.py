@@ -141,6 +141,8 @@ class StepFailed(Exception):
     max_backoff: float = MAX_PAUSE
     final: bool = False
     """True if the operator wants no retry of this failure."""
+    expected: bool = False
+    """True if the operator has declared this error as expected."""
     unresumable: bool = False
     """True if the step cannot go on from its journal."""
     awaited: Mapping[str, Version | None] = {}

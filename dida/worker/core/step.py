@@ -113,6 +113,7 @@ class StepMachine:
                 trace=problem.trace,
                 error=problem.error,
                 kind=problem.kind,
+                expected=problem.expected,
                 unresumable=problem.unresumable,
                 awaited=problem.awaited,
                 postponement=problem.postponement,

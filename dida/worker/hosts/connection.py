@@ -271,6 +271,7 @@ class Connection:
         failed = StepFailed(outcome.why, kind=outcome.kind)
         failed.lack = outcome.lack
         failed.final = outcome.final
+        failed.expected = outcome.expected
         failed.error = outcome.error
         failed.trace = outcome.trace
         failed.retry_after = outcome.retry_after

@@ -10,7 +10,8 @@ import sys
 import traceback
 
 from dida.base.failure_kinds import FailureKind
-from dida.functions.definition import is_final
+from dida.functions.definition import Definition, is_final
+from dida.functions.expected import is_expected, wants_retry
 from dida.functions.output import NotAnOutput
 from dida.functions.retry import Continue, Unsettled, requested_wait
 from dida.functions.texts import RETRY_REQUESTED, raised
@@ -62,17 +63,30 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
     if isinstance(problem, Lacking):
         problem = lacking(problem.what)
     if isinstance(problem, StepFailed):
-        return Failed(str(problem), problem.lack, problem.final, problem.error, problem.trace, kind=problem.kind)
+        return Failed(
+            str(problem),
+            problem.lack,
+            problem.final,
+            problem.error,
+            problem.trace,
+            kind=problem.kind,
+            expected=problem.expected,
+        )
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)
     described = raised(problem)
     hint = _about_await(problem, described.text) or _about_asyncio(problem, described.text, operator.policy)
+    target = operator.target
+    final, expected = is_final(target, problem), False
+    if isinstance(target, Definition) and is_expected(problem, target.expected):
+        final, expected = final or not wants_retry(problem, target.expected, target.options["retry_on"]), True
     return Failed(
         described.reason + hint,
-        final=is_final(operator.target, problem),
+        final=final,
         error=(described.kind, described.text),
         trace="" if described.coded else described.trace,
         kind=described.failure_kind,
+        expected=expected,
     )
 
 

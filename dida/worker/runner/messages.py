@@ -212,6 +212,7 @@ class Failed(Struct, array_like=True, gc=False):
     retry_after: Delay | None = None
     continuation: Continuation | None = None
     kind: str = ""
+    expected: bool = False
 
 
 class Done(Message):

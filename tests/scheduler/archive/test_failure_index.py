@@ -49,6 +49,21 @@ def test_the_commonest_cause_comes_first_and_finds_its_runs(archive):
     assert counts(archive, queue="other") == counts(archive, state="done") == []
 
 
+def test_expected_errors_are_left_out_of_causes_unless_asked_for(archive):
+    refused = failure(7, NOW + 7, expected=True)
+    archive.put([FAILURES[1], refused])
+    archive.close()
+    archive.open()
+    assert counts(archive) == [("ValueError", 1)]
+    (group,) = archive.causes(archived.search(ListFailures(expected=True), None), [])["failures"]
+    assert (group["count"], group["expected"]) == (2, 1)
+    for filters in ({"cause": group["cause"]}, {"expected": False}, {"expected": False, "queue": "default"}):
+        assert archive.find(search(**filters), 10, detail=True) == [FAILURES[1]]
+    for filters in ({}, {"cause": group["cause"], "expected": True}):
+        assert archive.find(search(**filters), 10, detail=True) == [refused, FAILURES[1]]
+    assert archived.listed(refused, None)["expected"] is True
+
+
 def test_retried_and_deleted_runs_no_longer_count(archive):
     archive.put(FAILURES)
     archive.put([replace(order(1, NOW + 1), generation=1), Entry(FAILURES[0].id, FAILURES[0].place, DELETED, 0, 0)])

@@ -1,0 +1,65 @@
+"""An error in a task's `throws` is an expected error."""
+
+import pytest
+
+from dida.celery.worker import worker_of
+from dida.protocols.wire.defaults import RELEASES
+from tests.celery.test_one_ending import kill_after_the_decision, open_shop
+
+
+@pytest.fixture
+def shop():
+    with open_shop() as opened:
+        worker_of(opened.app).defaults = RELEASES["0.6"]
+        yield opened
+
+
+def is_marked(shop):
+    status = shop.d.find(shop.job.id).status()
+    assert status.phase == "failed"
+    return bool(status.expected)
+
+
+@pytest.mark.parametrize(
+    ("defaults", "throws", "marked"),
+    [
+        ("0.6", (ArithmeticError,), True),
+        ("0.6", (KeyError,), False),
+        ("0.6", None, False),
+        ("0.5", (Exception,), False),
+    ],
+)
+def test_the_task_still_fails_and_the_new_defaults_mark_it(shop, defaults, throws, marked):
+    worker_of(shop.app).defaults = RELEASES[defaults]
+    result = shop.send(shop.subject(lambda task: 1 // 0, throws=throws))
+    assert (result.state, shop.heard, is_marked(shop)) == ("FAILURE", ["refund"], marked)
+
+
+def test_it_is_marked_once_the_tasks_own_retries_are_used_up(shop):
+    options = {"autoretry_for": (ZeroDivisionError,), "max_retries": 1, "default_retry_delay": 1}
+    shop.send(shop.subject(lambda task: 1 // 0, throws=(ZeroDivisionError,), **options))
+    assert (shop.bodies, is_marked(shop)) == (2, True)
+
+
+def test_the_mark_outlasts_a_crash_that_loses_the_exceptions_class(shop):
+    class SoldOut(Exception):
+        pass
+
+    def body(task):
+        raise SoldOut
+
+    kill_after_the_decision(shop)
+    shop.send(shop.subject(body, throws=(SoldOut,)))
+    assert shop.left <= 0
+    assert (shop.bodies, is_marked(shop)) == (1, True)
+
+
+def test_a_lost_process_is_never_expected(shop):
+    shop.send(shop.subject(lambda task: shop.kill(), throws=(Exception,)))
+    assert not is_marked(shop)
+
+
+def test_the_mark_outlasts_the_leader(shop):
+    shop.send(shop.subject(lambda task: 1 // 0, throws=(ZeroDivisionError,)))
+    shop.pause()
+    assert is_marked(shop)
