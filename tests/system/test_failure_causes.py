@@ -77,9 +77,9 @@ def test_only_the_runs_of_one_cause_are_retried(url):
         assert "failed (expected)" in command("show", refused[0].id)
         d.state.set("fixed", True)
         command("retry", "--failed")
-        assert [run.status().phase for run in refused] == ["failed", "failed"]
+        assert [(run.phase, run.expected) for run in d.runs(operator="book").runs] == [("failed", True)] * 2
         command("retry", "--failed", "--expected")
-        assert [(run.status().phase, run.status().expected) for run in refused] == [("done", None)] * 2
+        assert [(run.phase, run.expected) for run in d.runs(operator="book").runs] == [("done", None)] * 2
 
 
 def test_a_period_selects_failures_by_when_they_happened(url):
