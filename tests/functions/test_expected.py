@@ -110,7 +110,7 @@ def test_a_flow_is_marked_if_nothing_else_has_gone_wrong(d, how, marked, atomic)
             await flow.call(inner)
         except dida.StepFailed:
             if how == "raises":
-                raise SoldOut from None
+                raise SoldOut
             raise
 
     assert is_marked(d.submit(order)) == marked

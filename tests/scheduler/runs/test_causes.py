@@ -94,7 +94,7 @@ def test_a_listing_is_refused_if_an_older_gateway_has_dropped_the_cause(dida_cli
 
 
 def test_the_table_of_failures_escapes_control_characters():
-    group = failure_group(Cause("pay", "KeyError", "\x1b[2J.py:pay"), 1, 0, 0, "r1", "pay raised KeyError: \x1b[2J")
+    group = failure_group(Cause("pay", "KeyError", "\x1b[2J.py:pay"), 1, 0, 0, 0, "r1", "pay raised KeyError: \x1b[2J")
     text = "".join(failures_table([group], SimpleNamespace(width=None, paint=PLAIN)))
     assert text.count(r"\x1b[2J") == 2
 
