@@ -108,9 +108,9 @@ def test_a_flow_is_marked_if_nothing_else_has_gone_wrong(d, how, marked, atomic)
             flow.on_failure(refund, 5)
         try:
             await flow.call(inner)
-        except dida.StepFailed:
+        except dida.StepFailed as failed:
             if how == "raises":
-                raise SoldOut
+                raise SoldOut from failed
             raise
 
     assert is_marked(d.submit(order)) == marked
