@@ -64,6 +64,8 @@ DATES = {
     "dida.functions.live",  # the types that `once` records
     "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease
     "dida.client.filters",  # the dates that searches take
+    "dida.celery.periodic",  # the expiry of a task, which counts from its scheduled time
+    "dida.celery.timetable",  # only UTC
     "dida.cli.cluster",
     "dida.cli.deploy",
     "dida.cli.live",

@@ -21,11 +21,13 @@ from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
 from dida.celery.outbox import configured_outbox
+from dida.celery.periodic import PeriodicSender, application_name
 from dida.celery.settings import is_built_in, is_solo, pool_defaults, queue_names, rate_limit_of
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.deployments import PoolDefaults
+from dida.protocols.wire.periodic import Periodic
 from dida.worker.runner.code.integration import Integration
 
 
@@ -72,6 +74,7 @@ class Project(Integration):
             raise TypeError(f"{name} is not a Celery application: name it as for celery -A")
         self._earlier_modules = modules if "django" in modules and self.app not in apps else set()
         """What Django has imported without creating the application, as it would in a web server."""
+        self._sender: PeriodicSender | None = None
         self.lifecycle = workers[self.app] = Worker(self.app, worker[0], is_forking)
 
     @staticmethod
@@ -106,7 +109,14 @@ class Project(Integration):
         if self.defaults.celery_rate_limits_apply:
             for task in tasks:
                 definition_of_task(task).rate = rate_limit_of(task)
+        if self.runs_periodic_tasks:
+            self._sender = self._sender or PeriodicSender(self.app, application_name(self.source))
+            found = [*found, self._sender.operator]
         return [*found, *map(definition_of_task, tasks), epilogue_for(self.app)]
+
+    def periodic(self) -> Periodic:
+        """Return the schedules for `beat_schedule`, of which there are none without `beat = true`."""
+        return self._sender.periodic if self._sender else Periodic(application_name(self.source))
 
     def details(self, name: str) -> dict[str, Any]:
         """Return what listings add to an operator. The epilogue, which every application has, names the queues."""
@@ -132,4 +142,4 @@ class Project(Integration):
 
     def warnings(self) -> list[str]:
         """Return the settings that are unsupported, or work differently."""
-        return warnings_for(self.app, self._earlier_modules)
+        return warnings_for(self.app, self._earlier_modules) + (self._sender.warnings() if self._sender else [])

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from dida import __version__
 from dida.blobs.references import MAX_ON_LINE, size_on_line
+from dida.celery.beat_guard import notice_beat
 from dida.celery.client import SCHEME, connected, destination_of
 from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
 from dida.celery.deferred_chords import attach_setups
@@ -230,6 +231,7 @@ class Transport(virtual.Transport):
         A sender with an outbox does not need the system. `celery beat` outlives a task that it cannot send, but not a
         connection that it cannot establish.
         """
+        notice_beat()
         may_be_down = Beat.is_running or self._has_outbox
         if not may_be_down and collector.get(None) is None and on_direct_call.get() is None:
             with connected(self.destination, "connect") as client:

@@ -19,6 +19,7 @@ from dida.protocols.wire.declarations import MAX_DECLARATION, Declaration
 from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.options import ScheduleOptions, sent, to_members
+from dida.protocols.wire.periodic import application_of
 from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.settings import build
 
@@ -104,8 +105,9 @@ class Declared:
         return {name for settings in self.schedules.values() for name in settings["operators"]}
 
     def left_behind(self, client: Client) -> list[str]:
-        """Return the system's schedules that are not declared, except those that are known to be made by hand."""
-        return [each.name for each in client.schedules() if not each.manual and each.name not in self.schedules]
+        """Return the system's schedules that are not declared, except periodic tasks and those made by hand."""
+        from_files = (each for each in client.schedules() if not (each.manual or application_of(each.declared_by)))
+        return [each.name for each in from_files if each.name not in self.schedules]
 
     def _framework_queues(self, client: Client) -> set[str]:
         """Return the queues that the settings of the workers' code name."""
@@ -173,7 +175,7 @@ class Declared:
             f" if it is not needed, run dida schedule delete {each.name}"
             for each in (client.schedules() if self._ends_schedules else ())
             if each.declared_by and not each.declared_by.endswith(DEPLOYED)
-            if each.name not in self.schedules
+            if each.name not in self.schedules and not application_of(each.declared_by)
         ]
 
 

@@ -159,3 +159,31 @@ def test_up_bounds_its_warnings_and_prints_them_even_if_it_fails(tmp_path):
     assert "there is no queue mail" in text
     assert text.count("warning: Celery:") == 10
     assert "dida check lists 4 more warnings" in text
+
+
+PERIODIC = """
+import celery
+app = celery.Celery(broker="dida://", task_serializer="pickle", accept_content=["pickle"], result_expires=None)
+app.conf.broker_transport = "dida.celery:Transport"
+
+@app.task(bind=True)
+def tick(self, file):
+    with open(file, "a") as log:
+        print(self.request.id, self.request.delivery_info["routing_key"], file=log)
+
+app.add_periodic_task(0.5, tick.s({!r}), name="tick", queue="mail")
+"""
+
+
+def test_up_takes_the_place_of_beat_until_an_entry_is_removed(tmp_path):
+    file, project = tmp_path / "log", tmp_path / "project"
+    project.mkdir()
+    settings = '[app]\ncelery = "shop:app"\nbeat = true\nfork = true\n'
+    source = PERIODIC.format(str(file))
+    with running(write(project, {"dida.toml": settings, "shop.py": source})):
+        until("it has run twice", lambda: len(lines(file)) > 1, 60)
+        first, second = (line.split() for line in lines(file)[:2])
+        assert first[0] != second[0] and first[1] == "mail"
+        assert "shop:tick" in dida(project, "schedule", "list")[1]
+        (project / "shop.py").write_text(source.partition("app.add_periodic_task")[0])
+        until("it has ended", lambda: "shop:tick" not in dida(project, "schedule", "list")[1], 60)

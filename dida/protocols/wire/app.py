@@ -49,6 +49,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """If False, a saved file does not make the workers import the application again."""
     defaults: str = ""
     """The release whose defaults apply; see `dida.protocols.wire.defaults`. Workers of release 0.5.0 ignore it."""
+    beat: bool = False
+    """If True, the entries of Celery's `beat_schedule` become schedules. Workers of release 0.5.0 ignore it."""
 
     def adapters(self) -> dict[Adapter, str]:
         """Return the adapters that are enabled, each with the value of its setting."""
@@ -65,6 +67,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
             return "django", f"{self.django!r} is not a module name: name the settings, such as mysite.settings"
         if self.celery and not (self.celery.count(":") <= 1 and all(map(_is_dotted, self.celery.split(":")))):
             return "celery", f"{self.celery!r} is not an application: write MODULE:NAME, such as shop.celery:app"
+        if self.beat and not self.celery:
+            return "beat", 'it needs a Celery application: name one, as in celery = "shop.celery:app"'
         if self.setup and not (self.setup.count(":") == 1 and all(map(_is_dotted, self.setup.split(":")))):
             return "setup", f"{self.setup!r} is not a function: write MODULE:FUNCTION, such as shop.boot:setup"
         listed = [name for names in self.labels.values() for name in names]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
@@ -12,6 +13,8 @@ from dida.errors import BadRequest
 from dida.protocols.wire.durable import ChangeSchedule
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_CALENDAR_CYCLE = 40
+"""The most years until a date falls on the same day of the week again."""
 _CRON_FIELDS = "the fields are minute 0-59, hour 0-23, day of month 1-31, month 1-12 and day of week 0-7"
 NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -22,6 +25,8 @@ NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+CELERY = "celery "
+"""Marks five fields that mean what they do in Celery. Older releases refuse the word, so they cannot misread them."""
 _INTERVALS = {1: "every second", 60: "every minute", 3600: "hourly", 86_400: "daily", 7 * 86_400: "weekly"}
 
 
@@ -48,19 +53,40 @@ def following(spec: ChangeSchedule, time: float) -> float:
     if spec.every:
         return round(time + spec.every, 3)
     try:
-        times = CronSim(expanded(spec.cron), (_EPOCH + timedelta(seconds=time)).astimezone(zone(spec.timezone)))
+        start = (_EPOCH + timedelta(seconds=time)).astimezone(zone(spec.timezone))
+        is_celery = spec.cron.startswith(CELERY)
+        times = _as_in_celery(spec.cron, start) if is_celery else CronSim(expanded(spec.cron), start)
         return next(each.timestamp() for each in times if each.timestamp() > time)  # an hour may come twice
     except (CronSimError, StopIteration, ValueError) as problem:
         why = str(problem).lower() or "it never matches"
-        hint = _CRON_FIELDS if len(spec.cron.split()) == 5 else "write five fields, as in '0 3 * * *'"
+        hint = (
+            _CRON_FIELDS if len(spec.cron.removeprefix(CELERY).split()) == 5 else "write five fields, as in '0 3 * * *'"
+        )
         if spec.cron.lstrip().startswith("@"):
             why, hint = "unsupported nickname", f"use {', '.join(NICKNAMES)}, or five fields"
         raise BadRequest(f"invalid cron expression {spec.cron!r} ({why}): {hint}") from None
 
 
+def _as_in_celery(cron: str, start: datetime) -> Iterator[datetime]:
+    """Yield the times of a crontab of Celery, which differs from cron in two ways.
+
+    The day of the month and the day of the week must both match. And only the wall clock counts: an hour that comes
+    twice is used once, and a time in an hour that is left out has the offset from before the change.
+    """
+    minute, hour, day, month, weekday = cron.removeprefix(CELERY).split()
+    weekdays = CronSim(f"0 0 * * {weekday}", start)
+    wall = start.replace(tzinfo=None)
+    while wall.year <= start.year + _CALENDAR_CYCLE:
+        wall = next(CronSim(f"{minute} {hour} {day} {month} *", wall))
+        if weekdays.match_dow(wall.date()):
+            yield wall.replace(tzinfo=start.tzinfo, fold=0)
+        else:
+            wall = wall.replace(hour=23, minute=59)
+
+
 def warning(spec: ChangeSchedule) -> str:
     """Return a warning if a valid schedule has six cron fields, which often are five and a stray one."""
-    if len(spec.cron.split()) != 6:
+    if len(spec.cron.split()) != 6 or spec.cron.startswith(CELERY):
         return ""
     times = [each.timestamp() for each in islice(CronSim(spec.cron, _EPOCH), 100)]
     gaps = {round(later - earlier) for earlier, later in pairwise(times)}

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
+from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import ClientId
 
 MAX_BUNDLE = 10 * 2**20
@@ -79,6 +80,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """True if `dida check` should recommend `fork`. Only that command asks."""
     rates: dict[str, float] = {}
     """The most starts per second of each operator that has a `rate`."""
+    periodic: Periodic | None = None
+    """What its framework's settings say about periodic tasks."""
 
 
 def label_hint(label: str) -> str:

@@ -203,7 +203,7 @@ class Election:
             self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
             self._check_others()
-        if "ledger" in reply.object or self._eager or self.environment.catalog.declarations:
+        if "ledger" in reply.object or self._eager or self.environment.catalog.has_declarations:
             self._start()
 
     def on_servers(self, joined: Iterable[NodeAddress], removed: Collection[str]) -> None:

@@ -20,6 +20,7 @@ from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.settings import build
 from dida.scheduler.ledger.agreement import Agreement
 from dida.scheduler.ledger.jobs import Jobs
+from dida.scheduler.ledger.periodic import PeriodicTasks
 from dida.scheduler.ledger.rows import NO_LIMITS, DeclaredSchedule, Queue, QueueLimits, Schedule
 from dida.scheduler.ledger.schedules import Schedules, stored_settings
 
@@ -47,6 +48,7 @@ class Declarations:
         self._schedules = Agreement[str](self._environment.now())
         self._specs: dict[str, ChangeSchedule] = {}
         """The declared schedules, by their digests."""
+        self._periodic = PeriodicTasks(jobs, schedules.change)
         self._changes_seen = 0
         self._next_review = float("-inf")
         self._problems: list[str] = []
@@ -76,7 +78,7 @@ class Declarations:
             for name, backlog in self._jobs.backlogs.items()
             if backlog.settings.undeclared and backlog.queued
         ]
-        return _bounded([*lines, *self._problems])
+        return _bounded([*lines, *self._problems, *self._periodic.problems])
 
     def notes(self) -> list[str]:
         """Return a line for each difference from the declarations that holds up no run."""
@@ -85,7 +87,7 @@ class Declarations:
             for name, backlog in self._jobs.backlogs.items()
             if backlog.settings.undeclared and not backlog.queued
         ]
-        return _bounded([*self._notes, *lines])
+        return _bounded([*self._notes, *self._periodic.notes, *lines])
 
     def tick(self) -> None:
         """Apply the declarations that are due."""
@@ -96,6 +98,7 @@ class Declarations:
         self._next_review = now + REVIEW_INTERVAL
         self._changes_seen = changes
         self._problems, self._notes = [], []
+        self._periodic.review(now)
         self._collect(now)
         if self._environment.supports(DECLARATIONS_FORMAT):
             self._review(now)

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from dida.blobs.references import size_on_line, value_reference
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
+from dida.protocols.wire.periodic import SENDER
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.rows import CANCELLED, FAILED, Job, Postponed
@@ -70,6 +71,11 @@ def _failure(job: Job, input: str) -> Failure:
 def records_ending(job: Job) -> bool:
     """Return True for the run of a framework's epilogue."""
     return job.call is not None and job.call.ending is not None
+
+
+def is_for_any_worker(job: Job) -> bool:
+    """Return True for a run that even a reserved worker takes: an ending, or the sending of a periodic task."""
+    return records_ending(job) or (bool(job.schedule) and job.operators[0].startswith(SENDER))
 
 
 def is_epilogue(job: Job) -> bool:

@@ -17,7 +17,7 @@ from math import inf
 from typing import NamedTuple
 
 from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.epilogues import is_for_any_worker
 from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
 from dida.scheduler.runs.reservations import users_labels, worker_with
@@ -81,11 +81,11 @@ class LabelledSteps:
         return need.label if need else ""
 
     def of_queue(self, job: Job) -> str:
-        """Return what a run's queue needs of a worker. Even a reserved one may record a task's ending."""
+        """Return what a run's queue needs of a worker."""
         queue = self._queues.get(job.queue)
         on = queue.on if queue else ""
         reservations = self._environment.catalog.reservations
-        if not reservations.queues or records_ending(job):
+        if not reservations.queues or is_for_any_worker(job):
             return on
         return f"{on} {reservations.label_for(job.queue)}".lstrip()
 

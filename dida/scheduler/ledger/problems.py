@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from itertools import chain
 
 from dida.errors import Unavailable, plain
-from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.epilogues import is_for_any_worker
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.queues import Backlog
@@ -47,7 +47,7 @@ def _is_unserved(ledger: Ledger, queue: str) -> bool:
 
 def _bookkeeping(backlog: Backlog) -> int:
     """Return the number of a queue's runs that even a reserved worker takes."""
-    return sum(map(records_ending, chain(backlog.queued, backlog.running)))
+    return sum(map(is_for_any_worker, chain(backlog.queued, backlog.running)))
 
 
 def _unserved_queues(ledger: Ledger) -> list[str]:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
-from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.epilogues import is_for_any_worker, records_ending
 from dida.scheduler.ledger.key_rates import KeyRates
 from dida.scheduler.ledger.labels import LabelledSteps, Need
 from dida.scheduler.ledger.lines import BOOKKEEPING, ArrivalLine, Entry, FairLine, KeyTurns, Line, rank_of
@@ -333,7 +333,7 @@ class Backlog:
             return f"queue {settings.id}, which is paused"
         if settings.undeclared:
             return f"queue {settings.id}, which no worker has declared"
-        threads = room if records_ending(job) else labels.threads_for(settings.id, room)
+        threads = room if is_for_any_worker(job) else labels.threads_for(settings.id, room)
         if room and not threads:
             return f"a worker that serves queue {settings.id}"
         if self._key_rates.is_used_up(job, now):

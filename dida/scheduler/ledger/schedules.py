@@ -9,7 +9,9 @@ from dida.base.records import is_operator_name
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.options import ScheduleOptions, options_of, sent
+from dida.protocols.wire.periodic import PERIODIC_FORMAT
 from dida.protocols.wire.run_ids import computed
 from dida.scheduler.ledger.conditions import etag
 from dida.scheduler.ledger.jobs import Jobs
@@ -76,6 +78,8 @@ class Schedules:
                 raise BadRequest(f"{name!r} is not the name of an operator: see dida operators")
         if old is None and len(self._all) >= MAX_SCHEDULES:
             raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
+        if spec.cron.startswith(calendar.CELERY) and self._jobs.environment.scheduler_format < PERIODIC_FORMAT:
+            raise BadRequest(NEEDS_UPGRADE.format("a crontab of Celery"))
         self._jobs.backlog(options_of(spec)["queue"] or DEFAULT_QUEUE)
         calendar.zone(spec.timezone)
         first = calendar.following(spec, now)

@@ -17,6 +17,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
+from dida.protocols.wire.periodic import Periodic
 from dida.scheduler.runs.reservations import UNRESERVED, Reservations
 
 MAX_NAMES = 20_000
@@ -106,6 +107,8 @@ class Catalog:
         """The workers that are importing their own application, and so may have more operators than they list."""
         self.declarations: dict[str, Declaration] = {}
         """The queues and schedules of each `dida worker`."""
+        self.periodic: dict[str, Periodic] = {}
+        """The periodic tasks of each worker that has imported an application of its own."""
         self.declaration_changes = 0
         """It grows whenever those change."""
         self.bundles: dict[str, BundleCatalog] = {}
@@ -187,6 +190,21 @@ class Catalog:
             del self.declarations[worker]
         else:
             self.declarations[worker] = declaration
+
+    def on_periodic(self, worker: str, periodic: Periodic | None) -> None:
+        """Take note of the periodic tasks in a worker's own code. None says that they are unknown."""
+        if periodic == self.periodic.get(worker):
+            return
+        self.declaration_changes += 1
+        if periodic is None:
+            del self.periodic[worker]
+        else:
+            self.periodic[worker] = periodic
+
+    @property
+    def has_declarations(self) -> bool:
+        """True if a worker declares something that needs a ledger."""
+        return bool(self.declarations) or any(each.schedules for each in self.periodic.values())
 
     def on_labels(self, worker: str, labels: Collection[str], needed: Mapping[str, str]) -> None:
         """Take note of a worker's labels after its list, and of those that the operators in its code need."""

@@ -136,6 +136,8 @@ class Deploying:
                 checked = await self._check(version, min(deploy_timeout(self._import_timeout(version)) * 0.9, left))
                 if checked.manifest.rates:
                     self._election.check_limit(f"the rate of {min(checked.manifest.rates)}")
+                if checked.manifest.periodic and checked.manifest.periodic.is_enabled:
+                    self._election.check_limit("beat = true")
                 if not deployments.rollout.history:
                     await self._let_standbys_notice()
             except BadRequest:
@@ -217,6 +219,7 @@ class Deploying:
         manifests, warnings = [], []
         bundle = b"".join(self._election.ledger().deployments.parts(version))
         wants_defaults = bool((app := app_of(bundle)) and app.defaults)
+        wants_beat = bool(app and app.beat)
         without_defaults = []
         if APP_FILE in names_in(bundle):
             old = [id for id in ids if id not in self._runs.catalog.with_runners]
@@ -230,6 +233,10 @@ class Deploying:
                 manifests.append(structure(reply.object, Manifest))
                 if wants_defaults and not manifests[-1].defaults:
                     without_defaults.append(id)
+                if wants_beat and manifests[-1].periodic is None:
+                    refusals.setdefault("beat = true needs a newer release on every worker: upgrade them", []).append(
+                        id
+                    )
                 if manifests[-1].installer:
                     installers[id] = manifests[-1].installer
             elif isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
@@ -249,6 +256,7 @@ class Deploying:
         for field in ("flows", "pooled", "sql_steps"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
         merged["has_databases"] = any(each.has_databases for each in manifests)
+        merged["periodic"] = next(filter(None, (each.periodic for each in manifests)), None)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
         if without_defaults:
             warnings.append(OLD_WORKERS.format(", ".join(without_defaults)))

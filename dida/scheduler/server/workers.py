@@ -26,6 +26,7 @@ from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request
+from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import ListOperators
 from dida.scheduler.runs.catalog import NO_BUILD, Catalog
@@ -408,6 +409,7 @@ class Workers:
                 self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
                 self._catalog.on_pool_group(worker.id, found.get("pool_group", ""), found.get("concurrency", 0))
                 self._note_declaration(worker, found.get("declares"))
+                self._note_periodic(worker, found.get("periodic"))
             elif worker.id not in self._catalog.builds:  # the last list of an image still holds
                 self._catalog.on_unknown(worker.id)
 
@@ -430,6 +432,14 @@ class Workers:
             _log.warn("{id} reports {problem}", id=worker.id, problem=errors.plain(problem))
             declaration = Declaration()
         self._catalog.on_declaration(worker.id, declaration)
+
+    def _note_periodic(self, worker: Worker, members: dict[str, Any] | None) -> None:
+        try:
+            periodic = None if members is None else structure(members, Periodic, "invalid periodic tasks")
+        except BadRequest as problem:
+            _log.warn("{id} reports {problem}", id=worker.id, problem=errors.plain(problem))
+            periodic = None
+        self._catalog.on_periodic(worker.id, periodic)
 
     def _forget_one(self) -> None:
         """Forget the worker that has been gone for longest and has no steps."""
@@ -464,6 +474,7 @@ class Workers:
         self._catalog.on_pool_group(worker.id)
         self._catalog.on_reservation(worker.id, ())
         self._catalog.on_declaration(worker.id, None)
+        self._catalog.on_periodic(worker.id, None)
         self._catalog.on_build(worker.id, NO_BUILD)
         self._catalog.labels.pop(worker.id, None)
         self._catalog.threads.pop(worker.id, None)

@@ -10,6 +10,7 @@ from attrs import frozen
 from msgspec.structs import replace
 
 from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.periodic import SENDER
 
 
 @frozen
@@ -25,8 +26,10 @@ class Reservation:
         return f"is reserved for {', '.join(self.queues)}"
 
     def refusal_of_step(self, request: Execute) -> str:
-        """Return the same for a step. Any worker may record how a run has ended."""
+        """Return the same for a step. Any worker may record how a run has ended, and send a periodic task."""
         if request.call is not None and request.call.ending:
+            return ""
+        if request.assignment.operator.startswith(SENDER):
             return ""
         return self.refusal(request.parent.queue if request.parent else "")
 

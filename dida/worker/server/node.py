@@ -416,6 +416,11 @@ class WorkerNode(NodeCommands):
         more |= {"engines": self.operators.engine_names, "edit": edit, "apps": bool(request.semantics)}
         more |= {"semantics": min(request.semantics, SEMANTICS), "blobs": bool(request.semantics)}
         more["format"] = LEDGER_FORMAT if request.semantics else 0
+        periodic = self.versions.app.manifest.periodic if self.versions.app else None
+        if periodic is not None and request.semantics:
+            more["periodic"] = grammar.unstructure(periodic)
+            if is_older and periodic.schedules:
+                self._older.warn_of_periodic_tasks()
         if self._declaration is not None and request.semantics:
             named = self.versions.app.manifest.queues if self.versions.app else ()
             if names.operators and not names.loading:
@@ -444,6 +449,8 @@ class WorkerNode(NodeCommands):
         reply = await self.bundles.inspect(request)
         if has_older_scheduler and (rates := reply.object.get("rates")):
             raise BadRequest(NEEDS_UPGRADE.format(f"the rate of {min(rates)}"))
+        if has_older_scheduler and (reply.object.get("periodic") or {}).get("is_enabled"):
+            raise BadRequest(NEEDS_UPGRADE.format("beat = true"))
         return reply
 
     def follow_servers(self, settings: ClusterSettings) -> None:

@@ -1,4 +1,4 @@
-"""What a worker does about schedulers that would ignore its reservation, its rates or its queues' limits."""
+"""What a worker does about schedulers that would ignore its reservation, its rates, limits or periodic tasks."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ class OlderSchedulers:
     def __init__(self, now: Callable[[], float], is_reserved: bool, declaration: Declaration | None) -> None:
         self._now = now
         self._asked_at = -inf
+        self._has_named_periodic_tasks = False
         self._warnings = [
             f"the queue {queue.name} is declared, but not fully applied: {NEEDS_UPGRADE.format(queue.sharing_limit)}"
             for queue in (declaration.queues if declaration else ())
@@ -39,6 +40,12 @@ class OlderSchedulers:
         while self._warnings:
             _log.warn("{text}", text=self._warnings.pop(0))
         return True
+
+    def warn_of_periodic_tasks(self) -> None:
+        """Log that an older scheduler ignores them. They are known only after the application is imported."""
+        if not self._has_named_periodic_tasks:
+            self._has_named_periodic_tasks = True
+            _log.warn("no periodic task runs, since {why}", why=NEEDS_UPGRADE.format("beat = true"))
 
     @property
     def are_present(self) -> bool:

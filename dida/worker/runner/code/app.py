@@ -181,6 +181,7 @@ class AppCode:
         kind: type[Integration] = guarded(adapter.load)
         integration: Integration = guarded(lambda: kind(value, self._worker, is_forking(self.app), self._testing))
         integration.defaults = defaults_of(self.app)
+        integration.runs_periodic_tasks = self.app.beat
         if self._deployed and (problem := guarded(lambda: integration.deployment_problem(self.path))):
             raise BrokenFile(self._shown(problem))
         if problem := guarded(integration.local_problem):
@@ -362,6 +363,7 @@ class AppCode:
             app=True,
             pool=self.pool_defaults,
             queues=self._queues(),
+            periodic=next(filter(None, (each.periodic() for each in self._integrations.values())), None),
             has_databases=bool(declared_databases()),
             aliases={alias: name for each in self._integrations.values() for alias, name in each.aliases.items()},
             defaults=self.app.defaults,

@@ -12,6 +12,7 @@ from dida.errors import UserError
 from dida.functions.definition import Definition, Target
 from dida.protocols.wire.defaults import Defaults
 from dida.protocols.wire.deployments import PoolDefaults
+from dida.protocols.wire.periodic import Periodic
 from dida.worker.runner.code.lifecycle import Lifecycle
 from dida.worker.runner.policy import Hooks
 
@@ -31,6 +32,8 @@ class Integration(ABC):
         """Where the framework finds its tasks, for error messages."""
         self.defaults = Defaults()
         """The behaviour that the project has chosen. It is known before `set_up` is called."""
+        self.runs_periodic_tasks = False
+        """The project's setting `beat`, which is known as early."""
         self.hints: dict[str, str] = {}
         """What to tell somebody who runs a task under a wrong name, by that name."""
         self.aliases: dict[str, str] = {}
@@ -98,6 +101,10 @@ class Integration(ABC):
     def queues(self) -> list[str]:
         """Return the queues that the framework's settings and tasks name."""
         return []
+
+    def periodic(self) -> Periodic | None:
+        """Return the periodic tasks that `with_tasks` has found, if the framework knows such a thing."""
+        return None
 
     def pool_defaults(self) -> PoolDefaults | None:
         """Return the framework's settings for the process pool, if it has any. Raises UserError."""

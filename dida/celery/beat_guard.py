@@ -1,0 +1,59 @@
+"""Ends a `celery beat` whose tasks DIDA already sends, before it has sent any a second time."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from traceback import walk_stack
+from typing import Any
+
+from celery import signals
+from kombu.exceptions import OperationalError
+
+from dida.celery.client import SCHEME, broker_of, connected
+from dida.celery.outbox import Beat
+from dida.errors import UserError
+from dida.machine.project.config import CONFIG, project_around
+from dida.protocols.wire.periodic import application_of
+
+
+def refuse_beat(sender: Any, **details: Any) -> None:
+    """Receive `beat_init`, and raise SystemExit if need be. Celery would only log any other exception."""
+    app = getattr(sender, "app", None)
+    if app is None or SCHEME not in str(app.conf.broker_write_url):
+        return
+    if _is_set_in_project() or _is_set_in_system(app):
+        raise SystemExit(
+            "DIDA sends this application's periodic tasks, so celery beat would send each one twice:"
+            f" do not start it, or remove beat = true from [app] in {CONFIG}"
+        )
+
+
+def notice_beat() -> None:
+    """Catch up on `beat_init`: `celery beat --quiet` imports the transport only when it is about to send a task."""
+    beat = sys.modules.get("celery.beat")
+    if beat is None or Beat.is_running:
+        return
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code is beat.Service.start.__code__:
+            Beat.on_start()
+            refuse_beat(frame.f_locals["self"])
+            return
+
+
+def _is_set_in_project() -> bool:
+    with suppress(UserError):  # `dida check` reports a broken file
+        settings = project_around(Path.cwd()).app
+        return bool(settings and settings.beat and settings.celery.partition(":")[0] in sys.modules)
+    return False
+
+
+def _is_set_in_system(app: Any) -> bool:
+    """Beat's own container may lack the project's file."""
+    with suppress(OperationalError, UserError), connected(broker_of(app), "look for periodic tasks") as client:
+        return any(application_of(each.declared_by) in sys.modules for each in client.schedules())
+    return False
+
+
+signals.beat_init.connect(refuse_beat)

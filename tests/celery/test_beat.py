@@ -1,0 +1,137 @@
+"""The entries of `beat_schedule` as schedules."""
+
+import random
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery.beat import BeatLazyFunc, Service
+from celery.schedules import crontab, schedule
+from cronsim import CronSim, CronSimError
+
+from dida.celery import beat_guard
+from dida.celery.outbox import Beat
+from dida.celery.periodic import PeriodicSender
+from dida.celery.transport import Channel, Transport
+from dida.errors import UserError
+from dida.protocols.clock import time_of_day
+from dida.protocols.wire import calendar
+from tests.celery.test_settings import application
+
+ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "Asia/Kolkata")
+
+
+def current_time():
+    return datetime.fromtimestamp(time_of_day(), UTC)
+
+
+def sender_for(times, entry=None, **settings):
+    entries = {"tick": {"task": "shop.echo", "schedule": times, **(entry or {})}}
+    return PeriodicSender(application(**{"beat_schedule": entries, "result_expires": None, **settings}), "shop")
+
+
+def generated(rng):
+    def field(first, last, stars):
+        some = rng.sample(range(first, last + 1), rng.randint(1, 4))
+        return "*" if rng.random() < stars else rng.choice([some, some, f"*/{rng.randint(2, 5)}"])
+
+    hour = rng.choice([field(0, 3, 0.2), field(0, 23, 0.2)])
+    return crontab(
+        field(0, 59, 0.05), hour, field(0, 6, 0.6), rng.choice([field(1, 28, 0.7)] * 5 + [[29, 31]]), field(1, 12, 0.8)
+    )
+
+
+def before_a_change(rng, zone):
+    """Return a time shortly before the clocks change, if they do."""
+    time = datetime(2027, rng.choice([2, 8]), 1, tzinfo=UTC)
+    offset = time.astimezone(zone).utcoffset()
+    while time.year == 2027 and time.astimezone(zone).utcoffset() == offset:
+        time += timedelta(hours=6)
+    return time - timedelta(hours=rng.choice([7, 30, 200]), seconds=rng.randrange(3600))
+
+
+@pytest.mark.parametrize("timezone", ZONES)
+def test_the_next_hundred_times_are_those_of_celery(timezone):
+    for seed in range(25):
+        rng = random.Random(f"{timezone} {seed}")
+        times = generated(rng)
+        (spec,) = sender_for(times, timezone=timezone).periodic.schedules
+        now = before_a_change(rng, times.tz)
+        for _ in range(100):
+            local = now.astimezone(times.tz)
+            times.nowfun = lambda local=local: local
+            expected = now + times.remaining_estimate(local)
+            assert calendar.following(spec, now.timestamp()) == expected.timestamp(), (seed, spec.cron, local)
+            now = expected
+
+
+def test_an_older_release_cannot_misread_a_crontab():
+    (spec,) = sender_for(crontab(0, 3, 1, "1-7")).periodic.schedules
+    assert (spec.name, spec.cron, spec.overlap) == ("shop:tick", "celery 0 3 1-7 * 1", "allow")
+    with pytest.raises(CronSimError):
+        CronSim(spec.cron, datetime(2027, 1, 1))
+
+
+def test_added_and_implicit_entries_get_distinct_schedules():
+    app = application()
+    for name in ("a b", "a  b", "a-b"):
+        app.add_periodic_task(timedelta(minutes=1), app.signature("shop.echo", (1,)), name=name)
+    found = {each.name: each.every or each.cron for each in PeriodicSender(app, "shop").periodic.schedules}
+    assert found.pop("shop:celery.backend_cleanup") == "celery 0 4 * * *"
+    assert list(found.values()) == [60, 60, 60]
+
+
+def test_the_schedule_of_an_unnamed_entry_does_not_show_its_arguments():
+    app = application(result_expires=None)
+    app.add_periodic_task(60, app.signature("shop.echo", ("hunter2",)))
+    (spec,) = PeriodicSender(app, "shop").periodic.schedules
+    assert spec.name.startswith("shop:shop.echo-") and "hunter2" not in repr(spec)
+
+
+@pytest.mark.parametrize(
+    ("times", "settings", "why"),
+    [
+        (type("solar", (schedule,), {})(5), {}, "class solar"),
+        (schedule(3600, relative=True), {}, "relative"),
+        (crontab(nowfun=current_time), {}, "nowfun"),
+        (0.01, {}, "every"),
+        (5, {"beat_scheduler": "django_celery_beat.schedulers:DatabaseScheduler"}, "DatabaseScheduler"),
+    ],
+)
+def test_what_cannot_be_translated_exactly_is_refused(times, settings, why):
+    with pytest.raises(UserError, match=f"{why}.*keep running celery beat"):
+        sender_for(times, **settings)
+
+
+def test_a_task_is_sent_as_by_beat_with_one_id_for_each_time(monkeypatch):
+    sent = []
+    monkeypatch.setattr(Beat, "is_running", True)  # connecting then needs no system
+    monkeypatch.setattr(Channel, "_submit", lambda self, task, members: sent.append((task, members["queue"])))
+    entry = {"args": [BeatLazyFunc(lambda: 7)], "options": {"expires": 60}}
+    sender = sender_for(5, entry, task_routes=[lambda *args, **kwargs: {"queue": "mail"}])
+    due = current_time() - timedelta(seconds=20)
+    first, again, second = (sender.send("shop:tick", key, due) for key in "aab")
+    assert first == again != second
+    task, queue = sent[0]
+    assert (task.id, task.summary, queue) == (first, "[7]", "mail")
+    assert datetime.fromisoformat(task.headers["expires"]) == due + timedelta(seconds=60)
+
+
+def test_a_time_after_the_starting_deadline_is_not_sent():
+    sender = sender_for(crontab(), beat_cron_starting_deadline=10)
+    assert "deadline" in sender.send("shop:tick", "a", current_time() - timedelta(seconds=11))
+
+
+def test_beat_refuses_to_start_even_if_it_imports_the_transport_late(tmp_path, monkeypatch):
+    (tmp_path / "dida.toml").write_text(f'[app]\ncelery = "{__name__}:app"\nbeat = true\n')
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Beat, "is_running", False)
+    app = application()
+    with pytest.raises(SystemExit, match="twice"):
+        beat_guard.refuse_beat(SimpleNamespace(app=app))
+    connect = Transport(app.connection_for_write()).establish_connection
+    monkeypatch.setattr(
+        "celery.beat.signals", SimpleNamespace(beat_init=SimpleNamespace(send=lambda sender: connect()))
+    )
+    with pytest.raises(SystemExit, match="twice"):
+        Service(app, scheduler_cls="celery.beat:Scheduler").start()

@@ -1,0 +1,91 @@
+"""What the leader makes of the periodic tasks that the workers' code declares."""
+
+import pytest
+
+from dida.errors import BadRequest
+from dida.protocols.wire.declarations import Declaration
+from dida.protocols.wire.deployments import Manifest
+from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.periodic import SENDER, Periodic
+from dida.scheduler.ledger.epilogues import is_for_any_worker
+from dida.scheduler.ledger.rows import Schedule
+from tests.support.ledgers import StoredLedger
+
+
+def code(application="shop", **hours):
+    specs = (ChangeSchedule("set", name, operators=(SENDER + "x",), every=3600.0 * n) for name, n in hours.items())
+    return Periodic(application, tuple(specs), is_enabled=bool(hours))
+
+
+class Leader(StoredLedger):
+    def __init__(self, images, scheduler_format=6):
+        self.workers, self.images = {}, images
+        super().__init__(scheduler_format=scheduler_format, workers=lambda: self.workers)
+
+    def live(self, seconds, **workers):
+        """Let exactly these workers live for so long, and return the hours of each schedule."""
+        for id in {*self.workers, *workers}:
+            self.environment.catalog.on_declaration(id, Declaration() if self.images and id in workers else None)
+            self.environment.catalog.on_periodic(id, workers.get(id))
+        self.workers = workers
+        self.advance()
+        self.advance(seconds)
+        return {name: each.spec.every / 3600 for name, each in self.ledger.table[Schedule].items()}
+
+
+def test_a_projects_code_applies_at_once_and_a_pause_lasts():
+    leader = Leader(images=False)
+    assert leader.live(0, w=code(a=1, b=1)) == {"a": 1, "b": 1}
+    leader.answer(ChangeSchedule("pause", "a"))
+    assert leader.live(0, w=code(a=2)) == {"a": 2}
+    assert leader.ledger.table[Schedule]["a"].next is None
+    assert leader.live(60, w=None) == {"a": 2}  # it cannot import the application
+    assert leader.live(30, w=code("renamed", c=1)) == {"c": 1}
+    assert leader.live(0, w=code("renamed")) == {}
+
+
+def test_deployed_code_outranks_that_of_the_workers():
+    leader = Leader(images=False)
+    leader.live(0, w=code(a=1))
+    leader.environment.catalog.on_bundle("v1", Manifest(periodic=code(b=1)))
+    leader.environment.catalog.current = "v1"
+    assert leader.live(1, w=code(a=1)) == {"b": 1}
+
+
+def test_images_must_all_have_an_entry_for_30_seconds_and_lack_it_as_long():
+    leader = Leader(images=True)
+    assert leader.live(29, old=code(a=1)) == {}
+    assert leader.live(1, old=code(a=1)) == {"a": 1}
+    assert leader.live(60, old=code(a=1), new=code(b=1)) == {"a": 1}
+    assert leader.live(29, new=code(b=1)) == {"a": 1}
+    assert leader.live(1, new=code(b=1)) == {"b": 1}
+
+
+def test_entries_stay_while_their_application_has_no_worker():
+    leader = Leader(images=True)
+    leader.live(30, w=code(a=1))
+    assert leader.live(60) == leader.live(60, other=code("blog")) == {"a": 1}
+    assert "no worker has the application shop" in leader.ledger.declarations.notes()[0]
+
+
+def test_a_new_leader_keeps_the_times_and_any_worker_may_send():
+    leader = Leader(images=False)
+    leader.live(1800, w=code(a=1))
+    leader.fail_over()
+    leader.live(1800, w=code(a=1))
+    (job,) = leader.jobs.all.values()
+    assert is_for_any_worker(job)
+
+
+def test_a_schedule_that_was_set_by_hand_is_left_alone():
+    leader = Leader(images=False)
+    leader.answer(ChangeSchedule("set", "a", operators=("x",), every=7200.0))
+    assert leader.live(60, w=code(a=1)) == leader.live(60, w=code()) == {"a": 2}
+
+
+def test_nothing_is_stored_while_an_older_scheduler_might_lead():
+    leader = Leader(images=False, scheduler_format=5)
+    assert leader.live(60, w=code(a=1)) == {}
+    assert "upgrade" in leader.ledger.declarations.problems()[0]
+    with pytest.raises(BadRequest, match="upgrade"):
+        leader.answer(ChangeSchedule("set", "b", operators=("x",), cron="celery 0 3 1 * 1"))
