@@ -17,6 +17,7 @@ from kombu.utils.functional import maybe_list
 
 from dida.base.addresses import Address, is_loopback
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.celery.sensitive import stand_in
 from dida.client.lowlevel import ask_leader, load_value
 from dida.client.results import WorkerInfo
 from dida.client.sync import Client
@@ -155,7 +156,7 @@ def _entries(client: Client, stage: Stage) -> Iterator[dict[str, Any]]:
     start: int | None = 0
     while start is not None:
         page = ask_leader(client, ListTasks(stage, start))
-        yield from page["tasks"]
+        yield from (each | {"input": stand_in(each["hidden"])} if "hidden" in each else each for each in page["tasks"])
         start = page.get("next")
 
 

@@ -18,6 +18,7 @@ from dida.celery.direct import message_for
 from dida.celery.epilogue import record_ending
 from dida.celery.interception import intercept_methods
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.celery.sensitive import handling
 from dida.celery.sql import TaskStep, prepare_task
 from dida.celery.worker import worker_of
 from dida.client.lowlevel import offer_operators
@@ -146,7 +147,8 @@ class _TaskSignature:
             message = message_for(self._task, arguments, str(context.uuid()))
         if (step := current_step.get()) is not None:
             current_step.set(TaskStep(step.mark, self._task, context))
-        return Delivery(self._task, message, context).execute()
+        with handling(self._task, message):
+            return Delivery(self._task, message, context).execute()
 
 
 class _Result(Codec):

@@ -21,6 +21,7 @@ from dida.celery.ending import counts_each_part_once
 from dida.celery.interception import intercepting
 from dida.celery.message import TaskMessage
 from dida.celery.sending import sent_once
+from dida.celery.sensitive import handling
 from dida.celery.worker import worker_of
 from dida.functions.context import Context, link_of_context
 from dida.protocols.wire.runs import SENT_BY
@@ -28,7 +29,7 @@ from dida.protocols.wire.runs import SENT_BY
 
 def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
     """Tell Celery about a task whose run has ended without it, so that nobody waits for its result for ever."""
-    with intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
+    with handling(app.tasks.get(message.name), message), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
         _record(app, message, *link_of_context(context).ending or ("cancelled", ""))
 
 

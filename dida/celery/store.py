@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 
 from dida.blobs.references import MAX_INLINE, Packed, pack
 from dida.celery.client import connected
+from dida.celery.sensitive import in_sensitive_task
 from dida.client.lowlevel import ask_leader, load_value, store_packed
 from dida.client.shared import Destination
 from dida.client.sync import Client
@@ -61,7 +62,9 @@ class ResultStore:
     def _put(self, key: str, value: Value | None, ttl: float | None, max_inline: int, members: dict[str, Any]) -> int:
         with connected(self._destination, "store a result") as client:
             text = None if value is None else _encoded(client, value, max_inline)
-            wanted = PutResult(key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), **members)
+            wanted = PutResult(
+                key, text, min(max(ttl or 0.0, 0.0), MAX_DELAY), sensitive=in_sensitive_task.get(), **members
+            )
             intercept = before_put.get()
             request = wanted if intercept is None else intercept(wanted)
             if request is None:

@@ -27,6 +27,7 @@ from dida.celery.message import EPILOGUE, TaskMessage, operator_name
 from dida.celery.options import attach_options
 from dida.celery.outbox import Beat, current_outbox, send_through
 from dida.celery.sending import current_series, holds_back
+from dida.celery.sensitive import HEADER, carried_operators, with_inherited_mark
 from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
@@ -67,6 +68,7 @@ class Channel(virtual.Channel):
             raise UserError(f"a flow would send {name} again at every replay: write await flow.call(task, ...)")
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         task = TaskMessage(headers, properties, message["body"], message["content-type"], message["content-encoding"])
+        task = with_inherited_mark(task)
         is_held = holds_back.get()
         is_retry = is_held is not None and headers.get("retries")
         outbox = None if is_retry else current_outbox(self.connection.client.transport_options)
@@ -188,7 +190,14 @@ class Channel(virtual.Channel):
 
 def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return what a task adds to the request for its run."""
-    call = CallInfo(summary=task.summary, arguments=task.arguments, awaits_operator=True, epilogue=EPILOGUE)
+    call = CallInfo(
+        summary=task.summary,
+        arguments=task.arguments,
+        awaits_operator=True,
+        epilogue=EPILOGUE,
+        sensitive=bool(task.headers.get(HEADER)),
+        carries=carried_operators(task),
+    )
     return {
         **options,
         "durable": True,

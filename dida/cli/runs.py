@@ -466,6 +466,7 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
     """
     from dida.client.outcomes import Outcome
     from dida.console.flow_tree import load_tree
+    from dida.protocols.wire.sensitive import HIDDEN, without_values
 
     if (run is None) == (key is None):
         raise click.UsageError("expected either RUN or --key KEY")
@@ -473,10 +474,13 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
         try:
             outcome = d.find(run and run_named(d, run), key=key).outcome(wait, fetch=form == "value")
         except DidaError as problem:
-            if "state" not in problem.object or (form == "value" and problem.object.get("archived")):
+            if "state" not in problem.object or (form == "value" and problem.code != TIMED_OUT):
                 raise
-            it = problem.object  # it goes on, or it is archived with a part of its output
+            it = problem.object  # it goes on, or its output is cut or hidden
             outcome = Outcome(it["run"], it["state"], it.get("output", ""), "", it)
+        if outcome.members.get("sensitive") and form != "value":
+            output = outcome.output and HIDDEN
+            outcome = Outcome(outcome.id, outcome.state, output, outcome.reason, without_values(outcome.members))
         tree = load_tree(outcome.id, partial(_children, d)) if outcome.members.get("flow") else {}
         published = _published(d, outcome.id) if outcome.members.get("flow") else {}
     members = outcome.shown | tree | ({"published": published} if published else {})

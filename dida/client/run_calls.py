@@ -314,7 +314,7 @@ class RunCalls(BlobCalls):
         except DidaError as problem:
             if "unsent" in problem.object:
                 raise errors.NoSuchRun(run, UNSENT) from None
-            if problem.code != errors.TIMED_OUT and "archived" not in problem.object:
+            if problem.code != errors.TIMED_OUT and problem.object.keys().isdisjoint(("archived", "sensitive")):
                 raise
             members = {name: value for name, value in problem.object.items() if name != "after"}
             return {"run": run, **members}

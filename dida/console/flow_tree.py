@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from dida.base.masking import masked
 from dida.console.reasons import exception_first
 from dida.protocols.wire import calendar
 from dida.protocols.wire.records import short_id
@@ -59,11 +60,11 @@ def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
 def _described(child: Mapping[str, Any]) -> str:
     kind = "request" if child.get("request") else child["kind"]
     name = child["name"] if kind == "call" else f"{kind} {child['name']}".strip()
-    parts = [name, child["phase"], short_id(child["run"]) if "run" in child else "", child.get("input")]
+    parts = [name, child["phase"], short_id(child["run"]) if "run" in child else "", masked(child.get("input", ""))]
     if child["phase"] == "waiting" and "until" in child:
         parts.append(f"until {calendar.shown(child['until'])}")
     if "waiting_for" in child:
         parts.append(f"(waiting for {child['waiting_for']})")
-    parts.append(f"-> {child['output']}" if "output" in child else exception_first(child.get("reason", "")))
+    parts.append(f"-> {masked(child['output'])}" if "output" in child else exception_first(child.get("reason", "")))
     parts.append("(before the retry)" if child.get("before_retry") else "")
     return "  ".join(filter(None, parts))

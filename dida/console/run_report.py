@@ -8,12 +8,14 @@ from typing import Any
 
 from attrs import frozen
 
+from dida.base.masking import masked
 from dida.base.records import Access
 from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
 from dida.console.style import columns, cut, wrapped
 from dida.console.tables import WIDTH, minute, printable, table, tags_text
 from dida.protocols.wire.records import Step, short_id
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.tracebacks import without_class_note, without_traceback
 
 MAX_KEY = 40
@@ -57,6 +59,7 @@ class Outcome:
     expected: bool = False
     archived: bool = False
     cut: bool = False
+    sensitive: bool = False
 
 
 def run_report(
@@ -77,7 +80,9 @@ def run_report(
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
     label += " (expected)" * outcome.expected
     lines = [f"run      {short_id(outcome.run)}  {outcome.stage or label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
-    lines += _paragraph("arguments" if outcome.arguments else "input", outcome.arguments or outcome.input, width)
+    lines += _paragraph(
+        "arguments" if outcome.arguments else "input", _shown(outcome, outcome.arguments or outcome.input), width
+    )
     if submitted is not None:
         lines += _paragraph("submitted", minute(submitted), width)
     if outcome.queue:
@@ -103,9 +108,10 @@ def run_report(
     if outcome.last_error:
         lines += _paragraph("retrying", f"the last attempt {outcome.last_error}", width)
     for name, value in (published or {}).items():
-        lines += _paragraph("published", f"{name} = {json_text(value)}", width)
+        lines += _paragraph("published", f"{name} = {masked(json_text(value))}", width)
     if ended:
-        lines += _paragraph("output" if state == "done" else "reason", text, width)
+        name, shown = ("output", _shown(outcome, text)) if state == "done" else ("reason", text)
+        lines += _paragraph(name, shown, width)
     lines += [INDENT + printable(line) for line in without_class_note(outcome.traceback).splitlines()]
     if outcome.printed:
         lines += _printed(without_traceback(outcome.printed, outcome.traceback), width)
@@ -117,6 +123,10 @@ def run_report(
     if not (outcome.flow or outcome.steps):
         return [*lines, "  no step has succeeded" if ended else "  no step has ended yet"]
     return lines + _steps(outcome, tree or {}, width)
+
+
+def _shown(outcome: Outcome, value: str) -> str:
+    return HIDDEN if outcome.sensitive else masked(value)
 
 
 def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list[str]:
@@ -131,7 +141,8 @@ def _steps(outcome: Outcome, tree: Mapping[str, Any], width: int | None) -> list
     for position, step in enumerate(outcome.steps):
         start = f"+{max(0.0, step.start - first) * 1000:.1f}"
         attempt = [str(step.attempt)] if again else []
-        rows.append([str(position), step.operator, step.worker, start, f"{step.ms:.1f}", *attempt, step.output or '""'])
+        output = _shown(outcome, step.output) or '""'
+        rows.append([str(position), step.operator, step.worker, start, f"{step.ms:.1f}", *attempt, output])
     if flow and flow["position"] >= len(outcome.steps):
         rows.append([str(flow["position"]), flow["operator"], *[""] * (len(rows[0]) - 3), f"({outcome.phase})"])
     head, *shown = table(_right(rows, *range(3, len(rows[0]) - 1)), width)

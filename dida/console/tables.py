@@ -12,6 +12,7 @@ from typing import Any
 
 from attrs import field, frozen
 
+from dida.base.masking import masked
 from dida.base.versions import Version
 from dida.console.reasons import exception_first
 from dida.console.style import BAD, FAINT, ODD, PLAIN, STRONG, Style, bar, columns, cut, padded, wrapped
@@ -190,7 +191,7 @@ def run_line(
     start = f"run      {short_id(run):<9} "
     room = max(10, (width or WIDTH) - len(start) - len(end))
     name = printable(application.rpartition("/")[2])
-    before, behind = printable(f"{input} "), printable(f" -> {output}")
+    before, behind = printable(f"{masked(input)} "), printable(f" -> {masked(output)}")
     if width is not None:
         name = cut(name, max(SHORT_NAME, room - columns(before) - columns(behind)))
     what = before + name + behind
@@ -258,10 +259,10 @@ def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str
     if not any("arguments" in run for run in runs):
         longest = max(map(columns, names), default=0)
         most = None if room is None else max(SHORT_INPUT, min(MAX_CELL, room - longest - 2))
-        return {"input": [cut(printable(run["input"]), most) for run in runs], "operators": names}
+        return {"input": [cut(printable(masked(run["input"])), most) for run in runs], "operators": names}
     calls = []
     for name, run in zip(names, runs, strict=True):
-        arguments = printable(run.get("arguments") or f"({run['input']})")
+        arguments = printable(masked(run.get("arguments") or f"({run['input']})"))
         calls.append(name + cut(arguments, None if room is None else max(SHORT_INPUT, room - columns(name))))
     return {"call": calls}
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec import to_builtins
 
+from dida.base.masking import masked
 from dida.base.text import escape_controls
 from dida.protocols.wire.work_events import WorkEvent
 
@@ -24,7 +25,7 @@ def event_as_text(event: WorkEvent, is_narrow: bool = False) -> str:
         prefix = heading
     if event.event == "output":
         level = "" if event.level in ("STDOUT", "STDERR") else f"{event.level} "
-        return _lines(f"{prefix}| {level}", event.text)
+        return _lines(f"{prefix}| {level}", masked(event.text, keywords=False))
     summary: str = event.event
     if event.seconds is not None:
         summary += f" after {event.seconds:.3f} s"

@@ -32,6 +32,7 @@ from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import is_outbox_run
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.settings import build
 from dida.sql.django.outbox import database_named, is_in_transaction, unsent_request
 
@@ -197,6 +198,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             raise library.TaskResultDoesNotExist(id)
         if run.get("cut"):
             raise library.TaskResultDoesNotExist(f"{id} is archived, and its long values are no longer kept")
+        if run.get("sensitive") and run.input == HIDDEN:
+            raise library.TaskResultDoesNotExist(f"{id} is sensitive: it is archived, or this client is only a viewer")
         operators = [step["operator"] for step in run.steps] + run.get("remaining", [])
         call = enqueued_call(run.input)
         task = find_task(operators[0], call.django_task if call else "") if len(operators) == 1 else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
@@ -56,6 +56,7 @@ class Options(TypedDict, total=False):
     max_backoff: float
     on_failure: Callable[..., Any]
     rate: float | str
+    sensitive: bool
     isolation: Literal["thread", "pool", "process"]
     pass_env: Sequence[str]
     on: str
@@ -87,6 +88,7 @@ def operator(function: Any = None, /, **options: Any) -> Any:
         operator's runs durable.
     :param rate: the most starts across the cluster, retries included: a number per second, or a text such as
         ``"100/m"``. It makes the operator's runs durable.
+    :param sensitive: keep its arguments and results out of lists, pages and the archive, and from viewers.
     :param isolation: ``"pool"`` runs it in the main thread of a reusable process, which has no other step meanwhile.
         ``"process"`` runs each attempt in a new process, which gets the secrets in ``pass_env``.
     :param on: a label, such as ``"gpu"``. The step runs only on workers that were started with that ``--label``.
@@ -159,6 +161,8 @@ class Definition:
     """The exceptions that mark a failure as expected."""
     rate: float = 0.0
     """The most starts per second, or 0 for no limit."""
+    sensitive = False
+    """True if its arguments and results must not be shown."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
@@ -195,6 +199,9 @@ class Definition:
             self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
         if (rate := self.options.pop("rate", None)) is not None:
             self.rate = _starts_per_second(rate, self.name)
+        if not isinstance(sensitive := self.options.pop("sensitive", False), bool):
+            raise TypeError(f"sensitive of {self.name} must be True or False, not {sensitive!r}")
+        self.sensitive = sensitive
 
     @cached_property
     def path_end(self) -> str:
@@ -277,6 +284,12 @@ def rate_of(target: Target | None) -> float:
     return target.rate if isinstance(target, Definition) else 0.0
 
 
+def is_sensitive(target: object) -> bool:
+    """Return True for a definition, or a decorated function, whose arguments and results must not be shown."""
+    definition = target if isinstance(target, Definition) else getattr(target, "__dida__", None)
+    return isinstance(definition, Definition) and definition.sensitive
+
+
 def is_pooled(target: Target | None) -> bool:
     """Return True for an operator with `isolation="pool"`."""
     isolation = target.options.get("isolation") if isinstance(target, Definition) else getattr(target, "isolation", "")
@@ -352,10 +365,11 @@ def _end_of(path: str) -> str:
     return "/".join(path.split(os.sep)[-PATH_PARTS:]).encode(errors="replace").decode()[-200:]
 
 
-def call_info(targets: Iterable[object], form: str = "") -> CallInfo | None:
+def call_info(targets: Sequence[object], form: str = "") -> CallInfo | None:
     """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
     files = {name_of(each): file for each in targets if (file := file_of(each))}
-    return CallInfo(form, files) if form or files else None
+    sensitive = any(map(is_sensitive, targets))
+    return CallInfo(form, files, sensitive=sensitive) if form or files or sensitive else None
 
 
 def encode_call(

@@ -24,6 +24,7 @@ from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes
 from dida.protocols.wire.live import LIVE
 from dida.protocols.wire.logs import ReadLogs, ReadWorkLog
 from dida.protocols.wire.messages import Error, Reply, System, vocabulary
+from dida.protocols.wire.sensitive import NEEDS_RUNNER
 from dida.protocols.wire.whole import whole
 
 VERBS = vocabulary(
@@ -37,6 +38,8 @@ VERBS = vocabulary(
     *(Upload, Install, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105
+_PASSED_ON = frozenset({LOOPBACK_ONLY, NEEDS_RUNNER})
+"""The refusals that concern the client, and not the gateway."""
 
 
 class NodeLine(Struct, forbid_unknown_fields=True):
@@ -70,7 +73,7 @@ def pass_line(request: Exchange) -> Call[Response]:
         reply = _system(request.talk)
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
-    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and LOOPBACK_ONLY not in reply.words:
+    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and _PASSED_ON.isdisjoint(reply.words):
         return problem_response(403, errors.FORBIDDEN, NEEDS_TOKEN)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})
 

@@ -56,6 +56,7 @@ class AwaitedSignal:
 
 class _RunLabels:
     arguments: str | None
+    sensitive: bool | None
     sent_by: str | None
     tags: dict[str, str] | None
     archived: bool | None

@@ -48,7 +48,9 @@ from dida.http.large_body import split_input
 from dida.http.live import Live
 from dida.http.openapi import document
 from dida.http.pages import page
+from dida.http.relay import pass_line
 from dida.http.resuming import PASSING, resumable
+from dida.http.sensitive import filtered
 from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, PATIENCE, Upload
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
@@ -443,10 +445,11 @@ class _Api(Resource):
         request.registerProducer(backpressure := Backpressure(self._reactor), True)
         try:
             self._begin_stream(request, response)
+            caller = self._guard.caller(request)
             heard = self._reactor.seconds()
             while not events.ended:
                 await backpressure.room()
-                found = await self._drive(events.next())
+                found = await self._drive(filtered(events.next(), caller))
                 if found:
                     request.write(b"".join(event.encode() for event in found))
                 elif self._reactor.seconds() - heard < SILENCE:
@@ -526,7 +529,7 @@ class _Api(Resource):
             is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),
             stored_input,
         )
-        return await self._drive(route.answer(asked))
+        return await self._drive(filtered(route.answer(asked), caller, with_arguments=route.answer is pass_line))
 
     async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
         """Return a large body without its input, and what stands for that."""

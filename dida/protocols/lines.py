@@ -69,6 +69,7 @@ from dida.protocols.wire.messages import (
     verb_of,
     vocabulary,
 )
+from dida.protocols.wire.sensitive import for_viewer
 from dida.protocols.wire.whole import whole
 from dida.protocols.writing import Writer
 
@@ -399,7 +400,12 @@ class LineServer(Protocol):
                 why = f"forbidden for {self.visit.description}"
                 self.factory.refusals.log(cast(Any, self.transport).getPeer(), why, f"refused {verb_of(type(request))}")
             self.factory.count(type(request), answer)
-            self._answer(_encoded(grammar.with_ignored(answer, ignored), tag))
+            self._send_reply(answer, ignored, tag)
+
+    def _send_reply(self, reply: Reply, ignored: Sequence[str], tag: str | None) -> None:
+        if self.visit is not None and Permission.RUNNER not in self.visit.granted:
+            reply = for_viewer(reply)
+        self._answer(_encoded(grammar.with_ignored(reply, ignored), tag))
 
     def _await(
         self, tag: str | None, request: Request, answer: Deferred[Reply] | LateReply, ignored: Sequence[str]
@@ -432,7 +438,7 @@ class LineServer(Protocol):
                 self._turn_taken = False
             if self._given_up:
                 return
-            self._answer(_encoded(grammar.with_ignored(reply, ignored), tag))
+            self._send_reply(reply, ignored, tag)
             if tag is None:
                 self._go_on("order")
             if len(self._waiting) < MAX_IN_FLIGHT // 2:

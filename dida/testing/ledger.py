@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from dida.base.addresses import NodeAddress
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
-from dida.functions.definition import Definition, Target, file_of, is_sql_step, name_of, rate_of
+from dida.functions.definition import Definition, Target, file_of, is_sensitive, is_sql_step, name_of, rate_of
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.large import fetch, save
 from dida.functions.flows.replay import Replay
@@ -25,7 +25,7 @@ from dida.protocols.wire.live import Emit, Once
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
 from dida.protocols.wire.records import Assignment
-from dida.protocols.wire.runs import GOING_ON
+from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
@@ -109,6 +109,16 @@ class LocalCatalog(Catalog):
             return rate_of(self.target(operator))
         except DidaError:
             return 0.0
+
+    def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
+        names = [*operators, *(call.carries if call else ())]
+        return super().is_sensitive(names, call) or any(map(self._is_sensitive, names))
+
+    def _is_sensitive(self, name: str) -> bool:
+        try:
+            return is_sensitive(self.target(name))
+        except DidaError:
+            return False
 
     def failure_hook(self, name: str, code: str) -> str | None:
         try:

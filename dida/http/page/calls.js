@@ -1,10 +1,11 @@
 // Runs written as calls, such as shop.send_receipt(7, copy=True).
+import { masked } from "./masking.js";
 
 /** The operators of a run from a listing, or from its own route. */
 export const operatorsOf = (run) => run.operators ?? [...(run.steps ?? []).map((step) => step.operator), ...(run.remaining ?? [])];
 
 /** Where a run has `arguments`, its input may contain values that the sender has hidden. */
-export const argumentsOf = (run) => run.arguments ?? (messageArguments(run.input) || `(${run.input})`);
+export const argumentsOf = (run) => masked(run.arguments ?? (messageArguments(run.input) || `(${run.input})`));
 export const nameOf = (run) => operatorsOf(run).join(" → ");
 export const callOf = (run) => nameOf(run) + argumentsOf(run);
 

@@ -2,13 +2,14 @@
 import { get, listRuns, path } from "./api.js";
 import { callOf, operatorsOf } from "./calls.js";
 import { cause } from "./format.js";
+import { masked } from "./masking.js";
 
 const MAX_NAMES = 20;
 const RUNS_PER_QUERY = 1000;
 
 /** `part` is in lower case. */
 export const containsText = (run, part) =>
-  [run.run, run.id, run.tags?.task_id, callOf(run), run.input, run.application, run.queue_key, cause(run)].join(" ").toLowerCase().includes(part);
+  [run.run, run.id, run.tags?.task_id, callOf(run), masked(run.input), run.application, run.queue_key, cause(run)].join(" ").toLowerCase().includes(part);
 
 /** A text that is no valid id or name finds nothing. Any other error is reported. */
 function ignoreMiss(caught) {

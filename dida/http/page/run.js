@@ -2,6 +2,7 @@
 import { button, performing } from "./actions.js";
 import { get, path, search } from "./api.js";
 import { messageArguments, nameOf } from "./calls.js";
+import { shownOf } from "./masking.js";
 import { h, render } from "./dom.js";
 import { age, awaited, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
@@ -64,7 +65,7 @@ function explanation(run) {
 function summary(run) {
   const open = run.state === "going on";
   const args = run.arguments ?? messageArguments(run.input);
-  const given = args ? { arguments: value(args) } : { input: run.input ? value(run.input) : "–" };
+  const given = args ? { arguments: value(shownOf(run, args)) } : { input: run.input ? value(shownOf(run, run.input)) : "–" };
   return h("div", { className: "sheet", "data-key": "summary" }, facts("facts", {
     state: [state(phaseOf(run)), run.expected && tag("expected")],
     flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
@@ -82,7 +83,7 @@ function summary(run) {
     parent: run.parent && runLink(run.parent),
     "sent by": run.sent_by && runLink(run.sent_by),
     cause: run.cause && runsLink({ cause: run.cause, operator: run.parent && run.operator, expected: run.expected }, code(run.cause)),
-  }), facts("facts long", { ...given, output: run.output_blob ? `too large to show: ${run.output_blob}` : run.output && value(run.output) }));
+  }), facts("facts long", { ...given, output: run.output_blob && !run.sensitive ? `too large to show: ${run.output_blob}` : run.output && value(shownOf(run, run.output)) }));
 }
 
 function commands(run) {

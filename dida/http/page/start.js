@@ -3,6 +3,7 @@ import { needs, performing, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { messageArguments } from "./calls.js";
 import { h, render } from "./dom.js";
+import { masked } from "./masking.js";
 import { inputField } from "./schema-form.js";
 import { block, code, navigate, note, remember, runPath } from "./ui.js";
 
@@ -11,10 +12,11 @@ const CUT = /… \[cut from [\d,]+ characters\]$/; // as in chains/archived.py
 /** What the form takes from an earlier run: the `text` to edit, and a task's `args` as its sender wants them shown. */
 function copyOf(run) {
   if (!run) return { text: "" };
-  if (run.cut && CUT.test(run.input)) return { text: "", isLost: true };
+  if (run.sensitive || (run.cut && CUT.test(run.input))) return { text: "", isLost: true };
   const args = run.arguments ?? messageArguments(run.input);
-  const mayHideValues = args && run.input.includes("celery_headers");
-  return { text: mayHideValues ? "" : run.input, args };
+  if (args && run.input.includes("celery_headers")) return { text: "", args: masked(args) };
+  const shown = masked(run.input);
+  return shown === run.input ? { text: run.input, args: masked(args) } : { text: "", args: masked(args) || shown };
 }
 
 export default async function start(main, { query, signal }) {
@@ -61,7 +63,7 @@ export default async function start(main, { query, signal }) {
   rebuild(copy.text);
   main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
     h("label", {}, "Operator", operator), about,
-    copy.isLost && h("p", { className: "message warning" }, "The archive has only the beginning of that run's input. Enter the input again."),
+    copy.isLost && h("p", { className: "message warning" }, `${like.sensitive ? "That run's input is hidden" : "The archive has only the beginning of that run's input"}. Enter the input again.`),
     copy.args && h("label", { className: "inline" }, same, "Use the same arguments"), place, rawChoice,
     h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },
       Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay }).map((each) => h("label", {}, each)),

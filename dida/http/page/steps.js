@@ -2,6 +2,7 @@
 import { now } from "./api.js";
 import { h } from "./dom.js";
 import { count, phaseOf, time, took } from "./format.js";
+import { shownOf } from "./masking.js";
 import { stalled } from "./stream.js";
 import { note, section, state, table, timeline, value } from "./ui.js";
 
@@ -29,7 +30,7 @@ export default function steps(run) {
   const axis = [Math.min(run.start, ...timed.map((step) => step.start)), Math.max(...timed.map(end))];
   const bar = (step, before) => timeline(axis, { ...step, queued: before?.start ? end(before) : axis[0], end: end(step) }, `started at ${time(step.start)}, ${took(step.ms)}`);
   const rows = all.map((step, at) => [at, step.operator, [state(step.phase), step.stall && note(step.stall), step.progress && progress(step.progress)], [step.worker, step.why && note(step.why)], step.attempt,
-    step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(step.output)]);
+    step.start > 0 && bar(step, all[at - 1]), step.ms >= 0 && took(step.ms), step.output && value(shownOf(run, step.output))]);
   const used = (cells) => cells.filter((_, at) => at === 0 || rows.some((row) => [row[at]].flat().some(Boolean)));
   return section("Steps", table(used(COLUMNS), rows.map(used), "No steps are recorded."));
 }

@@ -3,6 +3,7 @@ import { button } from "./actions.js";
 import { get, now, path, search } from "./api.js";
 import { h } from "./dom.js";
 import { awaited, count, exceptionFirst, plural, relative, time, took } from "./format.js";
+import { masked } from "./masking.js";
 import { refresh } from "./poll.js";
 import { stalled } from "./stream.js";
 import { code, link, note, problem, remember, section, state, table, tag, timeline } from "./ui.js";
@@ -51,7 +52,7 @@ export default function flowTree(root, query, signal) {
       const [below, place] = [item.level, [...numbers, item.number + 1]];
       const toggle = item.flow && button("", () => show(item.run, below ? null : {}), { className: "toggle", "aria-expanded": Boolean(below), "aria-label": `Calls of ${item.name} ${place.join(".")}` });
       const name = h("div", { className: "branch", style: `--depth: ${numbers.length}` }, toggle, h("span", { className: "quiet small" }, `${place.join(".")} `),
-        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.request ? "request" : item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(item.input));
+        item.run ? link(path`runs/${item.run}`, item.name) : h("bdi", {}, item.name), item.kind !== "call" && tag(item.request ? "request" : item.kind), item.inline && tag("inline"), item.before_retry && tag("before the retry"), " ", code(masked(item.input)));
       const header = below && (below.error ? problem(below.error) : below.total > PAGE && controls(below));
       return [[name, ...cells(item, axis)], ...(header ? [h("tr", { "data-key": item.run }, h("td", { colSpan: COLUMNS.length, className: "text" }, header))] : []), ...(below ? rows(below, axis, place) : [])];
     });
@@ -77,5 +78,5 @@ function cells(item, axis) {
   const stall = item.phase === "running" && stalled(item.worker, item.waiting_for);
   const phase = stall ? "waiting" : item.phase;
   return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
-    exceptionFirst(item.reason) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(item.output))];
+    exceptionFirst(item.reason) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
 }

@@ -51,6 +51,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """The release whose defaults apply; see `dida.protocols.wire.defaults`. Workers of release 0.5.0 ignore it."""
     beat: bool = False
     """If True, the entries of Celery's `beat_schedule` become schedules. Workers of release 0.5.0 ignore it."""
+    sensitive: tuple[_Text, ...] = ()
+    """The tasks whose arguments and results must not be shown; `*` stands for any characters."""
 
     def adapters(self) -> dict[Adapter, str]:
         """Return the adapters that are enabled, each with the value of its setting."""

@@ -82,6 +82,8 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The most starts per second of each operator that has a `rate`."""
     periodic: Periodic | None = None
     """What its framework's settings say about periodic tasks."""
+    sensitive: tuple[str, ...] = ()
+    """The names and patterns of the operators whose arguments and results must not be shown."""
 
 
 def label_hint(label: str) -> str:

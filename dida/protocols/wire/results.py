@@ -42,6 +42,8 @@ class PutResult(Request, frozen=True):
     weight: Annotated[int, Meta(ge=-(2**40), le=2**40)] = 0
     attempt: AttemptId | None = None
     """If this attempt is superseded, nothing is stored. It needs format 5."""
+    sensitive: bool = False
+    """True if a viewer must not read it."""
 
 
 class GetResults(Request, frozen=True):

@@ -42,6 +42,7 @@ _durable_options = attrgetter(*(option.member for option in sent(RunOptions).val
 
 
 MAX_SUMMARY = 200
+MAX_CARRIED = 100
 SENT_BY = "sent-by/"
 """An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
 OUTBOX_KEY = "dida-outbox-5c1e9a7f/"
@@ -76,6 +77,10 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The run whose step has sent this one."""
     full_name: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """Identifies a durable run's only operator if its name changes. Workers list it as a name, or as an alias."""
+    sensitive: bool = False
+    """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
+    carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
+    """Other operators whose arguments are in the input. The run is sensitive if one of them is."""
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

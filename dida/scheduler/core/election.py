@@ -13,6 +13,7 @@ from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, SHARING_FORMAT, TASKS_FORMAT
 from dida.protocols.wire.messages import LedgerList, Ok, Reply, Status
+from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduler.core.tasks import Work
@@ -107,7 +108,15 @@ class Election:
         """What is wrong, and what to do."""
         stalled = self.state.problem and f"durable runs are waiting for the storage: {self.state.problem}"
         notes = [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
+        if self.environment.catalog.sensitive and (older := self.older_nodes):
+            notes.append(OLDER_NODES.format(", ".join(older)))
         return notes + (self.state.ledger.declarations.notes() if self.state.ledger is not None else [])
+
+    @property
+    def older_nodes(self) -> list[str]:
+        """The first few schedulers and workers that are known to have an earlier release."""
+        schedulers = (each.id for each, (format, _) in self._formats.items() if format and format < LEDGER_FORMAT)
+        return sorted([*schedulers, *self.environment.catalog.older_formats])[:MAX_NAMED]
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status` about the election."""

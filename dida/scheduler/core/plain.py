@@ -7,6 +7,7 @@ listed the earlier ones. That list also tells whether a retry would repeat an up
 
 from __future__ import annotations
 
+from dida.base.masking import masked
 from dida.base.timestamps import merged
 from dida.errors import DidaError, Unavailable
 from dida.protocols.wire.chains import LATE_REPORT_WINDOW, Adopt, CancelStep
@@ -14,6 +15,7 @@ from dida.protocols.wire.journal import MAX_CALLS, Hole, outcome_of
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.runs import DONE, GOING_ON, Run
+from dida.protocols.wire.sensitive import HIDDEN, as_sensitive
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.dispatch import Dispatcher
 from dida.scheduler.core.effects import AskScheduler, DropRun, FenceRun, Log, RunEnded, SaveRun, TellWorkers, Wait
@@ -65,12 +67,17 @@ class PlainRuns:
             tags=options_of(request)["tags"],
         )
         run.client, run.start = request.client, round(self._context.wall(), 3)
+        self._mark_if_sensitive(run)
         self._dispatcher.send(run)
         self.save(run)
         if self.debug:
             route = " ".join(f"{each.operator}@{each.worker}" for each in run.chain)
-            self._perform(Log("info", f"run {run.id}: input {run.input!r}, {route}"))
+            self._perform(Log("info", f"run {run.id}: input {_shown(run, run.input)!r}, {route}"))
         return Ok((run.id,), {"lost": lost} if lost else {})
+
+    def _mark_if_sensitive(self, run: RunRecord) -> None:
+        if self._runs.catalog.is_sensitive((step.operator for step in run.chain), run.call):
+            run.call = as_sensitive(run.call)
 
     def save(self, run: RunRecord) -> None:
         """Save a run without waiting for the disk."""
@@ -99,6 +106,7 @@ class PlainRuns:
 
     def on_ended(self, run: RunRecord) -> None:
         """Announce the outcome of a run, once it is on disk."""
+        self._mark_if_sensitive(run)  # its worker may not have listed its operators when it began
         self._context.activity.on_end(run, self._context.now())
         if self._on_disk:
             self._context.tasks.start(self._save_and_announce(run))
@@ -116,7 +124,7 @@ class PlainRuns:
         if run.updated:
             self._perform(Release(run.id))
         if self.debug:
-            self._perform(Log("info", f"run {run.id}: {run.state} {run.reason or run.steps[-1].output}"))
+            self._perform(Log("info", f"run {run.id}: {run.state} {run.reason or _shown(run, run.steps[-1].output)}"))
         self._perform(RunEnded(run))
 
     def cancel(self, run: RunRecord, seconds: float) -> Work[Ok]:
@@ -176,6 +184,10 @@ class PlainRuns:
             self.drop(run)
         elif run.state == GOING_ON and run.epoch == request.epoch and (doubted or run.epoch != epoch):
             run.redispatch_reason = "the leader did not take it over"  # so nobody has this execution
+
+
+def _shown(run: RunRecord, value: str) -> str:
+    return HIDDEN if run.call is not None and run.call.sensitive else masked(value)
 
 
 def _reason(run: RunRecord, position: int | None) -> str:

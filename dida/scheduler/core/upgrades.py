@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 
 from dida.errors import BadRequest, DidaError, Unavailable, plain
@@ -143,8 +144,9 @@ class Upgrades:
             number, given, more = number + 1, given + len(some), turned.more
             if commands and commands[-1].kind in ("return", "stop", "restart", "raise", "cancelled"):
                 break
+        is_hidden = partial(self._election.ledger().jobs.sensitivity.covers_call, job)
         for at, each in enumerate(recorded):
-            if differs := difference(each, commands[at] if at < len(commands) else None):
+            if differs := difference(each, commands[at] if at < len(commands) else None, is_hidden):
                 return f"it would diverge at command {at}: {differs}"
         if commands[len(recorded) :] and commands[-1].kind == "raise" and seen == len(events):
             return f"it would fail: {job.operator} {commands[-1].value}"

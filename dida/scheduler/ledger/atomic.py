@@ -225,6 +225,7 @@ class Proposals:
             parent=job.id,
         )
         configure(child, job, step.result.target, step.call)
+        self._jobs.sensitivity.mark(child)
         return child
 
     def _drop(self, it: Proposal, conflict: bool) -> None:

@@ -14,6 +14,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Progress
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.inbox import MAX_CARRIED, Inbox
 from dida.scheduler.ledger.rows import Entry, Marker, RecordedCommand, Segment
 from dida.scheduler.ledger.table import Table
@@ -22,6 +23,9 @@ MAX_EARLIER = 1000
 """The most calls from before a retry that are kept only to be shown."""
 REMEMBERED_SIGNALS = 100
 """The ids of read signals that survive a restart."""
+
+IsHidden = Callable[[str, str], bool]
+"""Tells from the name and the run of a call whether its arguments must not be shown."""
 
 _read_object = json.Decoder(dict[str, Raw]).decode
 
@@ -41,7 +45,9 @@ def spellings(call: Command) -> Iterator[str]:
             yield digest(json.decode(text) if text.startswith('"') else text)
 
 
-def difference(recorded: RecordedCommand, command: Command | None) -> str:
+def difference(
+    recorded: RecordedCommand, command: Command | None, is_hidden: IsHidden = lambda name, run: False
+) -> str:
     """Return how a replayed command differs from the recorded one; empty if it does not."""
     if command and (recorded.kind, recorded.name, recorded.target) == (command.kind, command.name, command.target):
         same = (
@@ -51,11 +57,19 @@ def difference(recorded: RecordedCommand, command: Command | None) -> str:
         )
         if same:
             return ""
-    return f"the history has {_said(recorded, recorded.value)}, but the code now " + (
-        f"has {_said(command, command.value if command.kind == 'raise' else digest(command.value))}"
-        if command
-        else "waits before that"
+    before = _said(
+        recorded, HIDDEN if _is_call(recorded) and is_hidden(recorded.name, recorded.run) else recorded.value
     )
+    if command is None:
+        return f"the history has {before}, but the code now waits before that"
+    value = command.value if command.kind == "raise" else digest(command.value)
+    if _is_call(command) and is_hidden(command.name, ""):
+        value = HIDDEN
+    return f"the history has {before}, but the code now has {_said(command, value)}"
+
+
+def _is_call(it: RecordedCommand | Command) -> bool:
+    return it.kind in ("call", "owe")
 
 
 def _said(it: RecordedCommand | Command, value: str) -> str:

@@ -15,6 +15,7 @@ from dida.functions.warnings import MAX_WARNINGS
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import BY_CONTENT
+from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger import settlement
 from dida.scheduler.ledger.answers import Answers
 from dida.scheduler.ledger.attempts import Attempts
@@ -50,6 +51,7 @@ from dida.scheduler.ledger.rows import (
     Postponed,
     Queue,
 )
+from dida.scheduler.ledger.sensitivity import Sensitivity
 from dida.scheduler.ledger.start_order import StartOrder
 from dida.scheduler.ledger.streams import Streams
 from dida.scheduler.ledger.table import Table
@@ -98,6 +100,7 @@ class Jobs:
         self.timers = SortedSet()
         """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
         self.families = Families(self.all)
+        self.sensitivity = Sensitivity(self.all, environment.catalog)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
         self.attempts = Attempts(
@@ -161,6 +164,7 @@ class Jobs:
         job.start = job.start or round(self.environment.wall(), 3)
         if job.client_id:
             self.retention.runs[job.client_id] = job.id
+        self.sensitivity.mark(job)
         self.enter(job, QUEUED)
         self.activate(job)
 
@@ -310,6 +314,8 @@ class Jobs:
 
     def launch(self, job: Job, inherited: bool = False) -> None:
         """Start or continue a run's current step. `inherited` means that it may have been launched before."""
+        if self.sensitivity.mark(job):
+            self.table.put(job)
         if job.phase in (PARKED, COMPENSATING):
             self.backlogs[job.queue].running.discard(job)
         if job.phase == COMPENSATING:
@@ -466,6 +472,8 @@ class Jobs:
         epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
         if epilogue is not None and not would_loop(epilogue, self.families.lineage(job)):
             job.epilogue = epilogue.id
+            if self.sensitivity.covers(job):
+                epilogue.call = as_sensitive(epilogue.call)
             self.add(epilogue)
 
     def finish(self, job: Job, phase: str) -> None:
@@ -473,6 +481,7 @@ class Jobs:
         if phase == CANCELLED:
             job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
         job.ended, job.cancelling = self.environment.wall(), False
+        self.sensitivity.mark(job)
         self.labels.on_end(job)
         self.deactivate(job)
         self.enter(job, phase)

@@ -175,7 +175,8 @@ class Ledger:
             case ChangeSchedule():
                 return self._schedule(request)
             case ListSchedules():
-                return Ok((), {"schedules": self.schedules.listing(request.name)})
+                mark = {"sensitive": True} if self.schedules.is_sensitive(request.name) else {}
+                return Ok((), {"schedules": self.schedules.listing(request.name), **mark})
         raise AssertionError(request)
 
     def put_result(self, request: PutResult) -> int:

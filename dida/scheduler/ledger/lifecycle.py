@@ -13,6 +13,7 @@ from dida.scheduler.ledger.families import Families
 from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.sensitivity import Sensitivity
 from dida.scheduler.ledger.streams import Streams
 from dida.scheduler.ledger.table import Table
 
@@ -26,6 +27,7 @@ class Lifecycle(Protocol):
     backlogs: dict[str, Backlog]
     timers: SortedSet
     families: Families
+    sensitivity: Sensitivity
     labels: LabelledSteps
     streams: Streams
     answers: Answers

@@ -94,7 +94,9 @@ class Results:
             self._make_room(_size(value), room)
             self.revision += 1
             until = round(now + request.ttl, 3) if request.ttl else 0.0
-            self._add(StoredResult(key, value, self.revision, until, request.finality, group, request.weight))
+            row = StoredResult(key, value, self.revision, until, request.finality, group, request.weight)
+            row.sensitive = request.sensitive
+            self._add(row)
         return self._groups[group].weight if group in self._groups else 0
 
     def _check_room_in_groups(self, value: str, old: StoredResult | None) -> None:
@@ -137,14 +139,17 @@ class Results:
                 key for key, known in request.known.items() if key in self._rows and self._rows[key].revision != known
             ]
         found: dict[str, tuple[int, str]] = {}
+        page: dict[str, Any] = {"results": found}
         size = 0
         for key in keys:
             row = self._rows[key]
             size += 30 + size_on_line(key) + size_on_line(row.value)
             if found and size > PAGE_BYTES:
-                return {"results": found, "next": key}
+                return page | {"next": key}
             found[key] = row.revision, row.value
-        return {"results": found}
+            if row.sensitive:
+                page["sensitive"] = True
+        return page
 
     def expire(self, now: float) -> None:
         """Delete some of the results whose time is over."""

@@ -321,6 +321,7 @@ class StoredResult(Row, eq=False):
     finality: Finality = "finished"
     group: str = ""
     weight: int = 0
+    sensitive: bool = False
 
 
 class OnceRecord(Row, eq=False):

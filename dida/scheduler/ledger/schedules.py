@@ -13,6 +13,7 @@ from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.options import ScheduleOptions, options_of, sent
 from dida.protocols.wire.periodic import PERIODIC_FORMAT
 from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.conditions import etag
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.queues import NEVER
@@ -134,6 +135,10 @@ class Schedules:
             return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
         return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
 
+    def is_sensitive(self, name: str) -> bool:
+        """Return True if there is a schedule of that name, and its input is that of sensitive runs."""
+        return name in self._all and self._jobs.environment.catalog.is_sensitive(self._all[name].spec.operators)
+
     def blocked(self) -> list[str]:
         """Return a sentence for each of the first schedules that cannot start their runs."""
         active = (each for each in self._jobs.table[Schedule].values() if each.next is not None)
@@ -157,7 +162,7 @@ class Schedules:
         last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
         names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
         return {name: getattr(spec, name) for name in names} | {
-            "input": spec.input[:200],
+            "input": HIDDEN if self.is_sensitive(schedule.id) else spec.input[:200],
             "paused": schedule.next is None,
             "manual": schedule.manual,
             **({"declared_by": schedule.declared_by} if schedule.declared_by else {}),

@@ -13,6 +13,7 @@ from dida.errors import BadRequest
 from dida.protocols.wire.durable import ListTasks, Revoke, Stage
 from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.runs import TASK_ID
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import QUEUED, RUNNING, WAITING, Job, Postponed, Revocation
 from dida.scheduler.runs.run_record import RunRecord
@@ -164,10 +165,15 @@ class Tasks:
     def _entry(self, job: Job) -> dict[str, Any]:
         wait = self._jobs.table[Postponed].get(job.id)
         run = self.execution_of(job)
-        return {
+        entry: dict[str, Any] = {
             "run": job.id,
             "input": job.input if wait is None or wait.input is None else wait.input,
             "worker": run.chain[0].worker if run else "",
             "began": wait.until if wait else job.began,
             "repeatable": not self._has_begun(job),
         }
+        if self._jobs.sensitivity.covers(job):
+            entry["input"] = HIDDEN
+            if not _is_native(job):
+                entry["hidden"] = {"id": _task_id(job), "task": job.operator}
+        return entry

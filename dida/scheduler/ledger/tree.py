@@ -10,6 +10,7 @@ from typing import Any
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.flows import INLINE, SHOWN, Event
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.history import History
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.rows import (
@@ -105,7 +106,7 @@ def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
         "total": len(items),
         "counts": dict(Counter(phase for _, _, phase in items)),
         "owed": sum(map(len, jobs.compensations.pending.get(job.id, {}).values())),
-        "children": [{"number": number, **_shown(jobs, *items[number])} for number in numbers[: request.limit]],
+        "children": [{"number": number, **_shown(jobs, job, *items[number])} for number in numbers[: request.limit]],
         **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
         **(_unread(history) | _step(job, history) if history else {}),
     }
@@ -147,7 +148,7 @@ def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
         yield marker, None, child.phase if child else DONE if marker.kind == "result" else FAILED
 
 
-def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> dict[str, Any]:
+def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase: str) -> dict[str, Any]:
     shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
     if isinstance(it, Marker):
         shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
@@ -163,6 +164,8 @@ def _shown(jobs: Jobs, it: RecordedCommand | Marker, end: _End, phase: str) -> d
         shown["reason"] = f"{end.name}: {end.value[:200]}" if end.kind == "error" else "timed out"
     elif end and end.kind == "result":
         shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
+    if jobs.sensitivity.covers_call(flow, it.name if "input" in shown else "", shown.get("run", "")):
+        shown |= {name: HIDDEN for name in ("input", "output") if name in shown}
     if child := jobs.all.get(shown.get("run", "")):
         shown.update(start=child.start, began=child.began, end=child.ended, flow=child.id in jobs.flows.histories)
         shown["waiting_for"] = awaited_attempt(jobs, child)

@@ -10,12 +10,13 @@ recorded it, and reports both together. Those commands count only if the history
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from itertools import count
 
 from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp
-from dida.protocols.wire.flows import Event, RunAhead, Turn, Turned, page
+from dida.protocols.wire.flows import Command, Event, RunAhead, Turn, Turned, page
 from dida.protocols.wire.records import Step
 from dida.scheduler.ledger.atomic import Proposals
 from dida.scheduler.ledger.builds import advice_on_builds
@@ -265,7 +266,7 @@ class Turns:
                     flows.record_outputs(job, session)
                 flows.builds.on_progress(job, session.build)
                 self._commands.apply(job, command, session.worker)
-            elif differs := difference(history.commands[session.commands], command):
+            elif differs := self._difference(job, session, command):
                 self._diverged(job, session, differs)
             elif command.kind == "call" and session.commands in history.open:
                 session.unfinished[session.commands] = command
@@ -287,7 +288,11 @@ class Turns:
                 job.fresh = False
                 self._jobs.table.put(job)
         elif session.events == len(history.events):
-            self._diverged(job, session, difference(history.commands[session.commands], None))
+            self._diverged(job, session, self._difference(job, session, None))
+
+    def _difference(self, job: Job, session: Session, command: Command | None) -> str:
+        recorded = self._flows.histories[job.id].commands[session.commands]
+        return difference(recorded, command, partial(self._jobs.sensitivity.covers_call, job))
 
     def _diverged(self, job: Job, session: Session, how: str) -> None:
         if self._flows.builds.try_another(job, session.build):

@@ -13,6 +13,7 @@ from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns
+from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.rows import (
@@ -101,7 +102,7 @@ class Views:
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
             tags=job.option("tags"),
-            call=job.call or NO_CALL,
+            call=as_sensitive(job.call) if jobs.sensitivity.covers(job) else job.call or NO_CALL,
             last_error=wait.error if wait else "",
             step_context=self._step_context(job) if failure or wait else None,
             durable=Durable(

@@ -14,6 +14,7 @@ from dida.protocols.wire.durable import Retry, Tree
 from dida.protocols.wire.history import ENDINGS, Entry
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import DONE, FAILED, TASK_ID, Cancel, ListRuns, Result
+from dida.protocols.wire.sensitive import HIDDEN, without_values
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_arguments
 
@@ -129,6 +130,8 @@ def entry_of(
     `due` is the end of its delay, or None if a retry has made its time in the queue unknown.
     """
     reply = result(run, detail=True)
+    if run.call.sensitive:
+        reply = Ok((run.state, HIDDEN if run.state == DONE else reply.words[1]), without_values(reply.object))
     parts: dict[str, object] = {"text": reply.words[1], "outcome": reply.object, "tree": tree}
     if run.cause:
         parts["cause"] = run.cause
@@ -202,9 +205,10 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
                 members.setdefault("arguments", summary_as_arguments(shown))
             if now > entry.ended / 1000 + RECENT:
                 members["after"] = {}
-            if phase == DONE and detail.get("cut_text"):  # a program must never take it for the result
+            if phase == DONE and (detail.get("cut_text") or "sensitive" in members):  # this is not its result
                 del members["after"]
-                text = f"it is archived, and only the beginning of its output is kept: see dida show {entry.id}"
+                kept = "a sensitive output is not" if "sensitive" in members else "only the beginning of its output is"
+                text = f"it is archived, and {kept} kept: see dida show {entry.id}"
                 raise DidaError(NO_SUCH_RUN, entry.id, text, object=members | {"state": DONE, "output": detail["text"]})
             return Ok((DONE if phase == DONE else FAILED, detail["text"]), members)
         case Tree():

@@ -18,6 +18,8 @@ from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
 from dida.protocols.wire.periodic import Periodic
+from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.sensitive import Patterns
 from dida.scheduler.runs.reservations import UNRESERVED, Reservations
 
 MAX_NAMES = 20_000
@@ -44,6 +46,7 @@ class _List:
     failure_hooks: Mapping[str, str]
     aliases: Mapping[str, str]
     rates: Mapping[str, float]
+    sensitive: frozenset[str]
 
 
 class Catalog:
@@ -60,6 +63,10 @@ class Catalog:
         self._failure_hooks: dict[str, str] = {}
         self._rates: dict[str, float] = {}
         """The lowest rate that a worker lists for each operator. It outlasts the workers too."""
+        self._listed_sensitive: frozenset[str] = frozenset()
+        """The patterns that workers have listed. One lasts until a worker has its operator, and no list has it."""
+        self.sensitive = Patterns()
+        """Those, and the ones of the current deployment."""
         self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
         self.ever: set[str] = set()
@@ -143,10 +150,12 @@ class Catalog:
             self.has_pools |= bool(manifest.pooled)
             self.has_labels |= bool(manifest.labels)
             self.has_rates |= bool(manifest.rates)
+        self._summarize_sensitive()
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
         self.current, self.deployed = code, time
+        self._summarize_sensitive()
 
     def on_list(
         self,
@@ -159,6 +168,7 @@ class Catalog:
         failure_hooks: Mapping[str, str] = MappingProxyType({}),
         aliases: Mapping[str, str] = MappingProxyType({}),
         rates: Mapping[str, float] = MappingProxyType({}),
+        sensitive: Iterable[str] = (),
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
         execute, with the reasons."""
@@ -176,6 +186,7 @@ class Catalog:
                 failure_hooks,
                 aliases,
                 rates,
+                frozenset(sensitive),
             )
             if listed != self._lists.get(worker):
                 self._lists[worker] = listed
@@ -223,6 +234,15 @@ class Catalog:
     def rate_of(self, operator: str) -> float:
         """Return the most starts per second of an operator, or 0 if it has no limit."""
         return self._rates.get(operator, 0.0)
+
+    def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
+        """Return True if the arguments and results of a run must not be shown."""
+        if call is not None and call.sensitive:
+            return True
+        if not self.sensitive:
+            return False
+        others = (call.full_name, *call.carries) if call is not None else ()
+        return any(self.sensitive.match(name) for name in (*operators, *others) if name)
 
     def on_reservation(self, worker: str, queues: Collection[str]) -> None:
         """Note the queues that a worker is reserved for, if any."""
@@ -341,6 +361,7 @@ class Catalog:
         self._operators = operators
         unlisted = self._durable - operators if len(self._durable) <= MAX_NAMES else ()
         self._summarize_rates()
+        self._summarize_sensitive()
         sql_steps = (known.sql_steps for known in lists)
         self._durable = self._flows.union(unlisted, self._failure_hooks, self._rates, *sql_steps)
         self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
@@ -354,6 +375,17 @@ class Catalog:
         self.label_changes += rates != self._rates
         self.has_rates |= bool(rates)
         self._rates = rates
+
+    def _summarize_sensitive(self) -> None:
+        listed = frozenset[str]().union(*(known.sensitive for known in self._lists.values()))
+        if unlisted := self._listed_sensitive - listed:
+            # A worker of an earlier release lists no patterns, which does not mean that they were removed.
+            names = {name for id, it in self._lists.items() if id not in self.older_formats for name in it.operators}
+            kept = [each for each in unlisted if not any(map(Patterns([each]).match, names))]
+            listed = listed.union(kept[:MAX_NAMES])
+        self._listed_sensitive = listed
+        manifest = self.bundles[self.current].manifest if self.current in self.bundles else None
+        self.sensitive = Patterns(listed.union(manifest.sensitive if manifest else ()))
 
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""

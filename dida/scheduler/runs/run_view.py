@@ -15,6 +15,7 @@ from dida.functions.warnings import MAX_WARNINGS
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.runs.arguments import arguments_in
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.pools import NO_FREE_PROCESS
@@ -214,7 +215,9 @@ def _optional(run: RunView) -> Mapping[str, object]:
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
         names["last_error"] = it.last_retry[2]
     optional = {**names, "tags": run.tags, "expected": run.is_expected}
-    members = {member: value for member, value in optional.items() if value}
+    members: dict[str, object] = {member: value for member, value in optional.items() if value}
+    if run.call.sensitive:
+        members["sensitive"] = True
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
 
@@ -230,13 +233,16 @@ def _task_arguments(run: RunView) -> str:
 
 def summary(run: RunView) -> dict[str, object]:
     """Return a run as `runs` lists it: short, however long its input and chain are."""
-    arguments = _task_arguments(run) or arguments_in(run.input, run.call.form)
+    input, arguments = HIDDEN, HIDDEN
+    if not run.call.sensitive:
+        input = run.call.summary or run.input
+        arguments = _task_arguments(run) or arguments_in(run.input, run.call.form)
     steps = run.chain[:MAX_OPERATORS_SHOWN]
     return {
         "run": run.id,
         "state": run.state,
         "phase": run.phase,
-        "input": cut(run.call.summary or run.input, MAX_SHOWN),
+        "input": cut(input, MAX_SHOWN),
         **({"arguments": cut(arguments, MAX_SHOWN)} if arguments else {}),
         "operators": [cut(each.operator, MAX_SHOWN if each.position else MAX_NAME) for each in steps],
         "size": len(run.chain),

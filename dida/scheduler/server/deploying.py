@@ -39,6 +39,7 @@ from dida.protocols.wire.deployments import (
 )
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, System
+from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger.deployments import MAX_UPLOADS
@@ -253,11 +254,13 @@ class Deploying:
             field: {name: value for each in manifests for name, value in getattr(each, field).items()}
             for field in ("operators", "engines", "labels", "details", "failure_hooks", "aliases", "rates")
         }
-        for field in ("flows", "pooled", "sql_steps"):
+        for field in ("flows", "pooled", "sql_steps", "sensitive"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
         merged["has_databases"] = any(each.has_databases for each in manifests)
         merged["periodic"] = next(filter(None, (each.periodic for each in manifests)), None)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
+        if merged["sensitive"] and (older := self._election.older_nodes):
+            warnings.append(OLDER_NODES.format(", ".join(older)))
         if without_defaults:
             warnings.append(OLD_WORKERS.format(", ".join(without_defaults)))
         if len(set(installers.values())) > 1:

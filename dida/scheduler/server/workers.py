@@ -402,6 +402,7 @@ class Workers:
                     found.get("failure_hooks", {}),
                     found.get("aliases", {}),
                     found.get("rates", {}),
+                    found.get("sensitive", ()),
                 )
                 self._catalog.on_reservation(worker.id, found.get("queues", ()))
                 self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))

@@ -13,6 +13,7 @@ from dida.errors import UserError
 from dida.protocols.wire.chains import Execute, Parent
 from dida.protocols.wire.records import Assignment, Meta
 from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.sensitive import HIDDEN
 
 Members = Mapping[str, Any]
 
@@ -44,6 +45,9 @@ class FailedStep:
 
     def require_whole_input(self, reads_run_input: bool) -> None:
         """Raise UserError if the archive has cut a value that the step gets. A later step may not need the run's."""
+        if self.status.get("sensitive") and self.status["input"] == HIDDEN:
+            why = "the history does not keep its input" if self.status.get("archived") else "it needs a runner's token"
+            raise UserError(f"cannot debug the sensitive run {self.run}: {why}")
         if len(self.status["steps"]) >= self.position:
             needed = [self.previous_output, self.defaults]
             if reads_run_input or not self.position:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
+from dida.base.masking import masked
 from dida.blobs.store import store_at, substitutes
 from dida.client.driver import Driver
 from dida.client.lowlevel import ask_leader, blob_store, bypass_stand_in, leader_reply
@@ -84,7 +85,7 @@ class DebugSystem(LocalSystem):
     def _print_run(self, request: Run) -> Ok:
         name = " ".join(request.operator)
         arguments = (request.call and (request.call.arguments or request.call.summary)) or request.input
-        self._say(f"not sent: {name} {bounded(arguments, MAX_SHOWN)}")
+        self._say(f"not sent: {name} {bounded(masked(arguments), MAX_SHOWN)}")
         run = computed(request.id or "", request.input, request.operator, request.application or "")
         self._unsent[run] = name
         return Ok((run,), {"durable": True})

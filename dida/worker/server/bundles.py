@@ -345,6 +345,7 @@ def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
         sql_steps=(*inspected.sql_steps, *(name for name in running.sql_steps if name in late)),
         pooled=(*inspected.pooled, *(name for name in running.pooled if name in late)),
         rates=running.rates | inspected.rates,
+        sensitive=tuple(dict.fromkeys(inspected.sensitive + running.sensitive)),
         labels=running.labels | inspected.labels,
         details=inspected.details | {name: each for name, each in running.details.items() if name in late},
     )

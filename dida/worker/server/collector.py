@@ -8,6 +8,7 @@ from twisted.python.failure import Failure
 from dida.base.addresses import Address
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import Execute, Output
+from dida.protocols.wire.sensitive import HIDDEN
 
 MAX_REPORTS = 100
 """The most debug reports in flight; further ones are dropped and counted."""
@@ -32,6 +33,8 @@ class DebugReporter:
     def show(self, request: Execute, output: str) -> None:
         """Log a step, and report it to the collector."""
         step = request.assignment
+        if request.call is not None and request.call.sensitive:
+            output = HIDDEN
         _log.info(
             "run {run}: {operator} at position {position} returned {output!r}",
             run=request.meta.run,

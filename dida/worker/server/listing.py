@@ -39,6 +39,7 @@ class OperatorNames:
     failure_hooks: dict[str, str] = field(factory=dict)
     aliases: dict[str, str] = field(factory=dict)
     rates: dict[str, float] = field(factory=dict)
+    sensitive: Sequence[str] = ()
 
     def without_rated(self) -> OperatorNames:
         """Return the list for a scheduler that would ignore the operators' rates."""
@@ -73,6 +74,7 @@ def names_in_folder(
         failure_hooks=folder.failure_hooks(able),
         pooled=folder.pooled(able),
         rates=folder.rates(able),
+        sensitive=folder.sensitive(able),
     )
 
 
@@ -93,6 +95,7 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
         pooled=found.pooled,
         aliases=found.aliases,
         rates=found.rates,
+        sensitive=found.sensitive,
     )
 
 

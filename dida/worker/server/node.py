@@ -63,7 +63,7 @@ from dida.worker.server.driver import StepDriver
 from dida.worker.server.execution import Operators
 from dida.worker.server.holding import HeldSteps
 from dida.worker.server.listing import OperatorNames
-from dida.worker.server.older_schedulers import OlderSchedulers
+from dida.worker.server.older_schedulers import NOT_HIDDEN, OlderSchedulers
 from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
@@ -393,6 +393,7 @@ class WorkerNode(NodeCommands):
             return ok(operators={}, threads=0, format=LEDGER_FORMAT)
         if is_older:
             names = names.without_rated()
+            self._older.warn_about(names.sensitive)
         more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
@@ -407,6 +408,7 @@ class WorkerNode(NodeCommands):
             "failure_hooks": names.failure_hooks,
             "pooled": names.pooled,
             "rates": names.rates,
+            "sensitive": request.semantics and names.sensitive,
             "queues": self._queues,
             "aliases": request.semantics and names.aliases,
             "processes": request.semantics and self.operators.processes.size,
@@ -451,6 +453,8 @@ class WorkerNode(NodeCommands):
             raise BadRequest(NEEDS_UPGRADE.format(f"the rate of {min(rates)}"))
         if has_older_scheduler and (reply.object.get("periodic") or {}).get("is_enabled"):
             raise BadRequest(NEEDS_UPGRADE.format("beat = true"))
+        if has_older_scheduler and reply.object.get("sensitive"):
+            return replace(reply, object={**reply.object, "warnings": [NOT_HIDDEN, *reply.object.get("warnings", ())]})
         return reply
 
     def follow_servers(self, settings: ClusterSettings) -> None:

@@ -1,8 +1,8 @@
-"""What a worker does about schedulers that would ignore its reservation, its rates, limits or periodic tasks."""
+"""What a worker does about schedulers that would ignore its reservation, its rates or its other settings."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from math import inf
 
 from twisted.logger import Logger
@@ -10,9 +10,11 @@ from twisted.logger import Logger
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.runs import ListOperators
+from dida.protocols.wire.sensitive import OLDER_NODES
 
 RECENTLY = 10.0
 """The seconds for which an older scheduler counts after it has asked. A leader asks just before it deploys code."""
+NOT_HIDDEN = OLDER_NODES.format("an older scheduler")
 
 _log = Logger()
 
@@ -24,6 +26,7 @@ class OlderSchedulers:
         self._now = now
         self._asked_at = -inf
         self._has_named_periodic_tasks = False
+        self._has_warned_of_secrets = False
         self._warnings = [
             f"the queue {queue.name} is declared, but not fully applied: {NEEDS_UPGRADE.format(queue.sharing_limit)}"
             for queue in (declaration.queues if declaration else ())
@@ -46,6 +49,12 @@ class OlderSchedulers:
         if not self._has_named_periodic_tasks:
             self._has_named_periodic_tasks = True
             _log.warn("no periodic task runs, since {why}", why=NEEDS_UPGRADE.format("beat = true"))
+
+    def warn_about(self, sensitive: Collection[str]) -> None:
+        """Say once that the scheduler which has just asked would show the values of these operators."""
+        if sensitive and not self._has_warned_of_secrets:
+            self._has_warned_of_secrets = True
+            _log.warn("{text}", text=NOT_HIDDEN)
 
     @property
     def are_present(self) -> bool:

@@ -38,6 +38,7 @@ from dida.worker.runner.code.loading import (
 )
 from dida.worker.runner.code.modules import submodules
 from dida.worker.runner.code.roots import is_own_file
+from dida.worker.runner.code.sensitive import is_named, sensitive_names, unmatched
 from dida.worker.runner.code.shared_variables import shared_variable_warnings
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.policy import Hooks
@@ -280,6 +281,8 @@ class AppCode:
         if own and (label := self._label_of_module(target)) not in ("", own):
             text = f'{name} has on="{own}", but its module is for workers with the label {label}'
             raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
+        if isinstance(target, Definition) and is_named(self.app.sensitive, name, target):
+            target.sensitive = True
         self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
 
     def _where(self, target: Target, with_line: bool = True) -> tuple[str, int]:
@@ -357,6 +360,7 @@ class AppCode:
             sql_steps=tuple(name for name in self.files if is_sql_step(self._targets[name])),
             failure_hooks={name: hook for name in self.files if (hook := failure_hook_of(self._targets[name]))},
             rates={name: rate for name in self.files if (rate := rate_of(self._targets[name]))},
+            sensitive=sensitive_names(self.app.sensitive, self._targets),
             engines=engines,
             labels=labels,
             hints=self.hints,
@@ -381,6 +385,8 @@ class AppCode:
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
+        if not self._unimported:  # the modules of other labels may have them
+            found += unmatched(self.app.sensitive, self._targets)
         if is_forking(self.app) and (lost := self._threads_lost_in_forks()):
             found.append(fork_warning(lost))
         return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]

@@ -32,6 +32,7 @@ from dida.functions.definition import (
     definition_in,
     failure_hook_of,
     is_pooled,
+    is_sensitive,
     is_sql_step,
     rate_of,
 )
@@ -304,6 +305,11 @@ class OperatorFolder:
         """Return the `rate` of those operators that have one. It imports the files whose text names one."""
         targets = {name: self._target(name, self._files[file].has_rates) for name, file in operators.items()}
         return {name: rate for name, target in targets.items() if (rate := rate_of(target))}
+
+    def sensitive(self, operators: Mapping[str, str]) -> tuple[str, ...]:
+        """Return those operators that are `sensitive`. It imports the files whose text has that option."""
+        targets = {name: self._target(name, self._files[file].has_sensitive) for name, file in operators.items()}
+        return tuple(name for name, target in targets.items() if is_sensitive(target))
 
     def _target(self, name: str, must_be_current: bool) -> Target | None:
         """Return an operator as it was last imported, if it ever was, or import it if it must be current."""

@@ -215,6 +215,11 @@ class Outline:
         """True if a decorator of one of its operators has a `rate`."""
         return bool(self._given_as("rate"))
 
+    @cached_property
+    def has_sensitive(self) -> bool:
+        """True if a decorator of one of its operators has `sensitive`."""
+        return bool(self._given_as("sensitive"))
+
     def _given_as(self, option: str) -> set[str]:
         calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
         return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == option}

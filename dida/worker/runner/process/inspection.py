@@ -159,6 +159,7 @@ def _inspect(
         sql_steps=folder.sql_steps(operators),
         failure_hooks=folder.failure_hooks(mine),
         rates=folder.rates(mine),
+        sensitive=folder.sensitive(mine),
         pooled=folder.pooled(operators),
         engines=needed,
         labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},

@@ -1,0 +1,71 @@
+"""Keeps the arguments and results of sensitive tasks out of Celery's log lines, and marks what else holds them."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from attrs import evolve
+
+from dida.base.masking import masked
+from dida.celery.message import TaskMessage, operator_name
+from dida.celery.sending import current_series
+from dida.protocols.wire.runs import MAX_CARRIED
+from dida.protocols.wire.sensitive import HIDDEN
+
+HEADER = "dida_sensitive"
+"""Marks a message that a sensitive task's canvas has sent, and that may have its result as an argument."""
+LOGGERS = ("celery.app.trace", "celery.worker.strategy")
+
+in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
+
+_SIGNATURE = re.compile(rb'"task": ?"([^"\\]{1,200})", ?"args":')
+
+
+@contextmanager
+def handling(task: Any, message: TaskMessage) -> Iterator[None]:
+    """Say for the length of the block whose message is being handled. `task` is None if it is unknown."""
+    for name in LOGGERS:
+        logging.getLogger(name).addFilter(_hide_values)
+    definition = getattr(task, "__dida__", None)
+    token = in_sensitive_task.set(bool(message.headers.get(HEADER) or (definition and definition.sensitive)))
+    try:
+        yield
+    finally:
+        in_sensitive_task.reset(token)
+
+
+def _hide_values(record: logging.LogRecord) -> bool:
+    """Celery gives one dictionary to the message's format and to the handlers, as `data`."""
+    data = getattr(record, "data", None)
+    if isinstance(data, dict):
+        for name in data.keys() & {"args", "kwargs", "return_value"}:
+            if in_sensitive_task.get():
+                data[name] = HIDDEN
+            elif isinstance(data[name], str):
+                data[name] = masked(data[name])
+    return True
+
+
+def with_inherited_mark(message: TaskMessage) -> TaskMessage:
+    """Mark a callback, errback or replacement of a sensitive task. What its body sends is a task like any other."""
+    if in_sensitive_task.get() and current_series() is not None:
+        return evolve(message, headers={**message.headers, HEADER: True})
+    return message
+
+
+def carried_operators(message: TaskMessage) -> tuple[str, ...]:
+    """Return the operators of the signatures in a body of JSON, such as the rest of its chain."""
+    body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
+    names = dict.fromkeys(_SIGNATURE.findall(body))
+    return tuple(operator_name(name.decode(errors="replace")) for name in names)[:MAX_CARRIED]
+
+
+def stand_in(hidden: Mapping[str, str]) -> str:
+    """Return a message without arguments for a task that the verb `tasks` lists as `hidden`."""
+    headers = {**hidden, "argsrepr": HIDDEN, "kwargsrepr": HIDDEN}
+    return TaskMessage(headers, {}, "[[], {}, {}]", "application/json", "utf-8").encode()

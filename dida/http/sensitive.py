@@ -1,0 +1,39 @@
+"""Filters what nodes tell the gateway about sensitive runs, since they answer it as they would a runner."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from dida.base.permissions import Permission
+from dida.client.conversation import Ask, Call
+from dida.protocols.gate import Caller
+from dida.protocols.wire.messages import Reply
+from dida.protocols.wire.sensitive import for_viewer, without_arguments
+
+T = TypeVar("T")
+
+
+def filtered(call: Call[T], caller: Caller, with_arguments: bool = False) -> Call[T]:
+    """Return a call that learns only what its caller may. Even a runner's pages never get a run's arguments."""
+    try:
+        effect = next(call)
+        while True:
+            try:
+                result: Any = yield effect
+            except BaseException as problem:  # noqa: BLE001 - the call handles it, or raises it again
+                effect = call.throw(problem)
+            else:
+                effect = call.send(_shown(result, caller, with_arguments) if isinstance(effect, Ask) else result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+
+
+def _shown(reply: Reply, caller: Caller, with_arguments: bool) -> Reply:
+    if Permission.RUNNER not in caller.granted:
+        return for_viewer(reply)
+    if not with_arguments and reply.object.get("sensitive") and "steps" in reply.object:
+        return replace(reply, object=without_arguments(reply.object))
+    return reply

@@ -1,0 +1,72 @@
+"""Which runs are sensitive, and what replies leave out of them.
+
+Lists, trees and the archive never have such a run's arguments or results. The replies that runners need do have them,
+and are marked with the member `sensitive`. The node that knows who is asking passes those through `for_viewer`: a
+leader cannot do it alone, because it sees only the standby or the gateway that has forwarded a request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from fnmatch import fnmatchcase
+from typing import Any
+
+from msgspec.structs import replace
+
+from dida.errors import FORBIDDEN
+from dida.protocols.wire.messages import Error, Ok, Reply
+from dida.protocols.wire.runs import DONE, CallInfo
+
+HIDDEN = "(hidden)"
+"""Takes the place of a value."""
+NEEDS_RUNNER = "the result of a sensitive task needs the permission runner"
+OLDER_NODES = "sensitive arguments and results are not hidden by {0}: upgrade every scheduler, worker and gateway"
+
+
+class Patterns:
+    """Names of operators, in which `*` stands for any characters."""
+
+    def __init__(self, patterns: Iterable[str] = ()) -> None:
+        self.all = frozenset(patterns)
+        self._wildcards = [each for each in self.all if "*" in each]
+
+    def __bool__(self) -> bool:
+        return bool(self.all)
+
+    def match(self, name: str) -> bool:
+        """Return True if one of them stands for that name."""
+        return name in self.all or any(fnmatchcase(name, each) for each in self._wildcards)
+
+
+def as_sensitive(call: CallInfo | None) -> CallInfo:
+    """Return a run's call with the mark."""
+    return replace(call or CallInfo(), sensitive=True)
+
+
+def without_arguments(outcome: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the object of a reply to `result` without the run's input, and without the defaults that complete it."""
+    kept = {name: value for name, value in outcome.items() if name != "step_context"}
+    return kept | {"input": HIDDEN, "arguments": HIDDEN}
+
+
+def without_values(outcome: Mapping[str, Any]) -> dict[str, Any]:
+    """Do the same, and leave its outputs and the values of its records out too."""
+    kept = {name: value for name, value in without_arguments(outcome).items() if name != "values"}
+    kept["steps"] = [{**step, "output": HIDDEN} for step in outcome["steps"]]
+    return kept | ({"output": HIDDEN} if "output" in outcome else {})
+
+
+def for_viewer(reply: Reply) -> Reply:
+    """Return what a client without the permission `runner` gets. No program may take HIDDEN for a result."""
+    members = reply.object
+    if members.get("sensitive") is not True:
+        return reply
+    if "schedules" in members:
+        return replace(
+            reply, object={**members, "schedules": [{**each, "input": HIDDEN} for each in members["schedules"]]}
+        )
+    if "steps" not in members:
+        return Error(FORBIDDEN, (NEEDS_RUNNER,), {"sensitive": True})
+    if isinstance(reply, Ok) and reply.words[0] == DONE:
+        return Error(FORBIDDEN, (NEEDS_RUNNER,), without_values(members) | {"state": DONE, "output": HIDDEN})
+    return replace(reply, object=without_values(members))

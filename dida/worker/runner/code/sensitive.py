@@ -1,0 +1,36 @@
+"""Applies `sensitive` of `[app]` to an application's operators."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from dida.functions.definition import Definition, Target, is_sensitive
+from dida.protocols.wire.app import APP
+from dida.protocols.wire.sensitive import Patterns
+
+
+def _names_of(name: str, target: Target) -> list[str]:
+    """Return what the setting may call an operator: its name, or its module with its function or class."""
+    defined = target.function if isinstance(target, Definition) else target
+    task = getattr(target, "task", None) if isinstance(target, Definition) else None
+    return [name, f"{defined.__module__}.{defined.__name__}", str(getattr(task, "name", name))]
+
+
+def is_named(patterns: Iterable[str], name: str, target: Target) -> bool:
+    """Return True if one of the patterns stands for an operator."""
+    return any(map(Patterns(patterns).match, _names_of(name, target)))
+
+
+def sensitive_names(patterns: tuple[str, ...], targets: Mapping[str, Target]) -> tuple[str, ...]:
+    """Return what a scheduler must know. The patterns also cover the tasks that this worker does not have."""
+    names = (name for name, target in targets.items() if is_sensitive(target) or is_named(patterns, name, target))
+    return tuple(dict.fromkeys([*patterns, *names]))
+
+
+def unmatched(patterns: Iterable[str], targets: Mapping[str, Target]) -> list[str]:
+    """Return a warning for each pattern that hides nothing."""
+    return [
+        f"{APP} sensitive: {pattern!r} matches no operator or task: compare it with dida operators"
+        for pattern in patterns
+        if not any(is_named([pattern], name, target) for name, target in targets.items())
+    ]

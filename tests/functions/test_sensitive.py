@@ -1,0 +1,80 @@
+"""The option `sensitive`, and how a scheduler learns of it."""
+
+import pytest
+
+import dida
+from dida.errors import NoSuchRun, UserError
+from dida.protocols.wire.deployments import Manifest
+from dida.protocols.wire.live import LEDGER_FORMAT
+from dida.protocols.wire.runs import CallInfo, Result
+from dida.scheduler.core.ended import Ended
+from dida.scheduler.runs import archived
+from dida.scheduler.runs.catalog import Catalog
+from dida.testing.debugging.failed_step import FailedStep
+from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.sensitive import unmatched
+from dida.worker.server.listing import names_in_folder
+
+
+@dida.operator(sensitive=True)
+def log_in(word: str) -> str:
+    return word
+
+
+def entry_of(client, run):
+    ended = Ended(client.system.durable.machine)
+    return ended.entry(ended.get(run.id))
+
+
+def test_any_value_but_a_boolean_is_refused():
+    with pytest.raises(TypeError, match="sensitive of call must be True or False"):
+        dida.operator(lambda: None, name="call", sensitive="no")
+
+
+def test_an_archived_run_has_no_result_and_cannot_be_debugged(dida_client):
+    run = dida_client.options(durable=True).submit(log_in, "hunter2")
+    assert run.value() == "hunter2"
+    entry = entry_of(dida_client, run)
+    assert "hunter2" not in repr(entry)
+    with pytest.raises(NoSuchRun, match="a sensitive output is not kept") as caught:
+        archived.answer(entry, Result(run.id), 0.0)
+    with pytest.raises(UserError, match="the history does not keep its input"):
+        FailedStep(caught.value.object, "log_in", 0).require_whole_input(reads_run_input=False)
+
+
+def test_a_folder_lists_them_before_their_first_run(tmp_path):
+    (tmp_path / "vault.py").write_text("import dida\n@dida.operator(sensitive=True)\ndef unlock() -> None: ...\n")
+    assert names_in_folder(OperatorFolder(str(tmp_path)), (), detail=False).sensitive == ("unlock",)
+
+
+def test_a_pattern_that_hides_nothing_gets_a_warning():
+    (warning,) = unmatched(["log_in", f"{__name__}.*", "login"], {"log_in": log_in.__dida__})
+    assert "'login' matches no operator" in warning
+
+
+def test_a_pattern_lasts_until_a_worker_of_this_release_has_its_task_without_it():
+    catalog = Catalog()
+    catalog.on_list("w1", ["vault.open"], sensitive=["vault.*"])
+    catalog.on_unknown("w1")
+    catalog.set_format("old", LEDGER_FORMAT - 1)
+    catalog.on_list("old", ["vault.open"])
+    assert catalog.is_sensitive(["other", "vault.new"])
+    assert catalog.is_sensitive(["other"], CallInfo(carries=("vault.open",)))
+    assert not catalog.is_sensitive(["other"])
+    catalog.on_list("w2", ["vault.open"])
+    assert not catalog.is_sensitive(["vault.open"])
+
+
+def test_a_deployment_counts_without_any_worker():
+    catalog = Catalog()
+    catalog.on_deployed("v1", 1.0)
+    catalog.on_bundle("v1", Manifest(sensitive=("log_in",)))
+    assert catalog.is_sensitive(["log_in"])
+
+
+def test_the_status_names_an_older_worker(dida_client):
+    machine = dida_client.system.durable.machine
+    machine.runs.catalog.set_format("old", LEDGER_FORMAT - 1)
+    assert not machine.election.notes
+    machine.runs.catalog.on_list("w1", ["log_in"], sensitive=["log_in"])
+    assert "are not hidden by old" in machine.election.notes[0]
