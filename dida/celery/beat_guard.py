@@ -9,6 +9,7 @@ from traceback import walk_stack
 from typing import Any
 
 from celery import signals
+from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
 
 from dida.celery.client import SCHEME, broker_of, connected
@@ -17,17 +18,16 @@ from dida.errors import UserError
 from dida.machine.project.config import CONFIG, project_around
 from dida.protocols.wire.periodic import application_of
 
+REFUSAL = (
+    "DIDA sends this application's periodic tasks, so celery beat would send each one twice:"
+    f" do not start it, or remove beat = true from [app] in {CONFIG}"
+)
+
 
 def refuse_beat(sender: Any, **details: Any) -> None:
     """Receive `beat_init`, and raise SystemExit if need be. Celery would only log any other exception."""
-    app = getattr(sender, "app", None)
-    if app is None or SCHEME not in str(app.conf.broker_write_url):
-        return
-    if _is_set_in_project() or _is_set_in_system(app):
-        raise SystemExit(
-            "DIDA sends this application's periodic tasks, so celery beat would send each one twice:"
-            f" do not start it, or remove beat = true from [app] in {CONFIG}"
-        )
+    if _would_send_twice(getattr(sender, "app", None)):
+        raise SystemExit(REFUSAL)
 
 
 def notice_beat() -> None:
@@ -38,8 +38,15 @@ def notice_beat() -> None:
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code is beat.Service.start.__code__:
             Beat.on_start()
-            refuse_beat(frame.f_locals["self"])
+            if _would_send_twice(frame.f_locals["self"].app):
+                raise ImproperlyConfigured(REFUSAL)  # by now, beat takes SystemExit for a normal end
             return
+
+
+def _would_send_twice(app: Any) -> bool:
+    if app is None or SCHEME not in str(app.conf.broker_write_url):
+        return False
+    return _is_set_in_project() or _is_set_in_system(app)
 
 
 def _is_set_in_project() -> bool:

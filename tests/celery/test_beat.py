@@ -6,13 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 from celery.beat import BeatLazyFunc, Service
+from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, schedule
 from cronsim import CronSim, CronSimError
 
 from dida.celery import beat_guard
 from dida.celery.outbox import Beat
 from dida.celery.periodic import PeriodicSender
-from dida.celery.transport import Channel, Transport
+from dida.celery.transport import Channel
 from dida.errors import UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire import calendar
@@ -129,9 +130,8 @@ def test_beat_refuses_to_start_even_if_it_imports_the_transport_late(tmp_path, m
     app = application()
     with pytest.raises(SystemExit, match="twice"):
         beat_guard.refuse_beat(SimpleNamespace(app=app))
-    connect = Transport(app.connection_for_write()).establish_connection
-    monkeypatch.setattr(
-        "celery.beat.signals", SimpleNamespace(beat_init=SimpleNamespace(send=lambda sender: connect()))
-    )
-    with pytest.raises(SystemExit, match="twice"):
+    app.add_periodic_task(0.01, app.signature("shop.echo", (1,)))
+    monkeypatch.setattr("celery.beat.signals", SimpleNamespace(beat_init=SimpleNamespace(send=lambda sender: None)))
+    monkeypatch.setattr("celery.beat.Scheduler.apply_entry", lambda *args, **kwargs: pytest.fail("it has sent a task"))
+    with pytest.raises(ImproperlyConfigured, match="twice"):
         Service(app, scheduler_cls="celery.beat:Scheduler").start()
