@@ -15,16 +15,13 @@ from dida.cli.output import CONSOLE, say, warn
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import CONFIG, Project, config_around, load, located, resolved
-from dida.protocols.wire.app import APP, App, import_timeout
+from dida.protocols.wire.app import APP, IMPORT_TIMEOUT, App, import_timeout
 from dida.protocols.wire.defaults import LATEST, what_would_change
 from dida.supervisor.progress import showing_progress
 from dida.supervisor.review import review
 
 if TYPE_CHECKING:
     from dida.protocols.wire.deployments import Manifest
-
-IMPORT_TIMEOUT = 60.0
-"""Seconds for importing the operators, unless the project sets `import-timeout`."""
 
 
 @click.command()

@@ -24,7 +24,7 @@ from dida.machine.pcs.messages import (
 )
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
-from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
+from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout, import_timeout_on_worker
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Request, expect_ok
 from dida.supervisor.draining import Awaited, DrainWatch
@@ -33,7 +33,7 @@ from dida.supervisor.progress import showing_progress
 from dida.supervisor.reporter import Reporter
 
 START = 60.0
-"""Seconds for a node to become ready. A worker also gets its application's `import-timeout`."""
+"""Seconds for a node to become ready. A worker also gets the time for importing its application."""
 LOOK_INTERVAL = 0.5
 """Seconds between two looks at a worker that is stopping."""
 LONG_DRAIN = 1.0
@@ -50,7 +50,7 @@ TAKEOVER_TIMEOUT = 30.0
 
 def start_timeout(app: App | None) -> float:
     """Return the seconds for the nodes of a project with that application to become ready."""
-    return START + import_timeout(app, 0)
+    return START + import_timeout_on_worker(app, 0)
 
 
 class Control:

@@ -39,7 +39,7 @@ def test_the_wait_grows_with_the_setting(monkeypatch):
 
 @pytest.mark.parametrize("timeout", [None, 300])
 def test_the_wait_ends_and_names_the_setting(monkeypatch, timeout):
-    with pytest.raises(Unavailable, match=rf"not ready after {START + (timeout or 0):g} s.*import-timeout in \[app\]"):
+    with pytest.raises(Unavailable, match=rf"not ready after {START + (timeout or 60):g} s.*import-timeout in \[app\]"):
         SlowWorker(999, monkeypatch).await_ready([WORKER], app=App(import_timeout=timeout))
 
 

@@ -10,6 +10,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.python.failure import Failure
 
 from dida.protocols.wire import grammar
+from dida.protocols.wire.app import IMPORT_TIMEOUT, App
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.journal import History
@@ -153,3 +154,8 @@ def test_a_closed_parent_keeps_its_time_to_end_although_a_closed_child_has_no_pi
     worker.wait(DRAIN - 1)
     assert (child.was_closed, child.pid) == (True, 0)
     assert parent not in worker.killed
+
+
+def test_an_application_has_as_long_to_import_as_under_dida_check(worker):
+    worker.runners.source = CodeSource(".", App(modules=("tasks",)))
+    assert worker.runners.import_timeout == IMPORT_TIMEOUT

@@ -14,6 +14,8 @@ APP_FILE = ".dida-app.json"
 """Its name in a bundle. No other hidden file is shipped, so a plain folder never has it."""
 APP = "[app]"
 """Stands in place of an operator's name for a problem of the whole application."""
+IMPORT_TIMEOUT = 60.0
+"""The seconds for importing an application that sets no `import-timeout`."""
 MAX_IMPORT_TIMEOUT = 14_400
 """The longest `import-timeout`, in seconds."""
 RAISE_IMPORT_TIMEOUT = f"raise import-timeout in {APP}"
@@ -90,6 +92,11 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
 def import_timeout(app: App | None, default: float) -> float:
     """Return the seconds that importing some code may take. A plain operators folder has no `app`."""
     return app.import_timeout if app and app.import_timeout else default
+
+
+def import_timeout_on_worker(app: App | None, own: float) -> float:
+    """Do the same for a worker with a limit of its `own`. An application gets no less than from `dida check`."""
+    return own if app is None else import_timeout(app, max(own, IMPORT_TIMEOUT))
 
 
 def _is_dotted(name: str) -> bool:

@@ -17,7 +17,7 @@ from dida.errors import UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
-from dida.protocols.wire.app import import_timeout
+from dida.protocols.wire.app import import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import StepFailed
 from dida.worker.hosts.process import KILL_MARGIN, RunnerProcess
@@ -111,7 +111,7 @@ class RunnerGroup:
     @property
     def import_timeout(self) -> float:
         """The seconds that one of its processes may take to import the code."""
-        return import_timeout(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
+        return import_timeout_on_worker(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
 
     def close(self) -> None:
         """Close all runners. Later work would start new ones."""

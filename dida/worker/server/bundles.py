@@ -22,7 +22,7 @@ from dida.protocols import tls
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
-from dida.protocols.wire.app import APP_FILE, import_timeout
+from dida.protocols.wire.app import APP_FILE, import_timeout_on_worker
 from dida.protocols.wire.bundles import app_in, unpack, version_of
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
@@ -261,7 +261,8 @@ class Bundles:
         ends, version = self._reactor.seconds() + 0.8 * request.deadline, self.enter(request.version)
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
-            seconds = min(import_timeout(runners.source.app, self._settings.timeout + 5), 0.8 * request.deadline)
+            allowed = import_timeout_on_worker(runners.source.app, self._settings.timeout + 5)
+            seconds = min(allowed, 0.8 * request.deadline)
             within = ends - self._reactor.seconds() + 0.1 * request.deadline  # the last tenth is for the reply
             check = partial(_inspected, runners.source, version.environment, engines, seconds, self.project, within)
             found = await self._in_thread(check, request.deadline)
