@@ -7,17 +7,20 @@ from typing import Any
 
 from celery import Task
 from celery.utils.time import rate
+from kombu import Connection
 from kombu.common import Broadcast
 
-from dida.celery.client import SCHEME
+from dida.celery.bootsteps import name_of, sort_steps
+from dida.celery.client import SCHEME, TRANSPORT, URL_PREFIX
+from dida.celery.commands import replaced_in_vain
 from dida.celery.ignored import ignored_settings, operator_options, uncalled_receivers
+from dida.celery.refused_calls import refused_calls
 from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import LATEST
 
-TRANSPORT = "dida.celery:Transport"
 MAX_NAMED = 3
 """The most tasks that one warning names."""
 _QUEUE_LIMITS = ("expires", "message_ttl", "max_length", "max_length_bytes")
@@ -31,6 +34,7 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
     tasks = [task for name, task in sorted(app.tasks.items()) if not is_built_in(name)]
     found = [*_connection(app.conf), *_import_order(tasks, earlier_modules)]
     found += [*_worker(app), *_queues(app), *_rate_limits(app, tasks), *_tasks(app, tasks), *_pool(app, tasks)]
+    found += [*_bootsteps(app), *_remote_control(app, tasks)]
     return [f"Celery: {text}" for text in found]
 
 
@@ -44,10 +48,17 @@ def _import_order(tasks: list[Any], earlier_modules: Container[str]) -> Iterator
 
 
 def _connection(conf: Any) -> Iterator[str]:
-    urls = conf.broker_write_url or ""
-    if not all(str(url).startswith(SCHEME) for url in (urls if isinstance(urls, list | tuple) else [urls])):
+    given = conf.broker_write_url or ""
+    urls = [str(url) for url in (given if isinstance(given, list | tuple) else [given])]
+    if not all(url.removeprefix(URL_PREFIX).startswith(SCHEME) for url in urls):
         yield f'tasks are not sent to DIDA: set broker_url = "{SCHEME}", and check the variable CELERY_BROKER_URL'
-    if conf.broker_transport not in (TRANSPORT, TRANSPORT.replace(":", "."), Transport):
+    if urls[0].startswith(URL_PREFIX):
+        if not _accepts_transport_in_url():
+            yield (
+                "tasks cannot be sent, since kombu 5.7 refuses a transport in the URL:"
+                f' set broker_url = "{SCHEME}" and broker_transport = "{TRANSPORT}", or install kombu<5.7'
+            )
+    elif conf.broker_transport not in (TRANSPORT, TRANSPORT.replace(":", "."), Transport):
         yield f'tasks are not sent to DIDA: set broker_transport = "{TRANSPORT}"'
     if str(conf.result_backend).startswith(("rpc", "celery.backends.rpc")):
         yield f'rpc:// results are unsupported: set result_backend = "{SCHEME}"'
@@ -55,11 +66,37 @@ def _connection(conf: Any) -> Iterator[str]:
         yield "task_protocol = 1 is unsupported: remove the setting"
 
 
+def _accepts_transport_in_url() -> bool:
+    try:
+        Connection(URL_PREFIX + SCHEME)  # it does not connect
+    except ValueError:
+        return False
+    return True
+
+
 def _worker(app: Any) -> Iterator[str]:
     yield from ignored_settings(app.conf)
     yield from uncalled_receivers(worker_of(app).is_forking)
-    if any(app.steps.values()):
-        yield "bootsteps are unsupported, and do not run: use the signals worker_init and worker_shutdown"
+
+
+def _bootsteps(app: Any) -> Iterator[str]:
+    runnable, others = sort_steps(app)
+    for name in others:
+        yield (
+            f"the bootstep {name} does not run, since of Celery's worker DIDA has only the timer:"
+            " use the signals worker_ready and worker_shutdown"
+        )
+    if runnable and not worker_of(app).defaults.celery_bootsteps_run:
+        names = ", ".join(map(name_of, runnable))
+        yield f'bootsteps do not run: set defaults = "{LATEST}" under [app] in dida.toml to run {names}'
+
+
+def _remote_control(app: Any, tasks: list[Any]) -> Iterator[str]:
+    for name in replaced_in_vain():
+        yield f"the application's command {name} is not called, since DIDA answers that itself: give it another name"
+    if not worker_of(app).has_started:  # reading the source would slow down the start of every runner
+        packages = {task.__module__.partition(".")[0] for task in tasks}
+        yield from refused_calls(packages - {"celery", "dida"})
 
 
 def _queues(app: Any) -> Iterator[str]:

@@ -20,6 +20,9 @@ from dida.protocols.clock import monotonic
 from dida.protocols.security.client import entry_urls
 
 SCHEME = "dida://"
+TRANSPORT = "dida.celery:Transport"
+URL_PREFIX = f"{TRANSPORT}+"
+"""Names the transport within the URL, which kombu allows before its version 5.7."""
 TIMEOUT = 15.0
 """The default for the seconds of one call, which outlasts the election of a new leader."""
 TIMEOUT_IN_TASK = 600.0
@@ -28,7 +31,7 @@ TIMEOUT_IN_TASK = 600.0
 
 def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: str) -> Destination:
     """Read a URL, and the transport options `timeout`, `tls` and `token`. Raises ImproperlyConfigured."""
-    scheme, _, rest = (url or SCHEME).partition("://")
+    scheme, _, rest = (url or SCHEME).removeprefix(URL_PREFIX).partition("://")
     if f"{scheme}://" != SCHEME:
         raise ImproperlyConfigured(f"{setting} must begin with {SCHEME}: check the environment's CELERY_ variables too")
     options = options or {}

@@ -1,8 +1,10 @@
-"""Celery's remote control. The sender's own process asks DIDA, and composes the replies that workers would send."""
+"""Celery's remote control. The sender's own process asks DIDA, and composes the replies that workers would send.
+
+Only the application's own commands travel to the workers (`dida.celery.broadcast`).
+"""
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -11,20 +13,22 @@ from typing import Any
 from celery import VERSION, current_app, states
 from celery.backends.base import DisabledBackend
 from click import ClickException
-from kombu.exceptions import KombuError
-from kombu.matcher import match
+from kombu.exceptions import KombuError, OperationalError
+from kombu.utils import json
 from kombu.utils.functional import maybe_list
+from msgspec.structs import replace
 
-from dida.base.addresses import Address, is_loopback
+from dida.celery.broadcast import Replies, broadcast, encoded_arguments
+from dida.celery.client import connected
+from dida.celery.commands import refusal, run_command, runs_on_workers
 from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.celery.nodes import Node, addressed, find_nodes
 from dida.celery.sensitive import stand_in
+from dida.celery.statistics import queues_of, stats_of
 from dida.client.lowlevel import ask_leader, load_value
-from dida.client.results import WorkerInfo
+from dida.client.shared import Destination, test_client
 from dida.client.sync import Client
-from dida.errors import DidaError
-from dida.protocols.wire.durable import MAX_REVOKED_AT_ONCE, ListTasks, Revoke, Stage
-from dida.protocols.wire.messages import Status
-from dida.protocols.wire.runs import ListWorkers
+from dida.protocols.wire.durable import MAX_REVOKED_AT_ONCE, ListRevoked, ListTasks, Revoke, Stage
 
 KILL = (9, "KILL", "SIGKILL")
 ENDING_SIGNALS = (*KILL, 2, "INT", "SIGINT", 3, "QUIT", "SIGQUIT", 15, "TERM", "SIGTERM")
@@ -32,88 +36,145 @@ ENDING_SIGNALS = (*KILL, 2, "INT", "SIGINT", 3, "QUIT", "SIGQUIT", 15, "TERM", "
 MAX_TAG = 200
 MAX_RESERVED = 10_000
 """The most tasks that `reserved` lists. Celery also shows only the head of a queue there."""
-STATUS_TIMEOUT = 1.0
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
 """Those that `registered` shows by default."""
-COMMANDS = ("revoke", "terminate", "ping", "registered", "active", "reserved", "scheduled")
-COUNTERPARTS = {
-    "active_queues": "dida queue list",
-    "add_consumer": "dida queue resume",
-    "cancel_consumer": "dida queue pause",
-    "conf": "celery report",
-    "pool_restart": "dida restart workers",
-    "query_task": "dida show TASK_ID",
-    "rate_limit": "dida queue set QUEUE --rate",
-    "revoke_by_stamped_headers": "revoke with the tasks' ids",
-    "revoked": "dida runs --phase cancelled",
-    "shutdown": "dida drain or dida down",
-    "time_limit": "the task's time_limit and dida deploy",
-    **dict.fromkeys(("autoscale", "pool_grow", "pool_shrink"), "worker_concurrency and dida restart workers"),
-    **dict.fromkeys(("enable_events", "disable_events", "heartbeat"), "dida top or the dashboard"),
-}
+ABOUT_TASKS = ("revoke", "terminate", "registered", "active", "reserved", "scheduled", "query_task")
+"""Every worker answers these. Only one that has the application answers the others, on which health checks rely."""
+
+Groups = Mapping[str, Sequence[Node]]
 
 
 class Unsupported(ClickException, NotImplementedError):
     """DIDA has something else in place of this. The `celery` command prints it without a traceback."""
 
 
-def check_command(name: str) -> None:
-    """Raise Unsupported for a command that DIDA does not answer."""
-    if name not in COMMANDS:
-        raise Unsupported(f"DIDA does not support Celery's command {name}: use {COUNTERPARTS.get(name, 'dida status')}")
-
-
-def answer(client: Client, command: Mapping[str, Any], applications: Sequence[Any]) -> dict[str, Any]:
-    """Carry out a message of kombu's pidbox, and return the reply of each node that it addresses."""
+def answer(destination: Destination, command: Mapping[str, Any], applications: Sequence[Any]) -> Replies:
+    """Carry out a message of kombu's pidbox, and return the replies. Raises Unsupported and OperationalError."""
     name = command["method"]
     arguments = command["arguments"]
+    if why := refusal(name):
+        raise Unsupported(why)
+    text = encoded_arguments(name, arguments) if runs_on_workers(name) else ""
     is_selective = command.get("destination") or command.get("pattern")
-    workers = _workers(client, name) if is_selective or "ticket" in command else []
-    nodes = {each.id: f"{each.id}@{_hostname(client, each)}" for each in workers}
-    addressed = {id: node for id, node in nodes.items() if _is_addressed(node, command)}
-    if name in ("revoke", "terminate") and (addressed or not is_selective):
-        text = _revoke(client, arguments, name == "terminate" or bool(arguments.get("terminate")), applications)
-        return {node: {"ok": text} for node in addressed.values()}
-    if name == "ping" or not addressed:
-        return {node: {"ok": "pong"} for node in addressed.values()}
-    if name == "registered":
-        found = list(_registered(client, arguments, applications))
-        return {node: [text for text, having in found if id in having] for id, node in addressed.items()}
-    tasks: dict[str, list[Any]] = {node: [] for node in nodes.values()}
-    for entry in islice(_entries(client, name), MAX_RESERVED if name == "reserved" else None):
+    with connected(destination, f"send the command {name}") as client:
+        nodes = find_nodes(client, name == "stats") if text or is_selective or "ticket" in command else []
+        groups = addressed([node for node in nodes if node.has_application or name in ABOUT_TASKS], command)
+        if name in ("revoke", "terminate") and (groups or not is_selective):
+            outcome = _revoke(client, arguments, name == "terminate" or bool(arguments.get("terminate")), applications)
+            return Replies({each: {"ok": outcome} for each in groups})
+        if not groups:
+            return Replies({})
+        if not text:
+            return Replies(_inspect(client, name, arguments, nodes, groups, applications))
+        if test_client() is None:
+            return broadcast(client, destination, name, text, groups)
+    return Replies(dict.fromkeys(groups, _run_in_test(name, text, applications)))
+
+
+def _run_in_test(name: str, arguments: str, applications: Sequence[Any]) -> Any:
+    """A test's own process is its only worker."""
+    from dida.celery.worker import worker_of  # other senders do not need the runner
+
+    app = next(iter(_senders(applications)), current_app._get_current_object())
+    return json.loads(run_command(worker_of(app), name, arguments))
+
+
+def _senders(applications: Sequence[Any]) -> list[Any]:
+    return [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
+
+
+def _inspect(
+    client: Client,
+    name: str,
+    arguments: Mapping[str, Any],
+    nodes: Sequence[Node],
+    groups: Groups,
+    applications: Sequence[Any],
+) -> dict[str, Any]:
+    """Return the replies to a built-in command that changes nothing."""
+    match name:
+        case "ping":
+            return {each: {"ok": "pong"} for each in groups}
+        case "stats":
+            known = {each: [node for node in group if node.stats] for each, group in groups.items()}
+            if not any(known.values()):
+                raise OperationalError("no worker has given its stats: upgrade any node of release 0.5.0 or earlier")
+            return {each: stats_of(group, applications) for each, group in known.items() if group}
+        case "active_queues":
+            queues = client.queues()
+            return {each: queues_of(group, queues, applications) for each, group in groups.items()}
+        case "revoked":
+            ids = _revoked(client)
+            return {each: list(ids) for each in groups}
+        case "registered":
+            found = list(_registered(client, arguments, applications))
+            return {
+                each: [text for text, having in found if any(node.id in having for node in group)]
+                for each, group in groups.items()
+            }
+        case "query_task":
+            tasks = _query(client, arguments.get("ids"), nodes)
+            return {
+                each: {info["id"]: [stage, info] for node, stage, info in tasks if node in group}
+                for each, group in groups.items()
+            }
+    listed = _list(client, name, bool(arguments.get("safe")), nodes)
+    return {each: [info for node, info in listed if node in group] for each, group in groups.items()}
+
+
+def _list(client: Client, name: Any, safe: bool, nodes: Sequence[Node]) -> list[tuple[Node, dict[str, Any]]]:
+    """Return the tasks at the stage of that name, each with its worker."""
+    entries = islice(_entries(client, ListTasks(name)), MAX_RESERVED if name == "reserved" else None)
+    return [
+        (node, _describe(message, entry, name, node.name, safe))
+        for node, message, entry in _messages(client, entries, nodes)
+    ]
+
+
+def _query(client: Client, given: Any, nodes: Sequence[Node]) -> list[tuple[Node, Stage, dict[str, Any]]]:
+    """Return those of the tasks that have not ended, each with its worker and its stage."""
+    ids = _task_ids(given)
+    found = []
+    for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
+        entries = _entries(client, ListTasks("open", ids=ids[start : start + MAX_REVOKED_AT_ONCE]))
+        for node, message, entry in _messages(client, entries, nodes):
+            info = _describe(message, entry, entry["stage"], node.name, False)
+            found.append((node, entry["stage"], info.get("request", info)))
+    return found
+
+
+def _messages(
+    client: Client, entries: Iterator[dict[str, Any]], nodes: Sequence[Node]
+) -> Iterator[tuple[Node, TaskMessage, dict[str, Any]]]:
+    """Yield the entries that are Celery's tasks. One that has no worker yet is shown on the first that may take it."""
+    by_id = {node.id: node for node in nodes}
+    for entry in entries:
         text = load_value(client, entry["input"])
         if text.startswith(PREFIX):
-            node = nodes.get(entry["worker"]) or min(tasks)
-            tasks[node].append(_describe(TaskMessage.decode(text), entry, name, node, bool(arguments.get("safe"))))
-    return {node: tasks[node] for node in addressed.values()}
+            able = (node for node in nodes if node.has_application and node.serves(entry.get("queue", "")))
+            yield by_id.get(entry["worker"]) or next(able, nodes[0]), TaskMessage.decode(text), entry
 
 
-def _workers(client: Client, command: str) -> list[WorkerInfo]:
-    """Health checks rely on `ping`, so only the workers that have the application answer it."""
-    request = ListWorkers(having=EPILOGUE if command == "ping" else "")
-    listed = ask_leader(client, request)["workers"]
-    return [WorkerInfo(each) for each in listed if each["reachable"]]
+def _revoked(client: Client) -> list[str]:
+    ids: list[str] = []
+    start: int | None = 0
+    while start is not None:
+        page = ask_leader(client, ListRevoked(start))
+        ids += page["ids"]
+        start = page.get("next")
+    return list(dict.fromkeys(reversed(ids)))
 
 
-def _hostname(client: Client, worker: WorkerInfo) -> str:
-    with suppress(DidaError, KeyError):  # only the schedulers may be able to reach it
-        return str(client.ask(worker.url, Status(deadline=STATUS_TIMEOUT)).object["hostname"])
-    host = Address.parse(worker.url).host
-    return socket.gethostname() if is_loopback(host) else host
-
-
-def _is_addressed(node: str, command: Mapping[str, Any]) -> bool:
-    if command.get("destination"):
-        return node in command["destination"]
-    return not command.get("pattern") or bool(match(node.encode(), command["pattern"], command["matcher"]))
+def _task_ids(given: Any) -> tuple[str, ...]:
+    return tuple(str(id)[:MAX_TAG] for id in maybe_list(given) or () if id)
 
 
 def _revoke(client: Client, arguments: Mapping[str, Any], terminate: bool, applications: Sequence[Any]) -> str:
     signal = arguments.get("signal") or "SIGTERM"
     if terminate and signal not in ENDING_SIGNALS:
         raise Unsupported(f"DIDA cannot send {signal} to a task: leave out the signal, or use soft_time_limit")
-    ids = tuple(str(id)[:MAX_TAG] for id in maybe_list(arguments.get("task_id")) or () if id)
-    senders = [app for app in applications if len(applications) == 1 or app is current_app._get_current_object()]
+    ids = _task_ids(arguments.get("task_id"))
+    senders = _senders(applications)
     kill = terminate and signal in KILL
     terminated = []
     for start in range(0, len(ids), MAX_REVOKED_AT_ONCE):
@@ -152,10 +213,10 @@ def _registered(
         yield f"{name} [{' '.join(values)}]" if values else name, operator.workers
 
 
-def _entries(client: Client, stage: Stage) -> Iterator[dict[str, Any]]:
+def _entries(client: Client, request: ListTasks) -> Iterator[dict[str, Any]]:
     start: int | None = 0
     while start is not None:
-        page = ask_leader(client, ListTasks(stage, start))
+        page = ask_leader(client, replace(request, from_=start))
         yield from (each | {"input": stand_in(each["hidden"])} if "hidden" in each else each for each in page["tasks"])
         start = page.get("next")
 

@@ -37,6 +37,7 @@ from dida.celery.epilogue import fail_successors, info_of, stored_success
 from dida.celery.interception import build_tracer, intercepting
 from dida.celery.message import TaskMessage
 from dida.celery.outcome import Outcome, is_in_throws
+from dida.celery.redirection import copying_output
 from dida.celery.sending import holds_back
 from dida.celery.time_limits import TimeLimits
 from dida.celery.worker import worker_of
@@ -204,6 +205,8 @@ class Delivery:
         members = {**request.request_dict, "is_eager": False, **(embedded or {})}
         soft_limit = request.time_limits[1] or task.soft_time_limit or task.app.conf.task_soft_time_limit
         with ExitStack() as surroundings:
+            if worker.redirects_output:
+                surroundings.enter_context(copying_output(task.app.conf.worker_redirect_stdouts_level))
             if worker.is_pooled:
                 surroundings.enter_context(denied_join_result())
             if worker.is_pooled and soft_limit:

@@ -29,6 +29,7 @@ SUPPORTED = (
     "worker_disable_rate_limits",
     "worker_hijack_root_logger",
     "worker_redirect_stdouts",
+    "worker_redirect_stdouts_level",
 )
 """Every other `broker_*` and `worker_*` setting is reported if it is changed, including those of future releases."""
 _TRANSPORT_OPTIONS = ("timeout", "tls", "token", "outbox")

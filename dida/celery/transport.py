@@ -20,8 +20,9 @@ from msgspec.structs import replace
 from dida import __version__
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.beat_guard import notice_beat
+from dida.celery.broadcast import Replies
 from dida.celery.client import SCHEME, connected, destination_of
-from dida.celery.control import MAX_TAG, Unsupported, answer, check_command
+from dida.celery.control import MAX_TAG, Unsupported, answer
 from dida.celery.deferred_chords import attach_setups
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
 from dida.celery.options import attach_options
@@ -42,8 +43,8 @@ PIDBOX = ".pidbox"
 NO_CONSUMERS = "DIDA has no consumers or events: run tasks with dida up, and watch them with dida top or the dashboard"
 
 _logger = get_logger("kombu.transport.dida")
-_replies: ContextVar[dict[str, Any]] = ContextVar("replies")
-"""Those to the caller's last command, by node. kombu collects them on another connection than it has published on."""
+_replies: ContextVar[Replies] = ContextVar("replies")
+"""Those to the caller's last command. kombu collects them on another connection than it has published on."""
 
 
 class Channel(virtual.Channel):
@@ -99,17 +100,16 @@ class Channel(virtual.Channel):
     def _control(self, message: dict[str, Any]) -> None:
         kind = message["content-type"]  # any is safe, since the caller has just serialized the command
         command = loads(message["body"], kind, message["content-encoding"], accept=[kind])
-        check_command(command["method"])
-        with connected(self.destination, f"send the command {command['method']}") as client:
-            _replies.set(answer(client, command, _applications()))
+        _replies.set(answer(self.destination, command, _applications()))
 
     def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
         """Only the replies to a command can be consumed."""
         if not (queue.endswith(PIDBOX) and ".reply." in queue):
             raise Unsupported(NO_CONSUMERS)
         super().basic_consume(queue, *args, **options)
-        self.connection.replies = [(queue, {node: reply}) for node, reply in _replies.get({}).items()]
-        _replies.set({})
+        self.connection.reply_queue = queue
+        self.connection.replies = _replies.get(Replies({}))
+        _replies.set(Replies({}))
 
     def _get(self, queue: str, timeout: float | None = None) -> None:
         raise Unsupported(NO_CONSUMERS)
@@ -231,8 +231,9 @@ class Transport(virtual.Transport):
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
         self._has_outbox = bool((client.transport_options or {}).get("outbox"))
         self.known_queues: set[str] = set()
-        self.replies: list[tuple[str, dict[str, Any]]] = []
-        """Those to a command that are not delivered yet, each with its queue."""
+        self.replies = Replies({})
+        """Those to a command that are not delivered to the `reply_queue` yet."""
+        self.reply_queue = ""
 
     def establish_connection(self) -> Any:
         """Raise OperationalError unless the system answers, since health checks rely on that.
@@ -248,12 +249,10 @@ class Transport(virtual.Transport):
         return super().establish_connection()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **options: Any) -> None:
-        """Deliver a reply to a command. They are all here already, so the end comes without waiting."""
-        if not self.replies:
-            raise TimeoutError
-        queue, reply = self.replies.pop(0)
+        """Deliver a reply to a command. Once all workers have replied, the end comes without waiting."""
+        reply = self.replies.take(timeout)
         as_it_is = {"content-type": "application/text", "content-encoding": "binary"}
-        self._deliver({"body": reply, **as_it_is, "properties": {"delivery_tag": ""}}, queue)
+        self._deliver({"body": reply, **as_it_is, "properties": {"delivery_tag": ""}}, self.reply_queue)
 
     def driver_version(self) -> str:
         """Return DIDA's version."""

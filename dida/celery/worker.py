@@ -24,12 +24,18 @@ from celery.app.log import TaskFormatter
 from celery.utils.imports import symbol_by_name
 from kombu.serialization import prepare_accept_content
 
+from dida.celery.bootsteps import Bootsteps
+from dida.celery.commands import run_command
+from dida.celery.settings import pool_defaults
+from dida.protocols.clock import monotonic
 from dida.protocols.wire.defaults import Defaults
 from dida.worker.runner.code.lifecycle import Lifecycle
 
 THREADED_POOLS = ("thread", "gevent", "eventlet")
 HEARTBEAT_INTERVAL = 2.0
 """The seconds between two `heartbeat_sent` signals, as in Celery."""
+TIMER_PRECISION = 0.5
+"""The seconds between two looks at the timer, while anything uses it."""
 
 _strategy_log = logging.getLogger("celery.worker.strategy")
 
@@ -57,6 +63,12 @@ class Worker(Lifecycle):
         self.has_started = False
         self.is_pooled = False
         """True in a process of a pool, whose tasks run in the main thread."""
+        self.redirects_output = False
+        """True if Celery's worker would give what tasks print to a logger."""
+        self._bootsteps = Bootsteps(self)
+        self.steps = self._bootsteps.included
+        self.timer = self._bootsteps.timer
+        self._next_heartbeat = 0.0
         self._stopping = Event()
         self._heart = Thread(target=self._send_heartbeats, name="heartbeat_sent", daemon=True)
 
@@ -64,6 +76,11 @@ class Worker(Lifecycle):
     def pool_cls(self) -> str:
         """The kind of pool, under the name by which Celery's fixup for Django asks for it."""
         return "threads" if any(each in str(self.app.conf.worker_pool) for each in THREADED_POOLS) else "prefork"
+
+    @property
+    def concurrency(self) -> int:
+        """What Celery's worker would have. Applications size their pools of connections by it."""
+        return pool_defaults(self.app).processes or os.cpu_count() or 1
 
     @cached_property
     def accept(self) -> set[str] | None:
@@ -73,6 +90,8 @@ class Worker(Lifecycle):
 
     @property
     def heartbeat_interval(self) -> float | None:
+        if self.steps or len(self.timer):
+            return TIMER_PRECISION
         return HEARTBEAT_INTERVAL if signals.heartbeat_sent.receivers else None
 
     def on_start(self) -> None:
@@ -82,6 +101,8 @@ class Worker(Lifecycle):
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         signals.worker_init.send(sender=self)
         self._set_up_logging()
+        if self.defaults.celery_bootsteps_run:
+            self._bootsteps.create()
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=app.conf)
 
     def on_pool_process(self, index: int) -> None:
@@ -97,8 +118,7 @@ class Worker(Lifecycle):
     def run_without_parent(self) -> None:
         # The receivers often send tasks, which the system may accept only once this worker is ready.
         Thread(target=self.on_ready, name="worker_ready", daemon=True).start()
-        if self.heartbeat_interval:
-            self._heart.start()
+        self._heart.start()
         atexit.register(self._shut_down)
 
     def preload(self) -> None:
@@ -116,15 +136,23 @@ class Worker(Lifecycle):
         billiard.process._children.clear()
 
     def on_ready(self) -> None:
+        self._bootsteps.start()
         signals.worker_ready.send(sender=self)
 
     def on_heartbeat(self) -> None:
-        signals.heartbeat_sent.send(sender=self)
+        self._bootsteps.fire_timers()
+        if monotonic() >= self._next_heartbeat:
+            self._next_heartbeat = monotonic() + HEARTBEAT_INTERVAL - TIMER_PRECISION / 2
+            signals.heartbeat_sent.send(sender=self)
+
+    def on_command(self, name: str, arguments: str) -> str:
+        return run_command(self, name, arguments)
 
     def on_stopping(self) -> None:
         signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
 
     def on_stopped(self) -> None:
+        self._bootsteps.stop()
         self.app.loader.shutdown_worker()
         signals.worker_shutdown.send(sender=self)
 
@@ -143,7 +171,7 @@ class Worker(Lifecycle):
     def _send_heartbeats(self) -> None:
         while not self._stopping.is_set():
             self.on_heartbeat()
-            self._stopping.wait(HEARTBEAT_INTERVAL)
+            self._stopping.wait(self.heartbeat_interval or HEARTBEAT_INTERVAL)
 
     def _shut_down(self) -> None:
         self._stopping.set()
@@ -163,6 +191,7 @@ class Worker(Lifecycle):
             logger.setLevel(min(logging.INFO, logger.getEffectiveLevel()))
         if is_custom:
             return
+        self.redirects_output = bool(conf.worker_redirect_stdouts)
         library = logging.getLogger("celery")
         fallback = logging.StreamHandler(sys.stderr)
         if not (_writes(library) or _writes(logging.root)):  # its NullHandler would hide the errors of signals

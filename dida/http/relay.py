@@ -19,6 +19,7 @@ from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking
 from dida.machine.pcs.messages import Output
 from dida.protocols.wire import durable, grammar, messages, runs
+from dida.protocols.wire.control import REMOTE_CONTROL
 from dida.protocols.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
 from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes
 from dida.protocols.wire.live import LIVE
@@ -34,6 +35,7 @@ VERBS = vocabulary(
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *(runs.FindBlobs, DeleteRuns, ListFailures, OperatorTimes),
     *durable.DURABLE,
+    *REMOTE_CONTROL,
     *(*LIVE, ReadLogs, ReadWorkLog),
     *(Upload, Install, Deploy, ListDeployments),
 )

@@ -23,6 +23,7 @@ from dida.functions.warnings import DidaWarning, collector
 from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
+from dida.protocols.wire.control import WorkerStats
 from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
@@ -193,6 +194,9 @@ class LocalSystem(Driver):
                 return Ok((), {"operators": (found := folder.operators()), "details": folder.details(found)})
             case ListWorkers():
                 return Ok((), {"workers": [{"id": "w1", "url": str(ADDRESS.address), "reachable": True}]})
+            case WorkerStats():
+                stats = {"hostname": socket.gethostname(), "pid": os.getpid(), "uptime": 0, "concurrency": 1}
+                return Ok((), {"workers": {"w1": stats}})
             case FindBlobs():
                 return Ok((), self.catalog.blob_store)
             case System():

@@ -5,10 +5,12 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 
 import billiard
 from celery import Celery, signals
+from celery.worker.control import control_command
 from django.db import connection
 
 import dida
@@ -18,6 +20,7 @@ app.conf.update(broker_transport="dida.celery:Transport", worker_concurrency=2, 
 client = dida.connect(os.environ["SCHEDULER"])
 client.state.set("imported", True)
 inherited_modules = set()
+lock = threading.Lock()
 os.register_at_fork(after_in_child=lambda: inherited_modules.update(sys.modules))
 
 
@@ -43,6 +46,20 @@ def load_plugins(**_):
     @app.task(name="plugin")
     def plugin():
         return "hello"
+
+
+@control_command()
+def hold_lock(state, until):
+    with lock:
+        note("command")
+        while not os.path.exists(until):
+            time.sleep(0.05)
+    return {"ok": os.getpid()}
+
+
+@app.task(name="take_lock")
+def take_lock():
+    return lock.acquire(blocking=False)
 
 
 @app.task(name="index")

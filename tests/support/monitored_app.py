@@ -8,6 +8,7 @@ import json
 import logging
 import os
 import signal
+import socket
 import sys
 import time
 from contextlib import suppress
@@ -15,9 +16,10 @@ from functools import partial
 from pathlib import Path
 
 import sentry_sdk
-from celery import Celery, Task, current_task, signals
+from celery import Celery, Task, bootsteps, current_task, signals
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.utils.log import get_task_logger
+from celery.worker.control import Panel, control_command
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.instrumentation.celery import CeleryInstrumentor
 from opentelemetry.sdk.trace import TracerProvider
@@ -90,6 +92,77 @@ for name in TASK_SIGNALS:
     getattr(signals, f"task_{name}").connect(note_task_signal)
 for name in WORKER_SIGNALS:
     getattr(signals, name).connect(note_worker_signal)
+
+
+class LivenessProbe(bootsteps.StartStopStep):
+    requires = ("celery.worker.components:Timer",)
+
+    def start(self, parent):
+        note("worker", "bootstep started")
+        parent.timer.call_repeatedly(1.0, note, ("worker", "bootstep's timer"), priority=10)
+
+    def stop(self, parent):
+        note("worker", "bootstep stopped")
+
+
+class ConnectingStep(bootsteps.Step):
+    def __init__(self, parent, **_):
+        signals.task_prerun.connect(self.on_prerun)
+
+    def on_prerun(self, task_id, **_):
+        note(task_id, "bootstep's receiver")
+
+
+app.steps["worker"].update([LivenessProbe, ConnectingStep])
+
+
+class PrintHandler(logging.Handler):
+    def emit(self, record):
+        if current_task:
+            note(current_task.request.id, f"printed {record.levelname} {record.getMessage()}")
+
+
+@signals.celeryd_after_setup.connect
+def set_up(instance, **_):
+    note("worker", f"concurrency {instance.concurrency}")
+    logging.getLogger("celery.redirected").addHandler(PrintHandler())
+
+
+@signals.worker_ready.connect
+def mark_main_process(**_):
+    app.main_pid = os.getpid()
+
+
+@control_command()
+def echo(state, value):
+    return {"ok": value, "in_main_process": state.consumer.app.main_pid == os.getpid()}
+
+
+@Panel.register
+def broken(state):
+    raise ValueError("broken")
+
+
+def ask(command, **arguments):
+    """Return the reply of the worker that has Celery's default name."""
+    name = f"celery@{socket.gethostname()}"
+    (reply,) = app.control.broadcast(command, arguments, [name], reply=True, timeout=TIMEOUT)
+    return reply[name]
+
+
+def note_remote_control():
+    stats = ask("stats")
+    replies = {
+        "ping": ask("ping"),
+        "echo": ask("echo", value=[1, None]),
+        "broken": ask("broken"),
+        "unknown": ask("unknown"),
+        "active_queues": ask("active_queues"),
+        "revoked": {"case-revoked", "case-terminate"} <= set(ask("revoked")),
+        "stats": [stats["pool"]["max-concurrency"], stats["total"][callback.name], stats["uptime"] >= 0],
+    }
+    for command, reply in replies.items():
+        note("case-control", f"{command} {json.dumps(reply, sort_keys=True)}")
 
 
 class NotingTask(Task):
@@ -201,6 +274,8 @@ def send(how):
         result = app.tasks.get(f"{__name__}.{how}", end).apply_async((how,), task_id=id, **links, **options)
     if how in ("terminate", "kill"):
         wait_for(id, "body began")
+        stage, info = ask("query_task", ids=[id])[id]
+        note(id, f"query_task {stage} {info['name']} {info['args']}")
         result.revoke(terminate=True, signal="SIGKILL" if how == "kill" else None)
     return result
 
@@ -217,6 +292,7 @@ def main():
             wait_for(result.id, "signal task_success", "errback", "signal task_failure", "signal task_revoked")
         if result.successful():
             wait_for(f"{result.id}-callback", "signal task_postrun")
+    note_remote_control()
     for result in results.values():
         meta = app.backend.get_task_meta(result.id, cache=False)
         note(result.id, f"state {meta['status']} {name_of(meta['result'])}")

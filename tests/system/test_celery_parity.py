@@ -1,6 +1,7 @@
 """The differential test: one monitored application on Celery's worker and on DIDA (`make parity`).
 
 For each way that a task can end, it compares signals, hooks, log records, states, Sentry's events, and spans.
+It also compares the replies to remote commands, and what bootsteps see.
 """
 
 import json
@@ -127,7 +128,7 @@ def test_the_worker_sends_the_same_signals(on_celery, on_dida):
     assert on_dida["worker"].count("heartbeat_sent") > 1
 
 
-@pytest.mark.parametrize("ending", [*ENDINGS, "unattributed"])
+@pytest.mark.parametrize("ending", [*ENDINGS, "control", "unattributed"])
 def test_monitoring_sees_the_same(on_celery, on_dida, ending):
     expected = Counter(on_celery[ending])
     found = Counter(on_dida[ending])
@@ -151,6 +152,11 @@ def test_monitoring_sees_the_same(on_celery, on_dida, ending):
         ("hard_limit", "signal task_failure TimeLimitExceeded"),
         ("hard_limit", "errback TimeLimitExceeded"),
         ("terminate", "body finally"),
+        ("terminate", "query_task active *"),
+        ("success", "printed WARNING printed"),
+        ("success", "bootstep's receiver"),
+        ("worker", "bootstep's timer"),
+        ("control", 'echo {"in_main_process": true, *'),
     ],
 )
 def test_both_sides_are_really_observed(on_celery, on_dida, ending, pattern):

@@ -157,7 +157,10 @@ def require_local_urls(setting: str, urls: Iterable[str], nodes: Collection[str]
     """Raise UserError if a setting names anything but these nodes. Another local port may be a tunnel to a cluster."""
     ports = {entry_address(node).port for node in nodes}
     for url in urls:
-        hosts = [each.strip().removeprefix("dida://").strip("/") for each in re.split("[,;]", url)]
+        hosts = [
+            re.sub(r"^(dida\.celery:Transport\+)?dida://", "", each.strip()).strip("/")
+            for each in re.split("[,;]", url)
+        ]
         if not all(_is_local_node(host, ports) for host in hosts if host):
             without_secrets = re.sub(r"(?s)^([\w+]+://)?.*@", r"\1", url).partition("?")[0]
             raise UserError(f"{setting} points to {without_secrets!r}, {NOT_LOCAL}: {advice}")

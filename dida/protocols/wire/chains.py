@@ -13,6 +13,7 @@ from dida.base.permissions import Permission
 from dida.base.versions import Version
 from dida.protocols.wire import messages
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory
+from dida.protocols.wire.control import REMOTE_CONTROL, WORKER_CONTROL
 from dida.protocols.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
 from dida.protocols.wire.durable import DURABLE
 from dida.protocols.wire.flows import Turn
@@ -498,6 +499,7 @@ SCHEDULER = (
     *LIVE,
     *DEPLOYMENT,
     ListWorkers,
+    *REMOTE_CONTROL,
     FindBlobs,
     AddWorker,
     Register,
@@ -586,6 +588,7 @@ WORKER = (
     ReadWorkLog,
     Build,
     Inspect,
+    *WORKER_CONTROL,
     WorkerDebug,
     SchedulerAt,
     StepCall,

@@ -25,6 +25,7 @@ class Settings(Protocol):
 class Defaults(Struct, frozen=True):
     """Each field is False for a project that names no release."""
 
+    celery_bootsteps_run: bool = False
     celery_rate_limits_apply: bool = False
     celery_throws_are_expected: bool = False
     django_tasks_have_no_time_limit: bool = False
@@ -38,6 +39,7 @@ LATEST = "0.6"
 RELEASES = {
     "0.5": Defaults(),
     "0.6": Defaults(
+        celery_bootsteps_run=True,
         celery_rate_limits_apply=True,
         celery_throws_are_expected=True,
         django_tasks_have_no_time_limit=True,

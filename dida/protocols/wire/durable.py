@@ -177,10 +177,19 @@ class Revoke(Request, frozen=True):
 
 class ListTasks(Request, frozen=True):
     usage: ClassVar[str] = "tasks STAGE"
-    about: ClassVar[str] = "the active, reserved or scheduled runs with the tag task_id, oldest first; {from}"
+    about: ClassVar[str] = "the active, reserved, scheduled or open runs with the tag task_id; {ids, from}"
     permission: ClassVar[Permission] = Permission.VIEWER
-    stage: Stage
+    stage: Literal["active", "reserved", "scheduled", "open"]
     from_: Annotated[int, Meta(ge=0)] = 0
+    ids: Annotated[tuple[Name, ...], Meta(max_length=MAX_REVOKED_AT_ONCE)] = ()
+    """If any are given, only the tasks with these ids are listed."""
+
+
+class ListRevoked(Request, frozen=True):
+    usage: ClassVar[str] = "revoked"
+    about: ClassVar[str] = "the task ids whose revocation still holds, newest first; {from}"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    from_: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
 
 
 DURABLE = (
@@ -194,6 +203,7 @@ DURABLE = (
     Retryable,
     Revoke,
     ListTasks,
+    ListRevoked,
     PutResult,
     GetResults,
     Signal,

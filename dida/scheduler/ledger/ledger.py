@@ -21,6 +21,7 @@ from dida.protocols.wire.durable import (
     ChangeSchedule,
     ChangeScheduleIf,
     ListQueues,
+    ListRevoked,
     ListSchedules,
     ListTasks,
     Retry,
@@ -142,6 +143,8 @@ class Ledger:
                 return Ok((), self.jobs.tasks.revoke(request))
             case ListTasks():
                 return Ok((), self.jobs.tasks.listing(request))
+            case ListRevoked():
+                return Ok((), self.jobs.tasks.revocations(request.from_))
             case Retryable():
                 self.retries.check(job := self.job(request.run), request.fresh, request.continue_)
                 return Ok((job.id,))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from heapq import nsmallest
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -115,6 +116,12 @@ class Tasks:
                 break
             self._forget(oldest.id)
 
+    def revocations(self, start: int) -> dict[str, Any]:
+        """Return one page of the revoked ids. The newest come first, so that expiry does not shift the later pages."""
+        ids = list(islice(reversed(self._revoked), start, start + PAGE_TASKS))
+        end = start + len(ids)
+        return {"ids": ids, "next": end} if end < len(self._revoked) else {"ids": ids}
+
     def reinstate(self, job: Job) -> None:
         """Forget the revocation of a run that somebody has retried."""
         if self._revocation_of(job) is not None:
@@ -150,8 +157,9 @@ class Tasks:
 
     def listing(self, request: ListTasks) -> dict[str, Any]:
         """Return one page of the tasks at a stage, oldest first."""
-        later = (job for jobs in self._open.values() for job in jobs if job.number >= request.from_)
-        wanted = (job for job in later if self._stage(job) == request.stage)
+        groups = [self._open.get(id, []) for id in set(request.ids)] if request.ids else self._open.values()
+        later = (job for jobs in groups for job in jobs if job.number >= request.from_)
+        wanted = (job for job in later if request.stage in ("open", self._stage(job)))
         page: list[dict[str, Any]] = []
         size = 0
         for job in nsmallest(PAGE_TASKS + 1, wanted, key=lambda job: job.number):
@@ -167,6 +175,8 @@ class Tasks:
         run = self.execution_of(job)
         entry: dict[str, Any] = {
             "run": job.id,
+            "stage": self._stage(job),
+            "queue": job.queue,
             "input": job.input if wait is None or wait.input is None else wait.input,
             "worker": run.chain[0].worker if run else "",
             "began": wait.until if wait else job.began,

@@ -57,6 +57,7 @@ from dida.scheduler.server.admission import Admission
 from dida.scheduler.server.archiving import Archiver
 from dida.scheduler.server.backups import BlobExport, history_page
 from dida.scheduler.server.blobs import GRACE, Sweeper
+from dida.scheduler.server.control import RemoteControl
 from dida.scheduler.server.deploying import Deploying
 from dida.scheduler.server.driver import SHUTTING_DOWN, Driver
 from dida.scheduler.server.history import History
@@ -153,6 +154,7 @@ class SchedulerNode(ClientVerbs):
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
         home = "" if failover else data and ascii(os.path.realpath(data))
+        self._control = RemoteControl(self.workers, self.runs.catalog, deadlines)
         self._outboxes = OutboxControl(self.machine, self.driver, deadlines, home, project or str(me.address))
         self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper, self._outboxes)
         self._blob_export = BlobExport(

@@ -14,6 +14,7 @@ from dida import errors
 from dida.errors import DidaError, NoSuchRun, Unavailable
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
+from dida.protocols.wire.control import Broadcast, CollectReplies, WorkerStats
 from dida.protocols.wire.deployments import LOOPBACK_ONLY
 from dida.protocols.wire.durable import Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes, PullHistory, PushHistory
@@ -30,6 +31,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.trends import Trends
 from dida.scheduler.server.admission import Admission
 from dida.scheduler.server.archiving import Archiver
+from dida.scheduler.server.control import RemoteControl
 from dida.scheduler.server.deploying import Deploying
 from dida.scheduler.server.driver import Driver
 from dida.scheduler.server.history import History
@@ -57,6 +59,7 @@ class ClientVerbs(NodeCommands, ABC):
     machine: SchedulerMachine
     driver: Driver
     _admission: Admission
+    _control: RemoteControl
     _deploying: Deploying
     _history: History
     _keeping: Keeping | None
@@ -185,7 +188,7 @@ class ClientVerbs(NodeCommands, ABC):
     def cmd_queues(self, request: Request) -> Answer:
         return self._router.route(request, lambda request: self._answer(self.machine.requests.read(request)))
 
-    cmd_schedules = cmd_permit = cmd_tasks = cmd_queues
+    cmd_schedules = cmd_permit = cmd_revoked = cmd_tasks = cmd_queues
 
     def cmd_put_result(self, request: PutResult) -> Answer:
         return self._router.route(request, lambda request: self._answer(self.machine.results.put(request)))
@@ -271,6 +274,20 @@ class ClientVerbs(NodeCommands, ABC):
         if request.range:
             report["trend"] = self._trends.report(request.range, self.machine.context.wall())
         return Ok((), report)
+
+    def cmd_broadcast(self, request: Broadcast) -> Answer:
+        def here(request: Broadcast) -> Answer:
+            if self.election.active:
+                self.election.ledger()  # until it is loaded, the current deployment is not known
+            return Deferred.fromCoroutine(self._control.broadcast(request))
+
+        return self._router.route(request, here)
+
+    def cmd_replies(self, request: CollectReplies) -> Answer:
+        return self._router.route(request, self._control.replies)
+
+    def cmd_worker_stats(self, request: WorkerStats) -> Answer:
+        return self._router.route(request, lambda request: Deferred.fromCoroutine(self._control.stats(request)))
 
     def cmd_blobs(self, request: FindBlobs) -> Answer:
         return Ok((), self.runs.catalog.blob_store)

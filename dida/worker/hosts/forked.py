@@ -163,6 +163,11 @@ class ForkedRunners(Runners):
             await self._next_change()
             self._start_parent()
 
+    async def _main_process(self) -> RunnerProcess:
+        await self._warm_parent()
+        assert self._parent is not None
+        return self._parent
+
     async def _imported(self) -> None:
         await self._warm_parent()
         if self.pool.problem:

@@ -51,6 +51,8 @@ IDLE_TIMEOUT = 30.0
 """Seconds after which an unused runner for single steps is closed."""
 BLAMELESS_AFTER = 1.5
 """A step that times out in a shared runner which has been silent for so many seconds may not be the cause."""
+COMMAND_TIMEOUT = 600.0
+"""The seconds for which the worker waits for the reply to a remote command."""
 MAX_REMEMBERED = 10_000
 """The most policies, and the most flows that have lost a runner, that are remembered."""
 
@@ -244,6 +246,23 @@ class Runners(RunnerGroup):
         except Overdue:
             return {}
         return answer.members if isinstance(answer, m.Answered) and answer.members else {}
+
+    # --- remote commands --------------------------------------------------------------------------
+
+    async def run_command(self, name: str, arguments: str) -> str:
+        """Return the reply of the application's main process. Raises StepFailed, and never runs a command again."""
+        runner = await self._main_process()
+        try:
+            answer = await self._ask(runner, lambda id: m.Command(id, name, arguments), COMMAND_TIMEOUT)
+        except Overdue:
+            raise StepFailed(f"has not returned after {COMMAND_TIMEOUT:g} s") from None
+        if isinstance(answer, m.Refused):
+            raise StepFailed(answer.why)
+        return str(answer.members["reply"])
+
+    async def _main_process(self) -> RunnerProcess:
+        """Return the process that gets the events about the whole worker."""
+        return await self._started("_shared")
 
     # --- the code, for other processes ------------------------------------------------------------
 

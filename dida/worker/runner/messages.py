@@ -259,6 +259,13 @@ class StartCall(Message):
     """The seconds for which the step has been on its worker, with its earlier attempts."""
 
 
+class Command(Message):
+    """Asks the application's main process to run a remote command. The arguments are JSON."""
+
+    name: str
+    arguments: str
+
+
 class Loaded(Message):
     """A runner's first message. A plain folder, whose files are imported on demand, has an empty manifest."""
 
@@ -274,7 +281,7 @@ class Found(Message):
 
 
 class Answered(Message):
-    """Answers `Describe`, `TakeTurn` or `StartCall`."""
+    """Answers `Describe`, `TakeTurn`, `StartCall` or `Command`."""
 
     members: dict[str, Any] | None
 
@@ -325,5 +332,5 @@ class Beat(Message):
 
 ToAttempt = Result | Settle | StopSoon | End
 FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
-ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Fork | Warm | Replace
+ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Replace
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited

@@ -2,6 +2,8 @@
 
 It executes no steps, and has neither a reactor nor a thread of ours, so a child inherits no lock that is held. Each
 child gets its own pipes to the worker. The parent only reports its exit status, and no child outlives the parent.
+
+The exception is the thread of a remote command. A child that is needed during a slow one starts a fresh interpreter.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m
 from dida.worker.runner import single
 from dida.worker.runner.code.app import AppCode
+from dida.worker.runner.commands import CommandThread
 from dida.worker.runner.finding import find_target, operator_in
 from dida.worker.runner.pipes import Pipes
 from dida.worker.runner.policy import ExecutionPolicy
@@ -50,6 +53,8 @@ PRELOADED = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
 """The modules that a step or its client would import on first use."""
 STOPPING_TIMEOUT = 1.0
 """The seconds for which a closed process of the pool waits until the parent has announced the shutdown."""
+COMMAND_PATIENCE = 0.25
+"""The seconds after the start of a remote command during which a fork waits for its end."""
 UNKNOWN_STATUS = 255 << 8
 """The status of a child that the application's own code has reaped."""
 
@@ -69,6 +74,7 @@ class Parent:
         self._stopping_reader, self._stopping_writer = os.pipe()
         """This pipe becomes readable in all children once the shutdown has been announced."""
         self._next_heartbeat: float | None = None
+        self._commands = CommandThread(pipes, code.lifecycle)
 
     def serve(self) -> None:
         """Act on the worker's messages until it closes the pipe."""
@@ -84,6 +90,8 @@ class Parent:
             for message in messages:
                 if isinstance(message, m.Fork):
                     self._fork(message)
+                elif isinstance(message, m.Command):
+                    self._commands.submit(message)
                 elif isinstance(message, m.Warm):
                     self._code.lifecycle.on_ready()
                     self._beat()
@@ -127,10 +135,12 @@ class Parent:
                 self._pipes.send(m.Exited(self._children.pop(pid), status))
 
     def _fork(self, request: m.Fork) -> None:
-        self._code.before_fork(request.is_pooled)
-        flush_streams()
-        gc.collect()  # this sees only what is new since the last freeze
-        gc.freeze()
+        may_inherit = self._commands.has_ended(COMMAND_PATIENCE)
+        if may_inherit:
+            self._code.before_fork(request.is_pooled)
+            flush_streams()
+            gc.collect()  # this sees only what is new since the last freeze
+            gc.freeze()
         descriptors = socket.recv_fds(self._socket, 1, len(m.FORKED_PIPES))[1]
         try:
             pid = os.fork()
@@ -138,17 +148,19 @@ class Parent:
             self._pipes.send(m.Refused(request.id, f"its runner cannot be forked: {problem}"))
         else:
             if not pid:
-                self._run_child(request, descriptors)
+                self._run_child(request, descriptors, may_inherit)
             self._children[pid] = request.id
         for descriptor in descriptors:
             os.close(descriptor)
 
     # --- in a child -------------------------------------------------------------------------------
 
-    def _run_child(self, request: m.Fork, descriptors: list[int]) -> NoReturn:
+    def _run_child(self, request: m.Fork, descriptors: list[int], may_inherit: bool) -> NoReturn:
         try:
             self._replace_descriptors(descriptors)
             Pipes().send(m.Forked(0, os.getpid()))
+            if not may_inherit:
+                self._start_afresh("dida.worker.runner.single" if request.is_pooled else "dida.worker.runner.shared")
             _drop_inherited_state()
             self._code.lifecycle.after_fork()
             if request.is_pooled:
@@ -174,13 +186,16 @@ class Parent:
     def _run_shared(self) -> NoReturn:
         """Become a runner with threads. Processes cannot share a reactor, so it starts afresh if there is one."""
         if "twisted.internet.reactor" in sys.modules:
-            for number in m.FORKED_PIPES:
-                os.set_inheritable(number, True)
-            command = python_command("", "dida.worker.runner.shared")
-            os.execve(command[0], command, self._environment)  # noqa: S606
+            self._start_afresh("dida.worker.runner.shared")
         from dida.worker.runner import shared  # the pool does without most of Twisted
 
         shared.main(self._code)
+
+    def _start_afresh(self, module: str) -> NoReturn:
+        for number in m.FORKED_PIPES:
+            os.set_inheritable(number, True)
+        command = python_command("", module)
+        os.execve(command[0], command, self._environment)  # noqa: S606
 
 
 def _readable(deadline: float | None, *descriptors: int) -> set[int]:

@@ -38,6 +38,7 @@ from dida.protocols.wire.chains import (
     WorkerDebug,
 )
 from dida.protocols.wire.cluster import ClusterSettings
+from dida.protocols.wire.control import AwaitCommand, OwnStats, StartCommand
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Build, Inspect
 from dida.protocols.wire.flows import SEMANTICS, Turn
@@ -58,6 +59,7 @@ from dida.worker.runner.printing import Streams
 from dida.worker.server.aborts import Aborts
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
+from dida.worker.server.commands import Commands
 from dida.worker.server.departure import Draining
 from dida.worker.server.driver import StepDriver
 from dida.worker.server.execution import Operators
@@ -68,6 +70,7 @@ from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.stats import Stats
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.usage import Usage
 from dida.worker.server.versions import Versions
@@ -163,6 +166,8 @@ class WorkerNode(NodeCommands):
         )
         own = OwnApp(settings, app, self._moment, worker) if app else None
         self.versions = Versions(reactor, operators, self.bundles, own)
+        self._commands = Commands(reactor, self.versions.run_command)
+        self._stats = Stats(reactor, operators, self.versions)
         self.departure = Draining(
             reactor,
             me.id,
@@ -232,6 +237,7 @@ class WorkerNode(NodeCommands):
         self._turns.stop()
         self._held.stop()
         self._feed.stop()
+        self._commands.stop()
         self.versions.stop(self.departure.time_left)
         self.storage_client.stop()
         self.operators.stop()
@@ -260,6 +266,7 @@ class WorkerNode(NodeCommands):
         """Accept a request; Unavailable if there are too many, or the worker is leaving."""
         reply, todo = self.state.on_execute(request, self._refusal())
         if isinstance(todo, Execute):
+            self._stats.count(todo)
             self._accepted.append(todo)
             if not self._beginning:
                 self._begin_accepted()
@@ -440,6 +447,15 @@ class WorkerNode(NodeCommands):
         while self._unchecked_queues:
             if doubt := doubt_about(self._unchecked_queues.pop(0), known):
                 _log.warn("--queues: {doubt}", doubt=doubt)
+
+    def cmd_command(self, request: StartCommand) -> Answer:
+        return self._commands.start(request)
+
+    def cmd_command_reply(self, request: AwaitCommand) -> Answer:
+        return Deferred.fromCoroutine(self._commands.reply(request))
+
+    def cmd_own_stats(self, request: OwnStats) -> Answer:
+        return Ok((), self._stats.report(request.totals))
 
     def cmd_build(self, request: Build) -> Answer:
         return Deferred.fromCoroutine(self.bundles.build(request))

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.wire.control import StartCommand
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import No, Ok, Reply
@@ -109,6 +110,14 @@ class Versions:
             self._operators.log.of_turn(turn, members.pop("printed", ()), members)
         return No() if members is None else Ok((), members)
 
+    async def run_command(self, command: StartCommand) -> str:
+        """Return the reply to a remote command. Raises StepFailed and DidaError."""
+        if not command.code and self.app is None:
+            raise StepFailed("was not run: this worker has no application")
+        return await self.run(
+            command.code, "", None, lambda runners: runners.run_command(command.name, command.arguments)
+        )
+
     async def names(self, request: ListOperators) -> OperatorNames:
         """Return the worker's own operators."""
         if self.app is None:
@@ -116,9 +125,19 @@ class Versions:
         return await self.app.names(request.detail, bool(request.code), bool(request.since))
 
     @property
+    def manifest(self) -> Manifest | None:
+        """That of the current code, once it is known."""
+        return self.bundles.current_manifest(self.app.manifest if self.app else None)
+
+    @property
+    def pool_pids(self) -> list[int]:
+        """The ids of the processes in the pools of all versions."""
+        return sorted(pid for each in self.all_runners if isinstance(each, Runners) for pid in each.pool.pids)
+
+    @property
     def defaults(self) -> str:
         """The current code's `defaults`, as far as that is known."""
-        manifest = self.bundles.current_manifest(self.app.manifest if self.app else None)
+        manifest = self.manifest
         return manifest.defaults if manifest else ""
 
     def resize_pool(self) -> None:

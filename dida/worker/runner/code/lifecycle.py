@@ -44,6 +44,10 @@ class Lifecycle:
     def on_heartbeat(self) -> None:
         """Announce that the worker is alive."""
 
+    def on_command(self, name: str, arguments: str) -> str | None:
+        """Run a remote command, and return its reply. Both are JSON. None says that the framework has no commands."""
+        return None
+
     def on_stopping(self) -> None:
         """Announce that the pool is about to end."""
 

@@ -1,0 +1,52 @@
+"""The replies to `stats` and `active_queues`. Each describes the workers that go by one name."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from kombu import Exchange, Queue
+from kombu.utils import json
+
+from dida.celery.message import operator_name
+from dida.celery.nodes import Node
+from dida.celery.settings import queue_names
+from dida.client.results import QueueInfo
+
+
+def stats_of(nodes: Sequence[Node], applications: Sequence[Any]) -> dict[str, Any]:
+    """Return the members of Celery's statistics that have a meaning here. The `pid` is the worker's own."""
+    first = nodes[0].stats
+    names = {operator_name(name): name for app in applications for name in app.tasks}
+    total: Counter[str] = Counter()
+    for node in nodes:
+        for name, count in node.stats.get("totals", {}).items():
+            if not name.startswith("dida."):
+                total[names.get(name, name)] += count
+    pool: dict[str, Any] = {"max-concurrency": sum(node.stats["concurrency"] for node in nodes)}
+    if "processes" in first:
+        pool["processes"] = [pid for node in nodes for pid in node.stats.get("processes", ())]
+        pool["max-tasks-per-child"] = first["max_steps"] or "N/A"
+    return {"uptime": first["uptime"], "pid": first["pid"], "pool": pool, "total": dict(total)}
+
+
+def queues_of(nodes: Sequence[Node], existing: Sequence[QueueInfo], applications: Sequence[Any]) -> list[Any]:
+    """Return the queues from which the workers take tasks.
+
+    That includes those which only the settings or a reservation name so far. Their first task creates them, but some
+    applications send none until they see a worker.
+    """
+    known = {queue.name: queue for queue in existing}
+    names = {*known, *(name for app in applications for name in queue_names(app))}
+    names.update(name for node in nodes for name in node.queues)
+    served = [name for name in sorted(names) if any(_takes(node, name, known.get(name)) for node in nodes)]
+    declared = {name: queue for app in applications for name, queue in app.amqp.queues.items()}
+    queues = [declared.get(name) or Queue(name, Exchange(name), name) for name in served]
+    return [json.loads(json.dumps(queue.as_dict(recurse=True))) for queue in queues]
+
+
+def _takes(node: Node, name: str, queue: QueueInfo | None) -> bool:
+    if queue is not None and (queue.paused or queue.undeclared or (queue.on and queue.on not in node.labels)):
+        return False
+    return node.serves(name)

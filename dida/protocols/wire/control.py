@@ -1,0 +1,80 @@
+"""The verbs of remote control: an application's own commands, which run once on each worker, and workers' statistics.
+
+The scheduler passes them on and keeps nothing. Each worker remembers a command and its reply by the command's id, so a
+request may be repeated, and a new leader can collect the replies.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta
+
+from dida.base.permissions import Permission
+from dida.protocols.wire.messages import Name, Request
+
+MAX_JSON = 250_000
+"""The most characters of a command's arguments, and of one worker's reply."""
+MAX_WAIT = 1.0
+"""The most seconds for which one request waits for replies. Its sender then asks again."""
+
+Json = Annotated[str, Meta(max_length=MAX_JSON)]
+Wait = Annotated[float, Meta(ge=0, le=MAX_WAIT)]
+WorkerIds = Annotated[tuple[Name, ...], Meta(max_length=1000)]
+
+
+class Broadcast(Request, frozen=True):
+    usage: ClassVar[str] = "broadcast ID NAME"
+    about: ClassVar[str] = "start a command of the application on each of {workers}; {arguments}: JSON text"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    id: Name
+    name: Name
+    arguments: Json = "{}"
+    workers: WorkerIds = ()
+
+
+class CollectReplies(Request, frozen=True):
+    usage: ClassVar[str] = "replies COMMAND"
+    about: ClassVar[str] = "the replies of {workers} to the broadcast with that id; {wait}: seconds for the first"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    command: Name
+    workers: WorkerIds = ()
+    wait: Wait = 0.0
+
+
+class WorkerStats(Request, frozen=True):
+    usage: ClassVar[str] = "worker-stats"
+    about: ClassVar[str] = "each worker's host, uptime and pool; {totals}: also its steps by operator"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    totals: bool = False
+
+
+class StartCommand(Request, frozen=True):
+    usage: ClassVar[str] = "command ID NAME"
+    about: ClassVar[str] = "run a command of the application, or of the deployment {code}, once; {arguments}"
+    permission: ClassVar[Permission] = Permission.NODE
+    id: Name
+    name: Name
+    arguments: Json = "{}"
+    code: str = ""
+
+
+class AwaitCommand(Request, frozen=True):
+    usage: ClassVar[str] = "command-reply ID"
+    about: ClassVar[str] = "a command's reply, or no if it has none within {wait} seconds"
+    permission: ClassVar[Permission] = Permission.NODE
+    id: Name
+    wait: Wait = 0.0
+
+
+class OwnStats(Request, frozen=True):
+    usage: ClassVar[str] = "own-stats"
+    about: ClassVar[str] = "this worker's part of worker-stats; {totals}"
+    permission: ClassVar[Permission] = Permission.NODE
+    totals: bool = False
+
+
+REMOTE_CONTROL = (Broadcast, CollectReplies, WorkerStats)
+"""Those of a scheduler's clients."""
+WORKER_CONTROL = (StartCommand, AwaitCommand, OwnStats)
+"""Those that a scheduler sends to its workers."""

@@ -1,0 +1,102 @@
+"""Passes remote control on to the workers (`dida.protocols.wire.control`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from twisted.internet.defer import Deferred, DeferredList, fail
+from twisted.python.failure import Failure
+
+from dida import errors
+from dida.errors import DidaError, Unreachable
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.lines import ok
+from dida.protocols.links import ignored
+from dida.protocols.wire.chains import HOP_TIMEOUT
+from dida.protocols.wire.control import AwaitCommand, Broadcast, CollectReplies, OwnStats, StartCommand, WorkerStats
+from dida.protocols.wire.messages import Error, Ok, Reply, Request
+from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.server.workers import Workers
+
+GATHER = 0.02
+"""The seconds for which further replies may join the first one."""
+PAGE_CHARACTERS = 250_000
+"""No further reply is added to a page of that size."""
+STATS_TIMEOUT = 1.0
+
+
+class RemoteControl:
+    """Asks all workers at once, and answers within the request's deadline whatever they do."""
+
+    def __init__(self, workers: Workers, catalog: Catalog, deadlines: Deadlines) -> None:
+        self._workers = workers
+        self._catalog = catalog
+        self._deadlines = deadlines
+
+    async def broadcast(self, request: Broadcast) -> Ok:
+        """Reply, with the reason for each worker that has not confirmed the command."""
+        command = StartCommand(request.id, request.name, request.arguments, self._catalog.current)
+        outcomes = await self._ask_each(request.workers, command, min(HOP_TIMEOUT, request.deadline / 2))
+        return ok(failed={id: _why(each) for id, each in outcomes.items() if not isinstance(each, Ok)})
+
+    async def stats(self, request: WorkerStats) -> Ok:
+        """Leave out the workers that are silent, or of an earlier release."""
+        outcomes = await self._ask_each(list(self._workers.reachable), OwnStats(request.totals), STATS_TIMEOUT)
+        found = {id: dict(each.object) for id, each in outcomes.items() if isinstance(each, Ok)}
+        for id, share in self._catalog.pool_shares(self._workers.reachable).items():
+            if id in found and "processes" in found[id]:  # the workers of one machine share the concurrency
+                found[id]["concurrency"] = share
+        return ok(workers=found)
+
+    def replies(self, request: CollectReplies) -> Deferred[Reply]:
+        """Reply soon after the first worker has. One that is not connected may come back, so it has not failed."""
+        page: Deferred[Reply] = Deferred()
+        replies: dict[str, str] = {}
+        failed: dict[str, str] = {}
+        wait = min(request.wait, request.deadline / 2)
+
+        def finish() -> None:
+            for each in timers:
+                self._deadlines.cancel(each)
+            if not page.called:
+                page.callback(ok(replies=replies, failed=failed))
+
+        def take(reply: Reply, id: str) -> None:
+            if page.called or sum(map(len, replies.values())) >= PAGE_CHARACTERS:
+                return
+            if isinstance(reply, Ok):
+                replies[id] = reply.object["reply"]
+            elif isinstance(reply, Error):
+                failed[id] = _why(reply)
+            if len(replies) + len(failed) == len(request.workers):
+                finish()
+            elif (replies or failed) and len(timers) == 1:
+                timers.append(self._deadlines.add(GATHER, finish))
+
+        timers = [self._deadlines.add(wait + GATHER, finish)]
+        for id in self._workers.there.intersection(request.workers):
+            asked = self._workers[id].link.ask(AwaitCommand(request.command, wait), wait + HOP_TIMEOUT)
+            asked.addCallbacks(take, ignored, callbackArgs=(id,))
+        return page
+
+    async def _ask_each(self, ids: Iterable[str], request: Request, seconds: float) -> dict[str, Reply | Failure]:
+        there = self._workers.there
+        asked: dict[str, Deferred[Any]] = {
+            id: self._workers[id].link.ask(request, seconds)
+            if id in there
+            else fail(Unreachable("it is not connected"))
+            for id in dict.fromkeys(ids)
+        }
+        outcomes: list[tuple[bool, Any]] = await DeferredList(list(asked.values()), consumeErrors=True)
+        return {id: outcome for id, (_, outcome) in zip(asked, outcomes, strict=True)}
+
+
+def _why(outcome: Reply | Failure) -> str:
+    if isinstance(outcome, Failure):
+        if not isinstance(outcome.value, DidaError):
+            outcome.raiseException()
+        return errors.plain(outcome.value)
+    if isinstance(outcome, Error) and outcome.code == errors.UNKNOWN_VERB:
+        return "it is too old for remote commands: upgrade it"
+    return " ".join(outcome.words)

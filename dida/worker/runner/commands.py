@@ -1,0 +1,75 @@
+"""Runs remote commands in the application's main process, in order and beside its other work."""
+
+from __future__ import annotations
+
+from collections import deque
+from threading import Lock, Thread
+
+from dida.protocols.clock import monotonic
+from dida.protocols.wire.control import MAX_JSON
+from dida.worker.runner import messages as m
+from dida.worker.runner.code.lifecycle import Lifecycle
+
+MAX_WAITING = 100
+TOO_MANY = f"was not run: {MAX_WAITING} commands are waiting behind a slow one"
+
+
+class CommandThread:
+    """Has a thread only while there are commands, because a parent process must otherwise be safe to fork.
+
+    Its methods are for the thread that reads the worker's messages.
+    """
+
+    def __init__(self, channel: m.Channel, lifecycle: Lifecycle) -> None:
+        self._channel = channel
+        self._lifecycle = lifecycle
+        self._lock = Lock()
+        self._waiting: deque[m.Command] = deque()
+        self._thread: Thread | None = None
+        self._is_working = False
+        self._began = 0.0
+
+    def submit(self, command: m.Command) -> None:
+        """Run a command after the earlier ones. It is answered by `Answered` or `Refused`."""
+        with self._lock:
+            if len(self._waiting) >= MAX_WAITING:
+                self._channel.send(m.Refused(command.id, TOO_MANY))
+                return
+            if not self._is_working:
+                thread = Thread(target=self._work, name="commands", daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:
+                    self._channel.send(m.Refused(command.id, "was not run: there are no more threads (ulimit -u)"))
+                    return
+                self._thread = thread
+                self._is_working = True
+                self._began = monotonic()
+            self._waiting.append(command)
+
+    def has_ended(self, patience: float) -> bool:
+        """Return True if no command is running. Wait for that until the thread is `patience` seconds old."""
+        if self._thread is None:
+            return True
+        self._thread.join(max(0.0, self._began + patience - monotonic()))
+        return not self._thread.is_alive()
+
+    def _work(self) -> None:
+        while (command := self._next()) is not None:
+            self._channel.send(self._answer(command))
+
+    def _next(self) -> m.Command | None:
+        with self._lock:
+            self._is_working = bool(self._waiting)
+            return self._waiting.popleft() if self._waiting else None
+
+    def _answer(self, command: m.Command) -> m.Message:
+        try:
+            reply = self._lifecycle.on_command(command.name, command.arguments)
+        except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
+            return m.Refused(command.id, f"raised {type(problem).__name__}")
+        if reply is None:
+            return m.Refused(command.id, "was not run: the application takes no commands")
+        if len(reply) > MAX_JSON:
+            return m.Refused(command.id, f"has run, but its reply exceeds {MAX_JSON:,} characters: return less")
+        return m.Answered(command.id, {"reply": reply})

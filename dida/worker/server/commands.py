@@ -1,0 +1,97 @@
+"""The remote commands on one worker. Each goes to the application's main process once, and its reply is kept here."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from attrs import Factory, define
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+
+from dida.errors import BadRequest, DidaError, Unavailable, plain
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.lines import ok
+from dida.protocols.wire.control import AwaitCommand, StartCommand
+from dida.protocols.wire.messages import No, Ok, Reply
+from dida.worker.core.effects import StepFailed
+from dida.worker.runner.commands import MAX_WAITING, TOO_MANY
+from dida.worker.runner.threads import within
+
+MAX_KEPT = 256
+"""The most commands that are remembered. The oldest finished one makes room."""
+MAX_WATCHERS = 100
+"""The most requests that wait for one command."""
+
+_log = Logger()
+
+
+@define
+class _Command:
+    work: Deferred[None] | None = None
+    reply: str = ""
+    problem: str = ""
+    """Why it will have no reply."""
+    watchers: list[Deferred[None]] = Factory(list)
+
+    @property
+    def has_ended(self) -> bool:
+        return bool(self.reply or self.problem)
+
+
+class Commands:
+    """`run` returns a command's reply within a deadline, or raises StepFailed or DidaError."""
+
+    def __init__(self, reactor: Any, run: Callable[[StartCommand], Awaitable[str]]) -> None:
+        self._deadlines = Deadlines(reactor)
+        self._run = run
+        self._known: dict[str, _Command] = {}
+
+    def start(self, request: StartCommand) -> Ok:
+        """Accept a command, unless it has come before. Raises Unavailable."""
+        if request.id in self._known:
+            return Ok()
+        ended = [id for id, each in self._known.items() if each.has_ended]
+        if len(self._known) - len(ended) >= MAX_WAITING:
+            raise Unavailable(TOO_MANY)
+        if len(self._known) >= MAX_KEPT:
+            del self._known[ended[0]]
+        command = self._known[request.id] = _Command()
+        command.work = Deferred.fromCoroutine(self._carry_out(request, command))
+        return Ok()
+
+    async def _carry_out(self, request: StartCommand, command: _Command) -> None:
+        try:
+            command.reply = await self._run(request)
+        except CancelledError:
+            command.problem = "the worker has stopped"
+        except (StepFailed, DidaError) as problem:
+            why = plain(problem) if isinstance(problem, DidaError) else str(problem)
+            command.problem = f"the command {request.name} {why}"
+            _log.warn("{problem}", problem=command.problem)
+        finally:
+            if not command.has_ended:
+                command.problem = "a bug at the worker; its log has the details"
+            while command.watchers:
+                command.watchers.pop().callback(None)
+
+    async def reply(self, request: AwaitCommand) -> Reply:
+        """Return a command's reply, or `no` if it takes longer. Raises DidaError if there will be none."""
+        command = self._known.get(request.id)
+        if command is None:
+            raise BadRequest("the worker has restarted, or has forgotten the command")
+        if not command.has_ended and len(command.watchers) < MAX_WATCHERS:
+            ended: Deferred[None] = Deferred()
+            command.watchers.append(ended)
+            await within(self._deadlines, ended, request.wait)
+            if ended in command.watchers:
+                command.watchers.remove(ended)
+        if command.problem:
+            raise Unavailable(command.problem)
+        return ok(reply=command.reply) if command.reply else No()
+
+    def stop(self) -> None:
+        """Stop waiting for the commands."""
+        for command in list(self._known.values()):
+            if command.work is not None and not command.has_ended:
+                command.work.cancel()
