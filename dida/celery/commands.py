@@ -62,7 +62,8 @@ def runs_on_workers(name: str) -> bool:
 
 def replaced_in_vain() -> list[str]:
     """Return the commands that DIDA answers although the application has its own."""
-    return [name for name in ANSWERED if not (_is_built_in(_registry()[name]) or runs_on_workers(name))]
+    own = [name for name, function in _registry().items() if not _is_built_in(function)]
+    return [name for name in own if not runs_on_workers(name)]
 
 
 def refusal(name: str) -> str:
