@@ -157,7 +157,7 @@ def note_remote_control():
         "echo": ask("echo", value=[1, None]),
         "broken": ask("broken"),
         "unknown": ask("unknown"),
-        "active_queues": ask("active_queues"),
+        "active_queues": [queue for queue in ask("active_queues") if queue["name"] != "default"],  # DIDA's own
         "revoked": {"case-revoked", "case-terminate"} <= set(ask("revoked")),
         "stats": [stats["pool"]["max-concurrency"], stats["total"][callback.name], stats["uptime"] >= 0],
     }
