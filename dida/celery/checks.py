@@ -7,8 +7,8 @@ from typing import Any
 
 from celery import Task
 from celery.utils.time import rate
-from kombu import Connection
 from kombu.common import Broadcast
+from kombu.connection import Connection
 
 from dida.celery.bootsteps import name_of, sort_steps
 from dida.celery.client import SCHEME, TRANSPORT, URL_PREFIX
