@@ -45,7 +45,8 @@ class _CopiedStream:
         if message and not _is_handling.get() and _logger.isEnabledFor(self._level):
             token = _is_handling.set(True)
             try:
-                self._handle(_logger.makeRecord(_logger.name, self._level, "", 0, message, (), None))
+                path, line, function, _ = _logger.findCaller()
+                self._handle(_logger.makeRecord(_logger.name, self._level, path, line, message, (), None, function))
             finally:
                 _is_handling.reset(token)
         return count

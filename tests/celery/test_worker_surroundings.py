@@ -2,6 +2,7 @@
 
 import logging
 import sys
+from logging.handlers import BufferingHandler
 
 import pytest
 from celery import bootsteps
@@ -77,6 +78,14 @@ def test_a_handler_gets_printed_text_once_even_if_it_prints(capsys, caplog, monk
         sys.stdout.write("100%\n")
     assert capsys.readouterr() == ("100%\n", "ERROR 100%\n")
     assert not caplog.records
+
+
+def test_a_record_of_printed_text_names_a_function_as_in_celery(monkeypatch):
+    handler = BufferingHandler(10)
+    monkeypatch.setattr(logging.getLogger("celery.redirected"), "handlers", [handler])
+    with copying_output("ERROR"):
+        sys.stdout.write("hello")
+    assert [(each.funcName, each.lineno > 0) for each in handler.buffer] == [("write", True)]
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
