@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import select
 from collections.abc import Callable, Mapping
@@ -190,6 +191,15 @@ class RunnerProcess(ChildProcess):
             elif pipe := self._pipes.get(m.FROM_WORKER):
                 self._reactor.removeWriter(pipe)
                 pipe.connectionLost(Failure(ConnectionError()))  # at once, because the reactor may be stopping
+                self._hold_descriptor(pipe.fd)
+
+    def _hold_descriptor(self, number: int) -> None:
+        """Keep a closed descriptor's number taken until the reactor's next turn.
+
+        The reactor may have fetched an event for it already, and would give that to a new pipe with the same number.
+        """
+        with suppress(OSError):
+            self._reactor.callLater(0, os.close, fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, number))
 
     def _begin_time_to_end(self) -> None:
         if self.steps or self.open_turns or self._stuck or self.manifest is None:
