@@ -1,6 +1,7 @@
 """DIDA in an environment that has pyOpenSSL but not service_identity, as some applications install it."""
 
 import subprocess
+import sys
 
 import pytest
 
@@ -48,6 +49,19 @@ def test_a_system_without_tls_works_and_its_application_has_pyopenssl(run, tmp_p
     finally:
         run(tmp_path, "dida", "down")
     assert not [log for log in (tmp_path / ".dida" / "logs").glob("*.log") if "Traceback" in log.read_text()]
+
+
+def test_a_node_can_load_twisteds_plugins_as_it_must_until_they_are_cached():
+    code = """if True:
+        import sys
+        sys.modules["service_identity"] = None
+        from twisted.scripts import twistd
+        from dida.machine.pcs import launch
+        twistd.run = lambda: __import__("twisted.plugins.twisted_core")
+        launch.main(["dida-worker"])
+    """
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (0, "")
 
 
 def test_every_module_can_be_the_first_that_needs_twisteds_endpoints(run, tmp_path):

@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from urllib.parse import quote
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, node_id
@@ -34,6 +35,7 @@ def main(words: Sequence[str]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     from twisted.scripts.twistd import run
 
+    import_module("dida.protocols.endpoints")  # before twistd loads Twisted's own plugins, which need them
     os.setsid()
     os.dup2(1, 2)
     twistd = ["twistd", "-n", "--pidfile="]
