@@ -8,8 +8,9 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from contextvars import ContextVar
+from threading import Lock
 from typing import Any
 
 from celery.utils.log import mlevel
@@ -25,11 +26,38 @@ def copying_output(level: str | int | None) -> Iterator[None]:
     if not _logger.handlers:
         yield
         return
-    number = mlevel(level or logging.WARNING)
-    stdout: Any = _CopiedStream(sys.stdout, number)
-    stderr: Any = _CopiedStream(sys.stderr, number)
-    with redirect_stdout(stdout), redirect_stderr(stderr):
+    _redirection.begin(mlevel(level or logging.WARNING))
+    try:
         yield
+    finally:
+        _redirection.end()
+
+
+class _Redirection:
+    """Tasks in threads share the streams, so the first task replaces them, and the last one puts them back."""
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._tasks = 0
+        self._undo = ExitStack()
+
+    def begin(self, level: int) -> None:
+        with self._lock:
+            self._tasks += 1
+            if self._tasks == 1:
+                stdout: Any = _CopiedStream(sys.stdout, level)
+                stderr: Any = _CopiedStream(sys.stderr, level)
+                self._undo.enter_context(redirect_stdout(stdout))
+                self._undo.enter_context(redirect_stderr(stderr))
+
+    def end(self) -> None:
+        with self._lock:
+            self._tasks -= 1
+            if not self._tasks:
+                self._undo.close()
+
+
+_redirection = _Redirection()
 
 
 class _CopiedStream:

@@ -98,3 +98,19 @@ def test_a_transport_in_the_url_is_denied_only_if_kombu_refuses_it(app, monkeypa
 def test_a_transport_in_the_url_is_no_part_of_the_address():
     assert destination_of(f"{URL}localhost:2000", None, "broker_url").url == ("localhost:2000",)
     require_local_urls("broker_url", [f"{URL}localhost:2000"], ["localhost:2000"], "")
+
+
+def test_overlapping_tasks_copy_their_text_once_and_leave_the_streams_as_they_were(monkeypatch):
+    handler = BufferingHandler(10)
+    monkeypatch.setattr(logging.getLogger("celery.redirected"), "handlers", [handler])
+    streams = sys.stdout, sys.stderr
+    monkeypatch.setattr(sys, "stdout", sys.stdout)
+    monkeypatch.setattr(sys, "stderr", sys.stderr)
+    first, second = copying_output("ERROR"), copying_output("ERROR")
+    first.__enter__()
+    with second:
+        sys.stdout.write("both\n")
+        first.__exit__(None, None, None)
+        sys.stdout.write("the second\n")
+    assert [each.getMessage() for each in handler.buffer] == ["both", "the second"]
+    assert (sys.stdout, sys.stderr) == streams
