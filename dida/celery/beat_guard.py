@@ -37,9 +37,9 @@ def notice_beat() -> None:
         return
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code is beat.Service.start.__code__:
-            Beat.on_start()
             if _would_send_twice(frame.f_locals["self"].app):
                 raise ImproperlyConfigured(REFUSAL)  # by now, beat takes SystemExit for a normal end
+            Beat.on_start()
             return
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterable
 from datetime import UTC
 from itertools import groupby
 from typing import Any
@@ -40,14 +41,25 @@ def entries_of(app: Any) -> list[Any]:
             raise UserError(f"the entry {key!r} of beat_schedule is invalid: {problem}") from None
     if len(entries) > MAX_ENTRIES:
         raise UserError(f"beat_schedule has more than {MAX_ENTRIES} entries: remove some, {KEEP_BEAT}")
+    _name_unnamed(entries.values())
     return list(entries.values())
+
+
+def _name_unnamed(entries: Iterable[Any]) -> None:
+    """Celery names such an entry after its arguments, which may be secret, or may look different in each process."""
+    seen: Counter[str] = Counter()
+    for entry in entries:
+        if str(entry.name).startswith(f"{entry.task}("):
+            stem = f"{entry.task}(...) {entry.schedule!r}"
+            seen[stem] += 1
+            entry.name = f"{stem} #{seen[stem]}"
 
 
 def schedule_name(application: str, entry: Any) -> str:
     """Return the name of an entry's schedule. If its key cannot be kept as it is, a checksum keeps it distinct."""
     exact = f"{application}:{entry.name}"
-    is_call = str(entry.name).startswith(f"{entry.task}(")  # the key of an unnamed entry shows its arguments
-    name = re.sub(r"[^\w.:-]+", "-", f"{application}:{entry.task}" if is_call else exact)
+    is_unnamed = str(entry.name).startswith(f"{entry.task}(")
+    name = re.sub(r"[^\w.:-]+", "-", f"{application}:{entry.task}" if is_unnamed else exact)
     if name == exact and len(name) <= MAX_NAME:
         return name
     return f"{name[: MAX_NAME - 9].rstrip('-')}-{crc32(exact.encode(errors='replace')):08x}"

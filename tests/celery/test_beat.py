@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from celery.beat import BeatLazyFunc, Service
+from celery.beat import BeatLazyFunc, SchedulingError, Service
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, schedule
 from cronsim import CronSim, CronSimError
@@ -89,6 +89,27 @@ def test_the_schedule_of_an_unnamed_entry_does_not_show_its_arguments():
     assert spec.name.startswith("shop:shop.echo-") and "hunter2" not in repr(spec)
 
 
+def unnamed_entries(*arguments):
+    app = application(result_expires=None)
+    for each in arguments:
+        app.add_periodic_task(60, app.signature("shop.echo", (each,)))
+    return PeriodicSender(app, "shop")
+
+
+def test_every_process_gives_unnamed_entries_the_same_schedules():
+    one, other = (unnamed_entries(BeatLazyFunc(current_time), n).periodic for n in (1, 2))
+    assert one == other and len(one.schedules) == 2
+
+
+def test_a_failure_to_send_an_unnamed_entry_does_not_show_its_arguments(monkeypatch):
+    monkeypatch.setattr("celery.Celery.send_task", lambda *args, **kwargs: 1 // 0)
+    monkeypatch.setattr("celery.Task.apply_async", lambda *args, **kwargs: 1 // 0)
+    sender = unnamed_entries("hunter2")
+    with pytest.raises(SchedulingError) as caught:
+        sender.send(sender.periodic.schedules[0].name, "a", None)
+    assert "hunter2" not in str(caught.value)
+
+
 @pytest.mark.parametrize(
     ("times", "settings", "why"),
     [
@@ -133,5 +154,6 @@ def test_beat_refuses_to_start_even_if_it_imports_the_transport_late(tmp_path, m
     app.add_periodic_task(0.01, app.signature("shop.echo", (1,)))
     monkeypatch.setattr("celery.beat.signals", SimpleNamespace(beat_init=SimpleNamespace(send=lambda sender: None)))
     monkeypatch.setattr("celery.beat.Scheduler.apply_entry", lambda *args, **kwargs: pytest.fail("it has sent a task"))
-    with pytest.raises(ImproperlyConfigured, match="twice"):
-        Service(app, scheduler_cls="celery.beat:Scheduler").start()
+    for _ in range(2):  # another scheduler class may catch the error, and connect again
+        with pytest.raises(ImproperlyConfigured, match="twice"):
+            Service(app, scheduler_cls="celery.beat:Scheduler").start()
