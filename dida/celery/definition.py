@@ -147,7 +147,7 @@ class _TaskSignature:
             message = message_for(self._task, arguments, str(context.uuid()))
         if (step := current_step.get()) is not None:
             current_step.set(TaskStep(step.mark, self._task, context))
-        with handling(self._task, message):
+        with handling(self._task, message, context):
             return Delivery(self._task, message, context).execute()
 
 

@@ -29,7 +29,8 @@ from dida.protocols.wire.runs import SENT_BY
 
 def record_ending(app: Any, message: TaskMessage, context: Context) -> None:
     """Tell Celery about a task whose run has ended without it, so that nobody waits for its result for ever."""
-    with handling(app.tasks.get(message.name), message), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
+    task = app.tasks.get(message.name)
+    with handling(task, message, context), intercepting(None), sent_once(f"{SENT_BY}{context.run}/end"):
         _record(app, message, *link_of_context(context).ending or ("cancelled", ""))
 
 

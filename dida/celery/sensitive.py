@@ -14,6 +14,7 @@ from attrs import evolve
 from dida.base.masking import masked
 from dida.celery.message import TaskMessage, operator_name
 from dida.celery.sending import current_series
+from dida.functions.context import Context, link_of_context
 from dida.protocols.wire.runs import MAX_CARRIED
 from dida.protocols.wire.sensitive import HIDDEN
 
@@ -27,12 +28,13 @@ _SIGNATURE = re.compile(rb'"task": ?"([^"\\]{1,200})", ?"args":')
 
 
 @contextmanager
-def handling(task: Any, message: TaskMessage) -> Iterator[None]:
+def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None]:
     """Say for the length of the block whose message is being handled. `task` is None if it is unknown."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_hide_values)
     definition = getattr(task, "__dida__", None)
-    token = in_sensitive_task.set(bool(message.headers.get(HEADER) or (definition and definition.sensitive)))
+    is_marked = link_of_context(context).is_sensitive or message.headers.get(HEADER)
+    token = in_sensitive_task.set(bool(is_marked or (definition and definition.sensitive)))
     try:
         yield
     finally:

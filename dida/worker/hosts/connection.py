@@ -136,6 +136,7 @@ class Connection:
             abort=self.abort,
             ending=self.budget.ending,
             identity=AttemptId(request.meta.run, request.epoch, request.assignment.attempt) if decides else None,
+            is_sensitive=request.call is not None and request.call.sensitive,
         )
 
     def receive(self, message: m.Message) -> None:

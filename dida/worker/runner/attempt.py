@@ -85,6 +85,7 @@ class Attempt:
         self._link.on_begin = lambda timeout, is_repeatable: channel.send(m.Begun(start.id, timeout, is_repeatable))
         self._link.ending = start.ending
         self._link.identity = start.identity
+        self._link.is_sensitive = start.is_sensitive
         self._storage: StorageCalls | None = None
         self._interruption: m.Interruption | None = None
         self._is_done = False

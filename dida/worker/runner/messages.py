@@ -112,6 +112,7 @@ class Start(Message):
     """See `StepLink.ending`."""
     identity: AttemptId | None = None
     """See `StepLink.identity`."""
+    is_sensitive: bool = False
 
 
 class Result(Message):

@@ -1,0 +1,75 @@
+"""What Celery itself logs, stores and lists of a sensitive run."""
+
+import logging
+
+import pytest
+
+import dida
+from dida.celery.definition import definition_of_task
+from dida.client.lowlevel import ask_leader
+from dida.protocols.wire.durable import ListTasks
+from dida.protocols.wire.results import GetResults
+from dida.protocols.wire.sensitive import HIDDEN
+from tests.celery import test_control
+
+app, d, echo = test_control.app, test_control.d, test_control.echo
+MARKER = "hunter2"
+
+
+@pytest.fixture
+def log_in(app):
+    app.conf.result_backend = "dida://"
+
+    @app.task(name="vault.log_in", shared=False, lazy=False)
+    def log_in(word):
+        return word
+
+    definition_of_task(log_in).sensitive = True
+    return log_in
+
+
+@pytest.fixture
+def logged(caplog):
+    caplog.set_level(logging.INFO, "celery.app.trace")
+    return lambda: str([(each.getMessage(), getattr(each, "data", "")) for each in caplog.records])
+
+
+def test_a_task_that_a_sensitive_flow_calls_logs_no_values(d, echo, logged):
+    @dida.flow
+    async def onboard(flow, word: str) -> str:
+        return await flow.call(echo, word)
+
+    onboard.__dida__.sensitive = True  # as the setting does
+    assert d.submit(onboard, MARKER).value() == MARKER
+    assert "succeeded" in logged() and MARKER not in logged()
+
+
+def test_a_task_that_maps_a_sensitive_one_hides_its_results(d, log_in, logged):
+    log_in.delay("")  # the test client has no list of tasks, and learns of them as they are sent
+    result = log_in.map([MARKER]).delay()
+    assert result.get() == [MARKER]
+    assert "succeeded" in logged() and MARKER not in logged()
+    assert ask_leader(d, GetResults({f"celery-task-meta-{result.id}": 0}))["sensitive"]
+
+
+def test_the_task_that_gets_its_result_is_sensitive_too(d, log_in, echo):
+    assert (log_in.s(MARKER) | echo.s()).delay().get() == MARKER
+    assert [each.input for each in d.runs().runs] == [HIDDEN, HIDDEN]
+
+
+def test_remote_control_lists_it_without_its_arguments(d, app, log_in):
+    later = log_in.apply_async((MARKER,), countdown=60)
+    inspect = app.control.inspect()
+    for listed in (inspect.query_task(later.id), inspect.scheduled(), ask_leader(d, ListTasks("open"))):
+        assert later.id in str(listed) and MARKER not in str(listed)
+
+
+def test_a_retry_later_in_its_chain_logs_no_values(d, app, log_in, logged):
+    @app.task(name="shop.twice", bind=True, shared=False, lazy=False)
+    def twice(self, word):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return word
+
+    assert MARKER in d.options(durable=True).run(MARKER, [log_in, twice]).outcome().output
+    assert "succeeded" in logged() and MARKER not in logged()
