@@ -148,3 +148,8 @@ def test_check_finds_refused_commands_in_the_source(tmp_path, monkeypatch):
     found = list(refused_calls({"store"}))
     assert [each.partition(":")[0] for each in found] == [f"store.views line {line}" for line in (1, 2, 3)]
     assert found[0].endswith("cancel_consumer: use dida queue pause")
+
+
+def test_a_worker_without_the_application_does_not_answer_a_probe(app, monkeypatch):
+    with_nodes(monkeypatch, nodes.Node("w1", HOST, False, (), (), {}))
+    assert app.control.ping([f"celery@{HOST}"]) == []

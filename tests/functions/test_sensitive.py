@@ -3,9 +3,14 @@
 import pytest
 
 import dida
+from dida.base.permissions import Permission
+from dida.client.effects import Ask
 from dida.errors import NoSuchRun, UserError
+from dida.http.sensitive import filtered
+from dida.protocols.gate import Caller
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.live import LEDGER_FORMAT
+from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import CallInfo, Result
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs import archived
@@ -78,3 +83,38 @@ def test_the_status_names_an_older_worker(dida_client):
     assert not machine.election.notes
     machine.runs.catalog.on_list("w1", ["log_in"], sensitive=["log_in"])
     assert "are not hidden by old" in machine.election.notes[0]
+
+
+@pytest.mark.parametrize(("role", "shown"), [(Permission.VIEWER, []), (Permission.RUNNER, ["result"])])
+def test_a_gateway_gives_the_result_only_to_a_runner(role, shown):
+    def route():
+        return (yield Ask(None, Result("r1"), 1.0))
+
+    call = filtered(route(), Caller(frozenset({Permission.VIEWER, role})))
+    next(call)
+    with pytest.raises(StopIteration) as end:
+        call.send(
+            Ok(("done", "my result"), {"sensitive": True, "input": "my word", "steps": [{"output": "my result"}]})
+        )
+    assert [each for each in ("word", "result") if f"my {each}" in repr(end.value.value)] == shown
+
+
+def test_the_run_of_its_hook_is_sensitive_too(dida_client):
+    def report(failure: dida.Failure) -> None: ...
+
+    @dida.operator(sensitive=True, on_failure=report)
+    def refuse(word: str) -> None:
+        raise ValueError
+
+    dida_client.submit(refuse, "hunter2").outcome()
+    assert [each.input for each in dida_client.runs().runs] == ["(hidden)"] * 2
+
+
+def test_the_tree_of_a_flow_hides_the_input_and_the_output_of_its_call(dida_client):
+    @dida.flow
+    async def visit(flow) -> None:
+        await flow.call(log_in, "hunter2")
+
+    run = dida_client.submit(visit)
+    run.value()
+    assert "log_in" in str(run.children()) and "hunter2" not in str(run.children())

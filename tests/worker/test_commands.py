@@ -7,8 +7,9 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
+from dida.base.permissions import Permission
 from dida.errors import BadRequest, Unavailable
-from dida.protocols.wire.control import MAX_JSON, AwaitCommand, StartCommand
+from dida.protocols.wire.control import MAX_JSON, AwaitCommand, Broadcast, CollectReplies, StartCommand
 from dida.protocols.wire.messages import No
 from dida.worker.core.effects import RunnerLost
 from dida.worker.runner import messages as m
@@ -86,3 +87,8 @@ def test_the_thread_keeps_the_order_and_says_when_a_fork_is_safe():
     may_return.set()
     assert thread.has_ended(60)
     assert [type(each) for each in sent] == [m.Refused, m.Refused, m.Answered]
+
+
+def test_a_viewer_can_neither_send_a_command_nor_read_its_reply():
+    assert {Broadcast.permission, CollectReplies.permission} == {Permission.RUNNER}
+    assert {StartCommand.permission, AwaitCommand.permission} == {Permission.NODE}

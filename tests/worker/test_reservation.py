@@ -14,6 +14,7 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import SEMANTICS, Turn
 from dida.protocols.wire.live import SHARING_FORMAT
 from dida.protocols.wire.messages import Error, Ok
+from dida.protocols.wire.periodic import SENDER
 from dida.protocols.wire.runs import CallInfo, ListOperators
 from dida.worker.core.reservation import Reservation
 from dida.worker.server.older_schedulers import RECENTLY, OlderSchedulers
@@ -59,6 +60,11 @@ async def test_a_plain_run_that_is_handed_to_it_goes_elsewhere(stage):
     reserved = stage.start("w2", queues=["checkout"])
     assert isinstance(await stage.outcome(stage.request("Op@w1", "Op@w2")), Ended)
     assert reserved.counts["executed"] == 0
+
+
+def test_it_sends_periodic_tasks(stage):
+    request = stage.request("Op@w2").with_step(operator=f"{SENDER}shop")
+    assert not Reservation(("checkout",)).refusal_of_step(request)
 
 
 def test_it_takes_no_turn_of_another_queue(stage):
