@@ -16,7 +16,6 @@ from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.records import versions_after
-from dida.protocols.wire.sensitive import as_sensitive
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import (
     Ask,
@@ -108,8 +107,7 @@ class Attempts:
             yield from self._pause(failed)
             again = replace(self.request, meta=replace(self.request.meta, versions=versions))
             if failed.continuation:
-                mark = as_sensitive(None) if again.call is not None and again.call.sensitive else None
-                again = replace(again, input=failed.continuation.input, call=mark)
+                again = replace(again, input=failed.continuation.input, call=None)
             self.request = again.with_step(attempt=again.assignment.attempt + 1)
             if failed.unsure:
                 self.request = self._worker.anew(self.request)
