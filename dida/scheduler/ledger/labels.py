@@ -179,7 +179,7 @@ class LabelledSteps:
         label = catalog.label_of(operator)
         if on:
             label = " ".join(dict.fromkeys(f"{label} {on}".split()))
-        is_pooled, rate = catalog.is_pooled(operator), self.rate_of(job)
+        is_pooled, rate = catalog.is_pooled(operator), self.rate_of(job) if known.has_rates else None
         if is_pooled or (label and users_labels(label)):
             return Need(label, is_pooled, rate=rate)
         return None if rate is None else Need("", False, rate=rate)  # its queue's slots limit the threads that it takes

@@ -67,6 +67,7 @@ class Backlog:
         self._threads = 0
         """Of the workers that serve this queue."""
         self._moves_left = 0
+        self._line_of_next: Need | None = None
         self._cancelled = 0
         """An upper limit for the entries whose runs are no longer queued."""
         self._tickets = count(1)
@@ -185,7 +186,10 @@ class Backlog:
 
     def own_rates(self, job: Job) -> list[Rate]:
         """Return the rates of a run's key and of its current operator."""
-        return [each for each in (self._key_rates.rate_of(job), self._labels.rate_of(job)) if each is not None]
+        rates = [rate] if (rate := self._labels.rate_of(job)) else []
+        if self.settings.per_key_rate and (rate := self._key_rates.rate_of(job)):
+            rates.append(rate)
+        return rates
 
     def rates(self, job: Job) -> list[Rate]:
         """Return all rates that each attempt of a run counts against."""
@@ -279,7 +283,7 @@ class Backlog:
             elif (blocker := self._blocker(job)) is not None:
                 heappush(self._blocked.setdefault(blocker, []), self._pop(line))
                 self._pass_keys_on(job)
-            elif self._key_rates.is_used_up(job, now):
+            elif self.settings.per_key_rate and self._key_rates.is_used_up(job, now):
                 self._hold_keys(job)
                 self._key_rates.hold_back(self._pop(line))
             elif need := self._labels.lacking(job):
@@ -288,13 +292,14 @@ class Backlog:
                     self._push(self._pop(line), need)
                 self._open.pop(need, None)
             else:
+                self._line_of_next = line
                 return job
             self._moves_left -= 1
         return None
 
     def start(self, now: float) -> None:
         """Give a slot to the run that `next_to_start` has just returned."""
-        _, _, _, job = self._pop(self._first_line())
+        _, _, _, job = self._pop(self._line_of_next)
         del self.queued[job]
         if self._turns is not None:
             self._turns.remove(job, has_started=True)

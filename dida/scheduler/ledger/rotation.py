@@ -27,24 +27,33 @@ class Rotation:
 
         `room` is the threads of all workers.
         """
-        waiting: list[tuple[tuple[bool, int, int], Backlog, Job]] = []
-
-        def line_up(backlog: Backlog, job: Job | None) -> None:
-            if job is not None:
-                heappush(waiting, (self._place(backlog, job), backlog, job))
-
+        ready = []
         for backlog in backlogs:
             backlog.wake(room, now)
-            line_up(backlog, backlog.next_to_start(room, now))
-        is_contested = len(waiting) > 1
+            if job := backlog.next_to_start(room, now):
+                ready.append((backlog, job))
+        if len(ready) > 1:
+            yield from self._take_in_turns(ready, room, now)
+        elif ready:
+            backlog, job = ready[0]
+            while job:
+                self._start(backlog, job, now)
+                yield job
+                job = backlog.next_to_start(room, now)
+
+    def _take_in_turns(self, ready: Iterable[tuple[Backlog, Job]], room: int, now: float) -> Iterator[Job]:
+        waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
         while waiting:
             _, backlog, job = heappop(waiting)
-            # Another queue may have taken the last place since this one lined up.
-            if not is_contested or backlog.next_to_start(room, now) is job:
-                backlog.last_turn[self._labels.need_of(job)] = next(self._turns)
-                backlog.start(now)
+            if backlog.next_to_start(room, now) is job:  # another queue may have taken the last place meanwhile
+                self._start(backlog, job, now)
                 yield job
-            line_up(backlog, backlog.next_to_start(room, now))
+            if following := backlog.next_to_start(room, now):
+                heappush(waiting, (self._place(backlog, following), backlog, following))
+
+    def _start(self, backlog: Backlog, job: Job, now: float) -> None:
+        backlog.last_turn[self._labels.need_of(job)] = next(self._turns)
+        backlog.start(now)
 
     def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Runs that need no special place go first, since they may stand before one whose turn has come."""

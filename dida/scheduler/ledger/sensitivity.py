@@ -24,8 +24,7 @@ class Sensitivity:
         """Return True if a run is sensitive, whether or not it has the mark yet."""
         if self._catalog.is_sensitive(job.operators, job.call):
             return True
-        parent = self._jobs.get(job.parent)
-        return parent is not None and self.covers(parent)
+        return job.parent in self._jobs and self.covers(self._jobs[job.parent])
 
     def covers_call(self, flow: Job, name: str, run: str) -> bool:
         """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""

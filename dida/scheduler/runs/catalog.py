@@ -239,7 +239,7 @@ class Catalog:
         """Return True if the arguments and results of a run must not be shown."""
         if call is not None and call.sensitive:
             return True
-        if not self.sensitive:
+        if not self.sensitive.all:
             return False
         others = (call.full_name, *call.carries) if call is not None else ()
         return any(self.sensitive.match(name) for name in (*operators, *others) if name)
