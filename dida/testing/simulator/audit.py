@@ -232,6 +232,8 @@ class Audit:
                 continue  # it arrived in the same batch, but after that start
             if other.id in self.waits and other.id in before and before[other.id].phase == RUNNING:
                 continue  # it was postponed in the same batch, perhaps after that start
+            if other.id in self.waits and self.waits[other.id].until > job.began:
+                continue  # its retry was due by the clock of the last leader, but is not by this one's
             if place_for(other.operator, other.queue) not in (ANY_THREAD, place_for(job.operators[0], job.queue)):
                 continue  # a run that waits for a process or a label holds up only those with the same need
             if job.queue == NARROW.name and job.operators[0] in POOLED and other.number > job.number:
