@@ -31,7 +31,7 @@ class Urgency:
             return bool(job.parent or job.flow) or (effect.phase in ENDED and self.has_waiter(job.id))
         if isinstance(effect, Launch):
             backlog = ledger.jobs.backlogs.get(effect.job.queue)
-            is_timed = backlog is not None and bool(backlog.rates(effect.job))
+            is_timed = backlog is not None and bool(backlog.settings.rate or backlog.own_rates(effect.job))
             return is_timed or not self._would_wait_for_process(effect.job)
         if isinstance(effect, ResultStored):
             return self._has_reader(effect.key)

@@ -91,7 +91,7 @@ class Jobs:
         """Jobs whose end is not committed yet."""
         operator_starts = Starts(environment.now() if self.all else -NEVER)  # an empty ledger has started nothing
         self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
-        self._rotation = Rotation(self.labels)
+        self._rotation = Rotation()
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
         self.retention = Retention(table, environment.keep)

@@ -218,9 +218,13 @@ class LabelledSteps:
         is_due = self._environment.now() >= self._last_stranded.get(queue.id, -inf) + 1 / queue.rate
         return min(free, int(is_due))
 
+    def first_need(self, job: Job) -> Need | None:
+        """Return what a run's current step needs first: its operator if the workers lack that, and else its place."""
+        return self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
+
     def lacking(self, job: Job) -> Need | None:
-        """Return what a run's current step needs, if there is no room for it."""
-        need = self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
+        """Return the same, but only if there is no room for it."""
+        need = self.first_need(job)
         return need if need and self.free(need) <= 0 else None
 
     def missing_worker(self, job: Job) -> str:
@@ -233,8 +237,10 @@ class LabelledSteps:
 
     def on_launch(self, job: Job) -> None:
         """Count a run's current step."""
-        was_stranded = self.was_stranded(job)
-        self.on_end(job)
+        was_stranded = False
+        if job in self._running:
+            was_stranded = self.was_stranded(job)
+            self.on_end(job)
         need = self.stranded(job) or self.need_of(job)
         if need is None:
             return

@@ -54,6 +54,8 @@ class Backlog:
         """Running ones that gave up their slot while no worker had their label, and need it back."""
         self.last_turn: dict[Need | None, int] = {}
         """When it last got each kind of place (`dida.scheduler.ledger.rotation`)."""
+        self.next_place: Need | None = None
+        """The kind of place that the run needs which `next_to_start` has last returned."""
         self._labels = labels
         self._lines: dict[Need | None, Line] = {}
         """The entries that are set aside for each need, and under None those that nothing is known to hold up."""
@@ -286,13 +288,14 @@ class Backlog:
             elif self.settings.per_key_rate and self._key_rates.is_used_up(job, now):
                 self._hold_keys(job)
                 self._key_rates.hold_back(self._pop(line))
-            elif need := self._labels.lacking(job):
+            elif (need := self._labels.first_need(job)) and self._labels.free(need) <= 0:
                 self._hold_keys(job)
                 if need != line:
                     self._push(self._pop(line), need)
                 self._open.pop(need, None)
             else:
                 self._line_of_next = line
+                self.next_place = None if need is None or need.operator else need
                 return job
             self._moves_left -= 1
         return None
@@ -304,9 +307,9 @@ class Backlog:
         if self._turns is not None:
             self._turns.remove(job, has_started=True)
         self.hold(job)
-        rates = self.rates(job)
-        if rates and not self._labels.stranded(job):
-            for rate in rates:
+        has_rate = self.settings.rate or self.settings.per_key_rate or (self.next_place and self.next_place.rate)
+        if has_rate and not self._labels.stranded(job):
+            for rate in self.rates(job):
                 rate.use(now)
         if self.settings.per_key_rate:
             self._key_rates.watch(job.queue_key)

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
-from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import Job
 
@@ -18,8 +17,7 @@ from dida.scheduler.ledger.rows import Job
 class Rotation:
     """Decides which queue starts a run next."""
 
-    def __init__(self, labels: LabelledSteps) -> None:
-        self._labels = labels
+    def __init__(self) -> None:
         self._turns = count(1)
 
     def take(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
@@ -37,7 +35,7 @@ class Rotation:
         elif ready:
             backlog, job = ready[0]
             while job:
-                self._start(backlog, job, now)
+                self._start(backlog, now)
                 yield job
                 job = backlog.next_to_start(room, now)
 
@@ -46,16 +44,16 @@ class Rotation:
         while waiting:
             _, backlog, job = heappop(waiting)
             if backlog.next_to_start(room, now) is job:  # another queue may have taken the last place meanwhile
-                self._start(backlog, job, now)
+                self._start(backlog, now)
                 yield job
             if following := backlog.next_to_start(room, now):
                 heappush(waiting, (self._place(backlog, following), backlog, following))
 
-    def _start(self, backlog: Backlog, job: Job, now: float) -> None:
-        backlog.last_turn[self._labels.need_of(job)] = next(self._turns)
+    def _start(self, backlog: Backlog, now: float) -> None:
+        backlog.last_turn[backlog.next_place] = next(self._turns)
         backlog.start(now)
 
     def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
         """Runs that need no special place go first, since they may stand before one whose turn has come."""
-        need = self._labels.need_of(job)
+        need = backlog.next_place
         return need is not None, backlog.last_turn.get(need, 0), job.number
