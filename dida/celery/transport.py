@@ -214,7 +214,8 @@ def _offer_to_test(task: TaskMessage) -> None:
     if client is not None:
         from dida.celery.definition import offer_to_test  # other senders do not need the runner
 
-        offer_to_test(client, _applications(), task.name)
+        current = _state.get_current_app()  # if several applications have a task of that name, the last one counts
+        offer_to_test(client, sorted(_applications(), key=lambda app: app is current), task.name)
 
 
 class Transport(virtual.Transport):

@@ -3,7 +3,7 @@
 import socket
 
 import pytest
-from celery import Celery
+from celery import Celery, _state
 from kombu.exceptions import OperationalError
 
 from dida.protocols.wire.durable import Revoke
@@ -139,3 +139,20 @@ def test_only_the_plain_verb_revokes_a_native_run_with_the_same_tag(by_celery, d
         d.system.durable.ledger.answer(Revoke(("7",)))
     phases = {d.system.durable.ledger.job(id).phase for id in (earlier, submit())}
     assert phases == {"queued" if by_celery else "cancelled"}
+
+
+@pytest.mark.parametrize("current", [0, 1])
+def test_a_test_runs_the_task_of_the_current_application_if_two_have_its_name(d, current, monkeypatch):
+    def task_of(app, number):
+        app.conf.result_backend = "dida://"
+
+        @app.task(name="shop.which", shared=False, lazy=False)
+        def which():
+            return number
+
+        return which
+
+    with application() as first, application() as second:
+        tasks = [task_of(first, 0), task_of(second, 1)]
+        monkeypatch.setattr(_state._tls, "current_app", tasks[current].app)
+        assert tasks[current].delay().get() == current

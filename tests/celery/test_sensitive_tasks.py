@@ -3,6 +3,7 @@
 import logging
 
 import pytest
+from celery import _state
 
 import dida
 from dida.celery.definition import definition_of_task
@@ -44,7 +45,8 @@ def test_a_task_that_a_sensitive_flow_calls_logs_no_values(d, echo, logged):
     assert "succeeded" in logged() and MARKER not in logged()
 
 
-def test_a_task_that_maps_a_sensitive_one_hides_its_results(d, log_in, logged):
+def test_a_task_that_maps_a_sensitive_one_hides_its_results(d, app, log_in, logged, monkeypatch):
+    monkeypatch.setattr(_state._tls, "current_app", app)  # every application has a `celery.map`
     log_in.delay("")  # the test client has no list of tasks, and learns of them as they are sent
     result = log_in.map([MARKER]).delay()
     assert result.get() == [MARKER]
