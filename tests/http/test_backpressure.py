@@ -14,10 +14,11 @@ from tests.http.test_server import _Transport
 def test_nothing_is_fetched_for_a_client_without_room_and_then_it_is_disconnected():
     clock, pages, transport = Clock(), [], _Transport()
     talk = Conversation(["localhost:1"], "test", clock.seconds)
+    responses = [Response(200, events=StreamEvents(talk, "r", 0))]
 
     def drive(call):
-        if call.__name__ != "next":
-            return succeed(Response(200, events=StreamEvents(talk, "r", 0)))
+        if responses:
+            return succeed(responses.pop())
         pages.append(Deferred())
         return pages[-1]
 

@@ -37,8 +37,8 @@ def test_a_write_that_is_lost_with_both_holders_and_made_again_counts_once():
     runs, take = simulation.runs, simulation.runs.take
     lost = []
 
-    def crash_the_holders(run, log):
-        take(run, log)
+    def crash_the_holders(scheduler, run, log):
+        take(scheduler, run, log)
         if lost:
             return
         write = log[-1]
