@@ -47,6 +47,9 @@ ADAPTERS = (
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
 
+PERIODIC_SENDER = "dida.celery.beat."
+"""How the name of an operator begins that sends periodic tasks. Even a reserved worker runs it."""
+
 RELAY_MODULE = "dida.sql.relay_process"
 """The main module of the process that relays an application's SQL outboxes."""
 

@@ -15,11 +15,12 @@ from celery import signals
 from celery.beat import Scheduler
 from celery.schedules import crontab
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.celery.sending import sent_once
 from dida.celery.timetable import entries_of, schedule_for, schedule_name
 from dida.functions.context import Context
 from dida.functions.definition import Definition
-from dida.protocols.wire.periodic import SENDER, Periodic
+from dida.protocols.wire.periodic import Periodic
 
 
 def application_name(setting: str) -> str:
@@ -39,7 +40,7 @@ class PeriodicSender:
             return self.send(schedule, str(ctx.uuid()), ctx.scheduled_at)
 
         self.operator = Definition(send_periodic_task, {"retries": 10, "timeout": 600})
-        self.operator.name = SENDER + re.sub(r"\W", "_", application)
+        self.operator.name = PERIODIC_SENDER + re.sub(r"\W", "_", application)
         vars(send_periodic_task)["__dida__"] = self.operator
         schedules = (schedule_for(entry, name, self.operator.name) for name, entry in sorted(self._entries.items()))
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)

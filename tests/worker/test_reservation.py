@@ -6,6 +6,7 @@ from msgspec.structs import fields, replace
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.chains import Ended, Parent
 from dida.protocols.wire.declarations import Declaration
@@ -14,7 +15,6 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import SEMANTICS, Turn
 from dida.protocols.wire.live import SHARING_FORMAT
 from dida.protocols.wire.messages import Error, Ok
-from dida.protocols.wire.periodic import SENDER
 from dida.protocols.wire.runs import CallInfo, ListOperators
 from dida.worker.core.reservation import Reservation
 from dida.worker.server.older_schedulers import RECENTLY, OlderSchedulers
@@ -63,7 +63,7 @@ async def test_a_plain_run_that_is_handed_to_it_goes_elsewhere(stage):
 
 
 def test_it_sends_periodic_tasks(stage):
-    request = stage.request("Op@w2").with_step(operator=f"{SENDER}shop")
+    request = stage.request("Op@w2").with_step(operator=f"{PERIODIC_SENDER}shop")
     assert not Reservation(("checkout",)).refusal_of_step(request)
 
 

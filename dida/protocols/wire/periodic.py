@@ -8,8 +8,6 @@ from dida.protocols.wire.durable import ChangeSchedule
 
 PERIODIC_FORMAT = 6
 """The format that every scheduler needs, both for these schedules and for Celery's kind of crontab."""
-SENDER = "dida.celery.beat."
-"""How the name of an operator begins that sends periodic tasks. Even a reserved worker runs it."""
 _DECLARER = "beat_schedule of "
 _IN_IMAGE = " (dida worker)"
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.blobs.references import size_on_line, value_reference
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
-from dida.protocols.wire.periodic import SENDER
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.rows import CANCELLED, FAILED, Job, Postponed
@@ -75,7 +75,7 @@ def records_ending(job: Job) -> bool:
 
 def is_for_any_worker(job: Job) -> bool:
     """Return True for a run that even a reserved worker takes: an ending, or the sending of a periodic task."""
-    return records_ending(job) or (bool(job.schedule) and job.operators[0].startswith(SENDER))
+    return records_ending(job) or (bool(job.schedule) and job.operators[0].startswith(PERIODIC_SENDER))
 
 
 def is_epilogue(job: Job) -> bool:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from attrs import frozen
 from msgspec.structs import replace
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.protocols.wire.chains import Execute
-from dida.protocols.wire.periodic import SENDER
 
 
 @frozen
@@ -29,7 +29,7 @@ class Reservation:
         """Return the same for a step. Any worker may record how a run has ended, and send a periodic task."""
         if request.call is not None and request.call.ending:
             return ""
-        if request.assignment.operator.startswith(SENDER):
+        if request.assignment.operator.startswith(PERIODIC_SENDER):
             return ""
         return self.refusal(request.parent.queue if request.parent else "")
 

@@ -2,18 +2,21 @@
 
 import pytest
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.errors import BadRequest
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeSchedule
-from dida.protocols.wire.periodic import SENDER, Periodic
+from dida.protocols.wire.periodic import Periodic
 from dida.scheduler.ledger.epilogues import is_for_any_worker
 from dida.scheduler.ledger.rows import Schedule
 from tests.support.ledgers import StoredLedger
 
 
 def code(application="shop", **hours):
-    specs = (ChangeSchedule("set", name, operators=(SENDER + "x",), every=3600.0 * n) for name, n in hours.items())
+    specs = (
+        ChangeSchedule("set", name, operators=(PERIODIC_SENDER + "x",), every=3600.0 * n) for name, n in hours.items()
+    )
     return Periodic(application, tuple(specs), is_enabled=bool(hours))
 
 
