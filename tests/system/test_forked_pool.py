@@ -68,21 +68,6 @@ def test_replacements_take_over_an_index_and_import_nothing(site):
     assert not {"import", "worker_init", "atexit"} & set(site.events()[before:])
 
 
-def test_a_slow_command_runs_in_the_parent_and_holds_up_no_task(site):
-    assert site.app.control.broadcast("hold_lock", {"until": "released"}, reply=True, timeout=0.1) == []
-    until("it has begun", lambda: "command" in site.events())
-    results = [site.send("take_lock") for _ in range(3)]  # the third needs a new process
-    assert [each.get(60) for each in results] == [True] * 3
-    (site.folder / "released").touch()
-    (reply,) = site.app.control.broadcast("hold_lock", {"until": "released"}, reply=True, timeout=60)
-    assert list(reply.values()) == [{"ok": site.parent()}]
-    assert site.events().count("command") == 2
-    (stats,) = site.app.control.inspect().stats().values()
-    assert (stats["pid"], stats["total"]["take_lock"], stats["pool"]["max-concurrency"]) == (site.worker.pid, 3, 2)
-    for _ in range(4):  # this uses up the processes that were not forked
-        site.send("index").get(60)
-
-
 def test_children_do_not_share_the_connections_of_the_parent(site):
     results = [site.send("use_connections") for _ in range(4)]
     tables, counts = zip(*(each.get(20) for each in results), strict=True)
@@ -111,6 +96,22 @@ def test_a_revocation_leaves_no_runner_with_threads(site):
         result.get(20)
     until("only the parent and the pool are left", lambda: len(runners(site.worker)) == 3)
     assert site.events().count("import") == imports
+
+
+def test_a_slow_command_runs_in_the_parent_and_holds_up_no_task(site):
+    """Its fresh interpreters import the application, perhaps late. The next test ends them before imports count."""
+    assert site.app.control.broadcast("hold_lock", {"until": "released"}, reply=True, timeout=0.1) == []
+    until("it has begun", lambda: "command" in site.events())
+    results = [site.send("take_lock") for _ in range(3)]  # the third needs a new process
+    assert [each.get(60) for each in results] == [True] * 3
+    (site.folder / "released").touch()
+    (reply,) = site.app.control.broadcast("hold_lock", {"until": "released"}, reply=True, timeout=60)
+    assert list(reply.values()) == [{"ok": site.parent()}]
+    assert site.events().count("command") == 2
+    (stats,) = site.app.control.inspect().stats().values()
+    assert (stats["pid"], stats["total"]["take_lock"], stats["pool"]["max-concurrency"]) == (site.worker.pid, 3, 2)
+    for _ in range(4):  # this uses up the processes that were not forked
+        site.send("index").get(60)
 
 
 def test_a_killed_parent_counts_as_a_lost_worker(site):
