@@ -1,7 +1,7 @@
-"""No application outlives its test. The test client knows tasks by name, and could run those of one that is left."""
+"""The test client knows tasks by name, so it must not take them from the application of another test."""
 
 import pytest
-from celery import _state
+from celery import Celery, _state
 
 
 @pytest.fixture(autouse=True)
@@ -10,3 +10,10 @@ def _applications_are_closed():
     yield
     for app in set(_state._get_active_apps()) - before:
         app.close()
+
+
+@pytest.fixture(autouse=True)
+def _own_application_is_current(request, monkeypatch):
+    """Every application has Celery's built-in tasks, including those that system tests leave behind."""
+    if "app" in request.fixturenames and isinstance(app := request.getfixturevalue("app"), Celery):
+        monkeypatch.setattr(_state._tls, "current_app", app)

@@ -212,9 +212,9 @@ def test_a_result_backend_on_another_machine_is_refused(monkeypatch, backend, is
     celery = pytest.importorskip("celery", reason="make lowest has no Celery")
     from dida.celery.project import Project
 
-    app = celery.Celery(broker="dida://", backend=backend, set_as_current=False)
-    monkeypatch.setattr("dida.celery.project._find_application", lambda name: app)
-    monkeypatch.setenv(LOCAL_NODES, NODES[0])
-    problem = Project("shop:app", ("", ""), testing=True).local_problem()
+    with celery.Celery(broker="dida://", backend=backend, set_as_current=False) as app:
+        monkeypatch.setattr("dida.celery.project._find_application", lambda name: app)
+        monkeypatch.setenv(LOCAL_NODES, NODES[0])
+        problem = Project("shop:app", ("", ""), testing=True).local_problem()
     assert ("result_backend points to" in problem) == is_refused
     assert "s3cret" not in problem
