@@ -54,8 +54,8 @@ class LedgerRequests:
             self._election.check_upgraded("tags")
         if isinstance(request, ChangeQueue) and request.on:
             self._election.check_format("a queue's label", on_workers=False)
-        if isinstance(request, ChangeQueue) and (request.fair or request.per_key_rate):
-            self._election.check_limit("fair" if request.fair else "per-key-rate")
+        if isinstance(request, ChangeQueue) and request.sharing_limit:
+            self._election.check_limit(request.sharing_limit)
         if isinstance(request, Run) and request.call and request.call.epilogue:
             self._election.check_format(f"the task {request.operator[0]}", on_workers=True)
         is_unsure = not ledger.environment.scheduler_format

@@ -148,10 +148,10 @@ class Declarations:
             self._apply_queue(name, limits)
 
     def _apply_queue(self, name: str, limits: QueueLimits) -> None:
-        fair, per_key_rate = limits[4:]
-        if (fair or per_key_rate) and self._environment.scheduler_format < SHARING_FORMAT:
-            raise BadRequest(NEEDS_UPGRADE.format("fair" if fair else "per-key-rate"))
-        self._change_queue(ChangeQueue("set", name, *limits[:4], fair=fair, per_key_rate=per_key_rate))
+        request = ChangeQueue("set", name, *limits[:4], fair=limits[4], per_key_rate=limits[5])
+        if request.sharing_limit and self._environment.scheduler_format < SHARING_FORMAT:
+            raise BadRequest(NEEDS_UPGRADE.format(request.sharing_limit))
+        self._change_queue(request)
         queue = self._table[Queue][name]
         queue.declared_limits, queue.declared_key_limits = limits[:4], limits[4:]
 
