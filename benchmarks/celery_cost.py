@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,10 @@ ROWS = (
     ("idle", "idle CPU", "ms/s", at_most(4)),
     ("wakeups", "idle wake-ups", "/s", Target(60, least=False, ratio=False, unit="/s")),
 )
+OUTBOX_ROWS = (("memory", "memory (PSS) with Django and the outbox", "MiB", at_most(1.1)),)
+
+RowSpec = tuple[str, str, str, Target | None]
+"""The key of a measurement, and its row's title, unit and target."""
 
 
 def _proc_files(pids: Iterable[int], pattern: str) -> Iterator[tuple[Path, str]]:
@@ -64,6 +68,12 @@ def _settled_cpu(system: System) -> float:
     return _cpu(system)
 
 
+def _footprint(system: System) -> dict[str, float]:
+    _settled_cpu(system)
+    memory = _counters(system, "smaps_rollup", "Pss")
+    return {"processes": len(memory), "memory": sum(memory.values()) / 1024}
+
+
 def _at_rest(bench: Bench, system: System) -> dict[str, float]:
     """Measure a system that has just started. A wake-up is a voluntary context switch of any thread."""
     start = _settled_cpu(system)
@@ -74,14 +84,7 @@ def _at_rest(bench: Bench, system: System) -> dict[str, float]:
     time.sleep(seconds)
     idle = _cpu(system) - cpu_before
     wakeups = sum(count - switches_before.get(thread, 0) for thread, count in switches().items())
-    memory = _counters(system, "smaps_rollup", "Pss")
-    return {
-        "processes": len(memory),
-        "memory": sum(memory.values()) / 1024,
-        "start": start,
-        "idle": 1000 * idle / seconds,
-        "wakeups": wakeups / seconds,
-    }
+    return {**_footprint(system), "start": start, "idle": 1000 * idle / seconds, "wakeups": wakeups / seconds}
 
 
 def _cpu_per_task(bench: Bench, system: System) -> float:
@@ -90,20 +93,28 @@ def _cpu_per_task(bench: Bench, system: System) -> float:
     return 1000 * (_settled_cpu(system) - before) / count
 
 
-def cost(bench: Bench) -> Iterator[Row]:
+def _one_at_a_time(
+    bench: Bench, setup: Setup, measure: Callable[[System], dict[str, float]], rows: Iterable[RowSpec]
+) -> Iterator[Row]:
     """Memory is measured with one side running at a time, so that the two share no pages."""
     ours, theirs = [], []
     for _ in range(bench.turns):
-        with on_dida(LARGE) as system:
-            ours.append(_at_rest(bench, system))
+        with on_dida(setup) as system:
+            ours.append(measure(system))
         with ExitStack() as stack:
-            if peer := bench.peer(stack, "Celery", on_redis(LARGE)):
-                theirs.append(_at_rest(bench, peer))
-    for key, what, unit, target in ROWS:
+            if peer := bench.peer(stack, "Celery", on_redis(setup)):
+                theirs.append(measure(peer))
+    for key, what, unit, target in rows:
         figure, *others = (Figure.median([turn[key] for turn in side], unit) for side in (ours, theirs) if side)
         beside = tuple(Beside(BASELINE, other) for other in others)
         applies = target is not None and (bool(beside) or not target.ratio)
         yield Row(group="cost", what=what, dida=figure, beside=beside, target=target if applies else None)
+
+
+def cost(bench: Bench) -> Iterator[Row]:
+    """Measure the application at rest, with the outbox, and with a new process for each task."""
+    yield from _one_at_a_time(bench, LARGE, partial(_at_rest, bench), ROWS)
+    yield from _one_at_a_time(bench, evolve(LARGE, outbox=True), _footprint, OUTBOX_ROWS)
 
     setup = evolve(LARGE, tasks_per_child=1)
     with on_dida(setup) as system, ExitStack() as stack:

@@ -31,15 +31,21 @@ class Setup:
     modules: int = 0
     tasks_per_child: int | None = None
     slow_syncs: bool = False
+    outbox: bool = False
+    """True for Django with SQLite, through whose outbox the tasks reach DIDA."""
 
-    def variables(self) -> dict[str, str]:
+    def application_variables(self, folder: Path) -> dict[str, str]:
+        """Return the variables that senders need too."""
+        return {"BENCH_DATABASE": str(folder / "db.sqlite3")} if self.outbox else {}
+
+    def variables(self, folder: Path) -> dict[str, str]:
         """Return the environment of the servers and workers."""
         settings = {"worker_concurrency": self.slots, "worker_max_tasks_per_child": self.tasks_per_child}
         variables = environment({"BENCH_SETTINGS": json.dumps(settings), "BENCH_MODULES": str(self.modules)})
         del variables["PYTHONDONTWRITEBYTECODE"]
         if self.slow_syncs:
             variables["LD_PRELOAD"] = str(compiled("slowsync", "-shared", "-fPIC"))
-        return variables
+        return variables | self.application_variables(folder)
 
 
 @frozen
@@ -48,11 +54,16 @@ class System:
 
     url: str
     roots: tuple[int, ...]
+    variables: dict[str, str]
 
     def measure(self, name: str, *arguments: float) -> dict[str, float]:
         """Call one of the application's measurements in a process of its own."""
-        command = [sys.executable, str(APPLICATION), name, json.dumps(arguments)]
-        return dict(json.loads(_output(command, APPLICATION.parent, environment({"BENCH_BROKER": self.url}))))
+        return _call(name, arguments, {"BENCH_BROKER": self.url, **self.variables})
+
+
+def _call(name: str, arguments: Sequence[float], variables: dict[str, str]) -> dict[str, float]:
+    command = [sys.executable, str(APPLICATION), name, json.dumps(arguments)]
+    return dict(json.loads(_output(command, APPLICATION.parent, environment(variables))))
 
 
 def _output(command: Sequence[str], folder: Path, variables: dict[str, str]) -> str:
@@ -91,12 +102,13 @@ def on_dida(setup: Setup, *options: str) -> Iterator[System]:
     with ExitStack() as stack:
         folder = _project(stack)
         _output([*DIDA, "init", "--celery", "celery_load:app"], folder, environment())
-        process = _start(
-            stack, [*DIDA, "up", "--quiet", "--ports", str(free_port()), *options], folder, setup.variables()
-        )
+        if setup.outbox:
+            _call("migrate", (), setup.application_variables(folder))
+        command = [*DIDA, "up", "--quiet", "--ports", str(free_port()), *options]
+        process = _start(stack, command, folder, setup.variables(folder))
         until("dida up is ready", ready, peers.TIMEOUT)
         address = json.loads((folder / ".dida/system.json").read_text())["urls"][0]
-        system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,))
+        system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,), setup.application_variables(folder))
         system.measure("warm", setup.slots)
         yield system
 
@@ -109,11 +121,11 @@ def on_redis(setup: Setup, *options: str) -> Iterator[System]:
     with ExitStack() as stack:
         folder, port = _project(stack), free_port()
         url = f"redis://127.0.0.1:{port}"
-        variables = setup.variables() | {"BENCH_BROKER": url}
+        variables = setup.variables(folder) | {"BENCH_BROKER": url}
         command = [peers.find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port), *options]
         redis = _start(stack, command, folder, variables)
         until("Redis listens", lambda: listens(port))
         worker = _start(stack, [sys.executable, "-m", "celery", "-A", "celery_load", "worker"], folder, variables)
-        system = System(url, (redis.pid, worker.pid))
+        system = System(url, (redis.pid, worker.pid), setup.application_variables(folder))
         system.measure("warm", setup.slots)
         yield system

@@ -19,6 +19,18 @@ app = Celery("load", broker=URL, backend=URL)
 app.conf.broker_transport = "dida.celery:Transport" if URL.startswith("dida") else None
 app.conf.update(json.loads(os.environ.get("BENCH_SETTINGS", "{}")))
 
+if database := os.environ.get("BENCH_DATABASE"):
+    import django
+    from django.conf import settings
+
+    has_outbox = URL.startswith("dida")
+    settings.configure(
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": database}},
+        INSTALLED_APPS=["dida.sql.django"] if has_outbox else [],
+    )
+    django.setup()
+    app.conf.broker_transport_options = {"outbox": "default"} if has_outbox else {}
+
 # This imitates a large application. The garbage collector tracks these objects, and so can make shared pages private.
 MODULE = "\n".join(f"def view{n}(request, page={n}): return [request, page, 'text {n}']" for n in range(100))
 MODULES = [{} for _ in range(int(os.environ.get("BENCH_MODULES", "0")))]
@@ -47,6 +59,14 @@ def meet(folder, slots):
         if time.monotonic() > deadline:
             raise TimeoutError(f"fewer than {slots} tasks run at once")
         time.sleep(0.05)
+
+
+def migrate():
+    """Create the outbox's tables."""
+    from django.core.management import call_command
+
+    call_command("migrate", verbosity=0)
+    return {}
 
 
 def warm(slots):
@@ -87,5 +107,5 @@ def latency(count):
 
 
 if __name__ == "__main__":
-    measure = {"warm": warm, "rate": rate, "latency": latency}[sys.argv[1]]
+    measure = {"migrate": migrate, "warm": warm, "rate": rate, "latency": latency}[sys.argv[1]]
     print(json.dumps(measure(*json.loads(sys.argv[2]))))
