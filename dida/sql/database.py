@@ -186,6 +186,9 @@ class Database(ABC):
     def release(self) -> None:
         """Give up the connection that this thread holds outside a transaction, if there is one."""
 
+    def leave_parent(self) -> None:  # noqa: B027 - it is optional
+        """Keep the new threads of a forked process from using connections that it has inherited."""
+
     @abstractmethod
     def _driver_error(self, error: BaseException) -> BaseException | None:
         """Return the driver's exception behind one of the ORM, or None if it is not a database error."""

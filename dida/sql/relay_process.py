@@ -1,4 +1,4 @@
-"""The child process of a worker that imports the application, and runs a relay for each of its databases.
+"""The process of a worker that imports or inherits the application, and runs a relay for each of its databases.
 
 Each relay has a thread, so that a slow database does not delay another. The main thread sends heartbeats, from which
 the worker learns of a relay that is stuck or failing, and then restarts them all (`dida.worker.hosts.relay`). The
@@ -11,6 +11,7 @@ import gc
 import os
 import select
 import sys
+from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
 from threading import Event, Thread
@@ -50,9 +51,10 @@ UNSAMPLED_PARENT = f"00-{1:032x}-{1:016x}-00"
 """A `traceparent` whose sampled flag is off."""
 
 
-def _worker_access(worker: str) -> Access:
+def _worker_access(source: CodeSource, environment: Mapping[str, str]) -> Access:
     """Return the worker's own identity. A token in the application's environment may have other permissions."""
-    where = os.environ.get(TLS)
+    worker, _ = source.worker
+    where = environment.get(TLS)
     if not where:
         return Access()
     folder = Path(where) if os.path.isdir(where) else Path(where).parent
@@ -142,25 +144,41 @@ def _import_folder(folder: OperatorFolder) -> str:
 
 def main() -> NoReturn:
     """Load the application without its framework's worker signals, and relay until the worker closes its pipe."""
-    os.setsid()
-    ignore_requests_to_stop()
     print_in_order()
-    pipes = Pipes()
-    launch = pipes.read_launch()
-    pipes.keep_from_children(m.CRASH_DUMP)
-    prepare_process(launch)
-    worker, _ = launch.source.worker
-    access = _worker_access(worker)
+    pipes, launch = _join_worker()
+    access = _worker_access(launch.source, os.environ)
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)))
     if isinstance(code, OperatorFolder) and (why := _import_folder(code)):
         pipes.send(m.Refused(0, why))
         exit_now()
+    _serve(pipes, launch.source, access)
+
+
+def main_forked(environment: Mapping[str, str]) -> NoReturn:
+    """Relay in a child of the pool's parent. `environment` has the variables from before the application's import."""
+    pipes, launch = _join_worker()
+    for database in registry.databases():
+        database.leave_parent()
+    _serve(pipes, launch.source, _worker_access(launch.source, environment))
+
+
+def _join_worker() -> tuple[Pipes, m.Launch]:
+    os.setsid()
+    ignore_requests_to_stop()
+    pipes = Pipes()
+    launch = pipes.read_launch()
+    pipes.keep_from_children(m.CRASH_DUMP)
+    prepare_process(launch)
+    return pipes, launch
+
+
+def _serve(pipes: Pipes, source: CodeSource, access: Access) -> NoReturn:
     gc.freeze()
     pipes.send(m.Loaded(0, Manifest()))
     relays = {}
     for database in registry.databases():
         progress = Event()
-        thread = Thread(target=_relay_forever, args=(database, launch.source, access, progress), daemon=True)
+        thread = Thread(target=_relay_forever, args=(database, source, access, progress), daemon=True)
         thread.start()
         relays[thread] = progress
     _send_heartbeats(pipes, relays)

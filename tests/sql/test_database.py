@@ -3,6 +3,7 @@
 import asyncio
 import os
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 import sqlalchemy
@@ -108,6 +109,16 @@ def test_a_forked_process_opens_its_own_connection(db):
             os._exit(2)
     assert os.waitpid(child, 0)[1] == 0
     assert db.rows(query) == parent
+
+
+@on_sqlite
+@pytest.mark.parametrize("orm", ["django"])
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_forked_relay_abandons_an_open_pool_of_django_without_closing_it(db, monkeypatch, is_closed):
+    pools = {"default": SimpleNamespace(closed=is_closed)}
+    monkeypatch.setattr(db._connection, "_connection_pools", pools, raising=False)
+    db.leave_parent()
+    assert ("default" in pools) == is_closed
 
 
 @on_sqlite

@@ -31,6 +31,17 @@ def store(text: str) -> str:
 async def order(flow, text: str) -> str:
     return await flow.call(store, text)
 """
+CELERY = """
+import os, pathlib, celery.signals
+
+app = celery.Celery(broker="dida://", broker_transport="dida.celery:Transport")
+
+def note(what):
+    pathlib.Path(__file__).with_name(f"{what}-{os.getpid()}").touch()
+
+note("imported")
+celery.signals.worker_process_init.connect(lambda **details: note("pooled"), weak=False)
+"""
 CONFIG = '[app]\nmodules = ["tasks"]\n'
 
 
@@ -57,6 +68,21 @@ def test_a_row_starts_one_run_although_its_relay_dies_and_sends_it_again(site, d
             until("it is sent again", lambda: len(unsent(db)) == 1)
             assert [each["run"] for each in client.runs()["runs"]] == [run]
             assert ask_leader(client, KeptRuns((run, "gone")))["runs"] == [run]
+
+
+def test_a_forked_relay_imports_nothing_and_is_no_process_of_the_pool(site, db, tmp_path):
+    config = CONFIG + 'celery = "tasks:app"\nfork = true'
+    with System(write(tmp_path, {"tasks.py": site.source + TASKS + CELERY, "dida.toml": config})) as system:
+        worker = system.worker()
+        with system.connect() as client:
+            relayed(db, client)
+            (relay,) = relays(worker)
+            (imported,) = tmp_path.glob("imported-*")
+            assert list(tmp_path.glob("pooled-*")) and not (tmp_path / f"pooled-{relay}").exists()
+            os.kill(int(imported.name.partition("-")[2]), signal.SIGKILL)
+            until("the relay has ended with its parent", lambda: not is_alive(relay))
+            relayed(db, client)
+            assert len(list(tmp_path.glob("imported-*"))) == 2
 
 
 @pytest.mark.long

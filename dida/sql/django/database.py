@@ -35,6 +35,8 @@ class Django(ApplicationDatabase):
         if not isinstance(alias, str):
             raise TypeError(f'dida.sql.Django takes an alias in DATABASES, such as "default", not {alias!r}')
         self.alias = alias
+        self._inherited_pools: list[Any] = []
+        """They are never finalized, since their connections belong to the parent process."""
         registry.register(self)
         commit_hooks.install()
 
@@ -121,6 +123,13 @@ class Django(ApplicationDatabase):
             if connection.alias == self.alias and not connection.in_atomic_block:
                 with suppress(Error):  # it is broken already
                     connection.close()
+
+    def leave_parent(self) -> None:
+        """A connection belongs to its thread, unless it is in a pool. Closing that would end the parent's sessions."""
+        with suppress(UserError):  # the relay's first round reports an unknown alias
+            pools = getattr(self._connection, "_connection_pools", {})
+            if self.alias in pools and not pools[self.alias].closed:
+                self._inherited_pools.append(pools.pop(self.alias))
 
     def _driver_error(self, error: BaseException) -> BaseException | None:
         # The cause of a TransactionManagementError is an earlier error, which the application has caught.

@@ -70,7 +70,7 @@ class ForkedPool(Pool):
         return {each.launch.index for each in self._all}
 
     def _start(self, runner: RunnerProcess) -> None:
-        self._owner.fork(runner, is_pooled=True)
+        self._owner.fork(runner, "pool")
 
     def _replace(self, runner: RunnerProcess) -> None:
         runner.spares_programs = True
@@ -105,6 +105,11 @@ class ForkedRunners(Runners):
         """True until the parent has imported the code and the pool is warm."""
         return self._parent is not None and not self._parent.is_warm
 
+    @property
+    def has_parent(self) -> bool:
+        """True while a parent runs that has imported the code."""
+        return self._parent is not None and self._parent.usable
+
     async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
         budget.set_queued(True, self._reactor.seconds())
         try:
@@ -122,12 +127,12 @@ class ForkedRunners(Runners):
         self._start_parent()
         self.maintain_pool()
 
-    def fork(self, runner: RunnerProcess, is_pooled: bool) -> None:
+    def fork(self, runner: RunnerProcess, role: m.ChildRole) -> None:
         """Have the parent start a runner. Raises OSError, or UserError if the import has just failed."""
         self._start_parent()
         if self._parent is None:
             raise UserError(self.problem)
-        self._parent.fork(runner, is_pooled)
+        self._parent.fork(runner, role)
 
     def maintain_pool(self) -> None:
         """Fill the pool, and report whether its processes can start."""
@@ -147,8 +152,10 @@ class ForkedRunners(Runners):
             self._parent.kill_if_blocked()
 
     def close(self) -> None:
-        self._parent = None
+        parent, self._parent = self._parent, None
         super().close()
+        if parent is not None:
+            parent.close_children()  # a relay belongs to another group
 
     def _start_parent(self) -> None:
         if self._parent is None and not self._has_just_failed():
@@ -177,7 +184,7 @@ class ForkedRunners(Runners):
         if isinstance(runner, ParentProcess):
             super()._start(runner)
         else:
-            self.fork(runner, is_pooled=False)
+            self.fork(runner, "shared")
 
     def _on_change(self, runner: RunnerProcess) -> None:
         parent = self._parent

@@ -50,13 +50,13 @@ class ParentProcess(RunnerProcess):
             self._socket.close()
             raise
 
-    def fork(self, runner: RunnerProcess, is_pooled: bool) -> None:
+    def fork(self, runner: RunnerProcess, role: m.ChildRole) -> None:
         """Start a runner as a child of this process. Raises OSError."""
         transport = _Transport(self._reactor, runner, lambda errno: None, self._send_pipes())
         self._children[runner] = transport
         runner.launch = replace(runner.launch, parent=self.pid)
         runner.makeConnection(transport)
-        self.ask(lambda id: m.Fork(id, is_pooled)).addBoth(self._on_child_ended, runner)
+        self.ask(lambda id: m.Fork(id, role)).addBoth(self._on_child_ended, runner)
 
     def _send_pipes(self) -> dict[int, int]:
         """Create a child's pipes, and return the worker's ends by the child's descriptors."""
@@ -78,6 +78,11 @@ class ParentProcess(RunnerProcess):
         if not self.is_warm:
             self.is_warm = True
             self.send(m.Warm(0))
+
+    def close_children(self) -> None:
+        """Close all its children. It waits for them when it ends."""
+        for child in list(self._children):
+            child.close()
 
     def kill_if_blocked(self) -> None:
         """Kill the process if a child has waited for longer than an import may take, to be forked or reaped."""

@@ -1,12 +1,14 @@
 """Keeps the process running that relays the SQL outboxes of one version of an application.
 
-It is a fresh interpreter that executes no steps. So no step can block it, and a forking parent gets neither its threads
-nor its connections.
+It executes no steps, so no step can block it, and it forks nothing, so no runner gets its threads or its connections.
+With `fork = true` it is a child of the pool's parent. Otherwise it is a fresh interpreter.
 """
 
 from __future__ import annotations
 
 from dida.base.adapters import RELAY_MODULE
+from dida.functions.resources import CLOSE_TIMEOUT
+from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import RunnerGroup, RunnerSettings
 from dida.worker.hosts.process import RunnerProcess
 from dida.worker.runner import messages as m
@@ -49,6 +51,11 @@ class RelayHost(RunnerGroup):
         """Why it is not relaying. A single crash does not count, because the next process takes over at once."""
         return f"cannot start: {self.problem}" if self.problem else self._trouble
 
+    @property
+    def is_relaying(self) -> bool:
+        """True while its process has the code, and has not been closed."""
+        return any(each.usable for each in self._all)
+
     def warm_up(self) -> None:
         """Start the process, unless it runs or has just failed to start."""
         if not (self._all or self._has_just_failed()):
@@ -73,3 +80,29 @@ class RelayHost(RunnerGroup):
         elif runner.good_beats >= STABLE_BEATS:
             self._has_died = False
             self._trouble = ""
+
+
+class ForkedRelayHost(RelayHost):
+    """Its process begins and ends with the parent of `runners`. It starts no parent: the version may be outdated."""
+
+    def __init__(self, settings: RunnerSettings, runners: ForkedRunners, directory: str) -> None:
+        super().__init__(settings, runners.source, directory)
+        self._runners = runners
+
+    @property
+    def failure(self) -> str:
+        if self._runners.problem and not self._runners.has_parent:
+            return f"cannot start: {self._runners.problem}"
+        return super().failure
+
+    def warm_up(self) -> None:
+        if self._runners.has_parent:
+            super().warm_up()
+
+    def _start(self, runner: RunnerProcess) -> None:
+        runner.time_to_end = CLOSE_TIMEOUT  # it has no exit handlers, and the parent's shutdown waits for it
+        self._runners.fork(runner, "relay")
+
+    def _tick(self) -> None:
+        self._runners.check_parent()
+        super()._tick()

@@ -38,6 +38,8 @@ Transport = Literal["objects", "lines", "bounded lines"]
 """How messages travel. A worker bounds the lines and the calls of an isolated process or of an engine."""
 Interruption = Literal["timeout", "cancelled", "lost"]
 """Why a worker has stopped waiting for an attempt."""
+ChildRole = Literal["pool", "shared", "relay"]
+"""What a parent process forks: a process of the pool, a runner with threads, or the relay of the SQL outboxes."""
 
 
 class Confinement(Struct, frozen=True):
@@ -301,7 +303,7 @@ class Declined(Message):
 class Fork(Message):
     """Asks a parent process for a runner, whose pipes are waiting in its socket. It is answered by `Exited`."""
 
-    is_pooled: bool
+    role: ChildRole
 
 
 class Forked(Message):

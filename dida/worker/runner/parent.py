@@ -1,4 +1,4 @@
-"""The parent process of an application with `fork = true`. It imports the code once, and forks the runners.
+"""The parent process of an application with `fork = true`. It imports the code once, and forks runners and a relay.
 
 It executes no steps, and has neither a reactor nor a thread of ours, so a child inherits no lock that is held. Each
 child gets its own pipes to the worker. The parent only reports its exit status, and no child outlives the parent.
@@ -24,6 +24,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from dida.base.adapters import RELAY_MODULE
 from dida.blobs.forking import keep_s3_usable_in_forks
 from dida.client import shared as shared_clients
 from dida.protocols.clock import monotonic
@@ -51,6 +52,8 @@ from dida.worker.runner.process.launch import (
 
 PRELOADED = ("dida.blobs.store", "dida.blobs.timed", "encodings.idna")
 """The modules that a step or its client would import on first use."""
+MAIN_MODULES = {"pool": "dida.worker.runner.single", "shared": "dida.worker.runner.shared", "relay": RELAY_MODULE}
+"""What a child of each role runs if it needs a fresh interpreter."""
 STOPPING_TIMEOUT = 1.0
 """The seconds for which a closed process of the pool waits until the parent has announced the shutdown."""
 COMMAND_PATIENCE = 0.25
@@ -137,7 +140,7 @@ class Parent:
     def _fork(self, request: m.Fork) -> None:
         may_inherit = self._commands.has_ended(COMMAND_PATIENCE)
         if may_inherit:
-            self._code.before_fork(request.is_pooled)
+            self._code.before_fork(is_pooled=request.role == "pool")
             flush_streams()
             gc.collect()  # this sees only what is new since the last freeze
             gc.freeze()
@@ -160,11 +163,13 @@ class Parent:
             self._replace_descriptors(descriptors)
             Pipes().send(m.Forked(0, os.getpid()))
             if not may_inherit:
-                self._start_afresh("dida.worker.runner.single" if request.is_pooled else "dida.worker.runner.shared")
+                self._start_afresh(request.role)
             _drop_inherited_state()
             self._code.lifecycle.after_fork()
-            if request.is_pooled:
+            if request.role == "pool":
                 single.main_forked(self._code, self._await_stopping)
+            elif request.role == "relay":
+                import_module(RELAY_MODULE).main_forked(self._environment)
             else:
                 self._run_shared()
         except BaseException as problem:  # noqa: BLE001 - a child must never return to the parent's loop
@@ -186,15 +191,15 @@ class Parent:
     def _run_shared(self) -> NoReturn:
         """Become a runner with threads. Processes cannot share a reactor, so it starts afresh if there is one."""
         if "twisted.internet.reactor" in sys.modules:
-            self._start_afresh("dida.worker.runner.shared")
+            self._start_afresh("shared")
         from dida.worker.runner import shared  # the pool does without most of Twisted
 
         shared.main(self._code)
 
-    def _start_afresh(self, module: str) -> NoReturn:
+    def _start_afresh(self, role: m.ChildRole) -> NoReturn:
         for number in m.FORKED_PIPES:
             os.set_inheritable(number, True)
-        command = python_command("", module)
+        command = python_command("", MAIN_MODULES[role])
         os.execve(command[0], command, self._environment)  # noqa: S606
 
 

@@ -1,6 +1,7 @@
 """Decides which version of the code relays the SQL outboxes on this worker: the current one, if it has a database.
 
-An earlier version's relay goes on until the next has been imported. Without a database there is no process or timer.
+An earlier version's relay goes on until the next has started, or until the parent that has forked it is closed. Without
+a database there is no process or timer.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from dida.protocols.wire.runs import ListOperators
+from dida.worker.hosts.forked import ForkedRunners
 from dida.worker.hosts.group import TICK, RunnerSettings
-from dida.worker.hosts.relay import RelayHost
+from dida.worker.hosts.relay import ForkedRelayHost, RelayHost
+from dida.worker.hosts.shared import Runners
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.source import CodeSource, search_path
 from dida.worker.runner.failures import CodeLacking
@@ -82,7 +85,7 @@ class Relays:
         if self._app is None:
             self._switch_to(self._source_of_folder())
         elif (manifest := self._app.runners.manifest) is not None:
-            self._switch_to(self._app.runners.source if manifest.has_databases else None)
+            self._switch_to(self._app.runners if manifest.has_databases else None)
 
     def _source_of_folder(self) -> CodeSource | None:
         """Return the worker's operators folder if it uses `dida.sql`. Each edit results in a new object."""
@@ -114,18 +117,24 @@ class Relays:
             return
         else:
             if code == self._deployment and not self._is_stopped:
-                self._switch_to(runners.source)
+                if isinstance(runners, ForkedRunners):
+                    runners.warm_up()
+                self._switch_to(runners)
         finally:
             self._bundles.leave(version)
 
-    def _switch_to(self, source: CodeSource | None) -> None:
+    def _switch_to(self, code: Runners | CodeSource | None) -> None:
         self._install_problem = ""
+        source = code.source if isinstance(code, Runners) else code
         previous = self._current
         if source is (previous.source if previous else None):  # the sources before and after a reload are equal
             return
         if previous is not None:
             self._old.append(previous)
-        self._current = RelayHost(self._settings, source, self._bundles.project) if source else None
+        if isinstance(code, ForkedRunners):
+            self._current = ForkedRelayHost(self._settings, code, self._bundles.project)
+        else:
+            self._current = RelayHost(self._settings, source, self._bundles.project) if source else None
         if not self._ticks.running:
             self._ticks.start(TICK)
 
@@ -134,7 +143,7 @@ class Relays:
         if current is not None:
             current.warm_up()
         for host in self._old:
-            if current is None or current.manifest is not None or host.manifest is None:
+            if current is None or current.is_relaying or not host.is_relaying:
                 host.close()
         self._old = [host for host in self._old if host.pids]
         if not self.hosts:

@@ -62,7 +62,7 @@ class Versions:
         if self.app is not None:
             self.app.stop()
         ends = self._reactor.seconds() + max(seconds, CLOSE_TIMEOUT)
-        groups = [*self.all_runners, *self.relays.hosts]
+        groups = [*self.relays.hosts, *self.all_runners]  # a parent waits for its relay
         for each in groups:
             each.close()
         for each in groups:
