@@ -33,6 +33,8 @@ FILE = "history.sqlite"
 FORMAT = 1
 OLDEST_SQLITE = (3, 15)
 """The first version that compares rows, as in `(place, id) <= (?, ?)`."""
+SQLITE_PAGE_SIZE = 8192
+"""For new files. A page of SQLite's usual size holds only one entry of a Celery task, and stays half empty."""
 PAGE_BYTES = 2**18
 """About the most bytes of entries that are copied at once."""
 MAX_STEPS = 100
@@ -157,6 +159,7 @@ class Archive:
         with self._errors():
             db = sqlite3.connect(self.path, check_same_thread=False)
             try:
+                db.execute(f"PRAGMA page_size = {SQLITE_PAGE_SIZE}")
                 for pragma in ("journal_mode = WAL", "recursive_triggers = ON", "secure_delete = ON"):
                     db.execute(f"PRAGMA {pragma}")
                 db.execute(f"PRAGMA journal_size_limit = {2**23}")

@@ -48,6 +48,8 @@ FILE = "checkpoint.sqlite"
 RECORDS = "SELECT key, number, replica, value, id FROM records"
 WAIT = 60.0
 """Seconds to wait for another process that writes to the file."""
+PAGE_SIZE = 8192
+"""For new files. A row that exceeds a quarter of a page gets another page to itself, and a task's row has 2 KiB."""
 
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """SQLite's errors that are about the content of the file, not about the system."""
@@ -142,6 +144,7 @@ class Checkpoint:
             prepare_private(self._file)
             self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
             with _closed_on_error(self._connection):
+                self._connection.execute(f"PRAGMA page_size = {PAGE_SIZE}")
                 self._connection.execute("PRAGMA synchronous = FULL")
                 self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
                 self._connection.execute("BEGIN IMMEDIATE")

@@ -214,3 +214,9 @@ def test_a_cursor_beyond_the_end_of_an_older_copy_skips_nothing(archive):
     source.put([later := order(9, NOW)])
     assert copy(source, reader) == 1
     assert later.id in found(reader)
+
+
+def test_an_entry_as_long_as_that_of_a_task_shares_its_page(archive):
+    entries = [replace(order(n, NOW + n), detail=f'"{"x" * 2000}"') for n in range(200)]
+    (it := archive()).put(entries)
+    assert it.open().execute("PRAGMA page_count").fetchone()[0] < len(entries)

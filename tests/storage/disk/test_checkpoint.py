@@ -233,3 +233,12 @@ def test_a_checkpoint_keeps_every_number_that_versions_must_exceed(tmp_path: Pat
         file.replace(recovered, {})
     with closing(Checkpoint(tmp_path, Config(), ME, 0.0, changes=False)) as file:
         assert {name: getattr(file.recovery.recovered.state, name) for name in floors} == floors
+
+
+def test_a_row_as_long_as_that_of_a_task_shares_its_page(tmp_path: Path) -> None:
+    records = tuple(Record("1:x", n, {}, f"key {n}", 1, 1, "x" * 1800) for n in range(1, 101))
+    write(tmp_path, [Began("1:x", 10), Logged(records)])
+    _take_in(tmp_path)
+    with closing(sqlite3.connect(tmp_path / checkpoint.FILE)) as connection:
+        assert connection.execute("SELECT count(*) FROM records").fetchone()[0] == len(records)
+        assert connection.execute("PRAGMA page_count").fetchone()[0] < len(records)
