@@ -9,6 +9,7 @@ Source: the client table of Viewstamped Replication (Liskov and Cowling, 2012).
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from functools import lru_cache
 from heapq import heappop, heappush
@@ -113,8 +114,8 @@ class ReplyCache:
 
     ttl: float = 3600.0
     _sessions: dict[str, _Session] = field(factory=dict)
-    _expired: dict[str, bool] = field(factory=dict)
-    """Name to True if its client has ended it."""
+    _expired: OrderedDict[str, bool] = field(factory=OrderedDict)
+    """Name to True if its client has ended it. A plain dict would search its deleted entries for the oldest one."""
     _last_epochs: dict[str, int] = field(factory=dict)
     """The number of the epoch to which each of those was fenced, unless that is 0."""
     size: int = 0
@@ -225,7 +226,7 @@ class ReplyCache:
         self._expired.pop(name, None)
         self._expired[name] = ended
         if len(self._expired) > REMEMBERED:
-            del self._expired[oldest := next(iter(self._expired))]
+            oldest, _ = self._expired.popitem(last=False)
             self._last_epochs.pop(oldest, None)
 
     def refusal(self, run: str) -> Error:
