@@ -13,6 +13,7 @@ import msgspec
 from attrs import frozen
 from msgspec import Struct
 
+from dida.base.interning import interned
 from dida.base.records import MAX_OPERATORS, Access
 from dida.base.versions import Version
 from dida.blobs.references import MAX_INLINE as MAX_OUTPUT  # noqa: F401 - it was here up to 0.4.0
@@ -133,13 +134,13 @@ def steps(
     reasons, texts = why or {}, printed or {}
     return [
         Step(
-            a.operator,
-            a.worker,
+            interned(a.operator),
+            interned(a.worker),
             a.output,
             a.ms,
             a.start,
             a.attempt,
-            reasons.get(a.position, ""),
+            interned(reasons.get(a.position, "")),
             a.records,
             texts.get(a.position, ""),
             a.warnings,

@@ -12,7 +12,7 @@ from math import inf
 from typing import Any
 
 from attrs import Factory, define
-from sortedcontainers import SortedSet
+from sortedcontainers import SortedList
 
 from dida.blobs.references import size_on_line
 from dida.errors import StorageFull
@@ -62,7 +62,7 @@ class Results:
         self._finished: OrderedDict[str, None] = OrderedDict()
         self._interim: OrderedDict[str, None] = OrderedDict()
         """These two have the keys outside open groups, oldest first."""
-        self._expiry = SortedSet()
+        self._expiry = SortedList()
         self._bytes = 0
         self._grouped_bytes = 0
         self.revision = 0

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator
+from functools import lru_cache
 from heapq import heappop, heappush
+from typing import Any
 
+from msgspec.structs import replace
+
+from dida.base.interning import MAX_INTERNED, interned
 from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
 from dida.scheduler.ledger.rows import DONE, ENDED, Job, Key
 from dida.scheduler.ledger.table import Table
@@ -22,6 +27,21 @@ UNPAID_AGE = 30 * 86_400.0
 CROWDED_AGE = 60.0
 """In place of MAX_AGE while the storage is nearly full."""
 AT_ONCE = 1000
+
+
+@lru_cache(MAX_INTERNED)
+def _shared_dict(*items: tuple[str, object]) -> dict[str, Any]:
+    return dict(items)
+
+
+def _share_values(job: Job) -> None:
+    """Let an ended job use the same objects as others for equal values. None of these is ever changed in place."""
+    job.operators = interned(job.operators)
+    job.queue = interned(job.queue)
+    job.application = interned(job.application)
+    job.awaited = job.awaited or _shared_dict()
+    if job.call is not None:
+        job.call = replace(job.call, files=_shared_dict(*job.call.files.items()), epilogue=interned(job.call.epilogue))
 
 
 class Retention:
@@ -51,6 +71,7 @@ class Retention:
 
     def add(self, job: Job, more: int = 0) -> None:
         """Note that a job has ended; `more` are the bytes of other rows that go with it."""
+        _share_values(job)
         size = 400 + more + len(job.input) + len(str(job.failure))
         size += sum(200 + len(step.output) + len(step.printed) + 100 * len(step.records) for step in job.steps)
         self._ended.add(job, size, failed=job.phase != DONE)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from attrs import define, field
 from msgspec import Struct
 
+from dida.base.interning import interned
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.messages import Epoch
 
@@ -20,7 +21,6 @@ MAX_KNOWN = 50_000
 
 
 class _Known(Struct, eq=False, gc=False):
-    scheduler: str
     life: str
     epoch: Epoch
     request: Execute | None
@@ -69,7 +69,7 @@ class Steps:
             self._known[key] = known
             self.duplicates += 1
             return False
-        self._known[key] = _Known(request.meta.scheduler, request.life, request.epoch, request, now)
+        self._known[key] = _Known(interned(request.life), request.epoch, request, now)
         self.in_hand += 1
         while len(self._known) - self.in_hand > MAX_KNOWN:
             oldest, known = self._known.popitem(last=False)

@@ -1,12 +1,14 @@
 """What the ledger stores, and for how long."""
 
+from operator import attrgetter
 from random import Random
 
+import msgspec
 import pytest
 
 from dida.errors import BadRequest, DidaError
 from dida.protocols.wire.durable import Retry
-from dida.protocols.wire.runs import Cancel
+from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.scheduler.ledger import retention, table
 from dida.scheduler.ledger.effects import Release
 from dida.scheduler.ledger.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
@@ -166,3 +168,22 @@ def test_a_run_that_is_going_on_or_done_is_not_retried(is_done):
 def test_a_cancellation_after_the_end_says_that_it_is_too_late():
     it = StoredLedger()
     assert it.answer(Cancel(finished(it))).words == ("ended",)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_ended_runs_hold_equal_values_once_and_keep_their_own(fails_over):
+    it = StoredLedger()
+    for summary in "12":
+        call = CallInfo(summary=summary, epilogue="record", files={"ship": "shop.py"})
+        request = Run("in", ("ship",), durable=True, queue="default", application="shop", call=call)
+        run = it.answer(msgspec.json.decode(msgspec.json.encode(request), type=Run)).words[0]
+        it.advance()
+        it.finish(run)
+    it.advance()
+    if fails_over:
+        it.fail_over()
+    first, second = it.jobs.all.values()
+    for value_of in map(attrgetter, ("operators", "queue", "application", "awaited", "call.files", "call.epilogue")):
+        assert value_of(first) is value_of(second)
+    assert second.call == call
+    assert first.call.summary == "1"
