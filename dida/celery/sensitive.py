@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -21,10 +22,12 @@ from dida.protocols.wire.sensitive import HIDDEN
 HEADER = "dida_sensitive"
 """Marks a message that a sensitive task's canvas has sent, and that may have its result as an argument."""
 LOGGERS = ("celery.app.trace", "celery.worker.strategy")
+MAX_NAME = 200
+"""The most characters of a name in `CallInfo.carries`. Arguments that resemble a signature may have a longer one."""
 
 in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
 
-_SIGNATURE = re.compile(rb'"task": ?"([^"\\]{1,200})", ?"args":')
+_SIGNATURE = re.compile(rb'"task": ?("[^"\\]*(?:\\.[^"\\]*)*"), ?"args":')
 
 
 @contextmanager
@@ -63,8 +66,15 @@ def with_inherited_mark(message: TaskMessage) -> TaskMessage:
 def carried_operators(message: TaskMessage) -> tuple[str, ...]:
     """Return the operators of the signatures in a body of JSON, such as the rest of its chain."""
     body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
-    names = dict.fromkeys(_SIGNATURE.findall(body))
-    return tuple(operator_name(name.decode(errors="replace")) for name in names)[:MAX_CARRIED]
+    if b'"task":' not in body:  # this is several times faster than the pattern
+        return ()
+    operators = []
+    for quoted in dict.fromkeys(_SIGNATURE.findall(body)):
+        with suppress(ValueError):  # a body of another format may merely resemble JSON
+            operators.append(operator_name(json.loads(quoted))[:MAX_NAME])
+        if len(operators) == MAX_CARRIED:
+            break
+    return tuple(operators)
 
 
 def stand_in(hidden: Mapping[str, str]) -> str:

@@ -2,15 +2,21 @@
 
 import logging
 
+import msgspec
 import pytest
 from celery import _state
+from kombu.utils import json
 
 import dida
 from dida.celery.definition import definition_of_task
+from dida.celery.message import TaskMessage, operator_name
+from dida.celery.sensitive import carried_operators
 from dida.client.lowlevel import ask_leader
 from dida.protocols.wire.durable import ListTasks
 from dida.protocols.wire.results import GetResults
+from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import HIDDEN
+from dida.scheduler.runs.catalog import Catalog
 from tests.celery import test_control
 
 app, d, echo = test_control.app, test_control.d, test_control.echo
@@ -57,6 +63,27 @@ def test_a_task_that_maps_a_sensitive_one_hides_its_results(d, app, log_in, logg
 def test_the_task_that_gets_its_result_is_sensitive_too(d, log_in, echo):
     assert (log_in.s(MARKER) | echo.s()).delay().get() == MARKER
     assert [each.input for each in d.runs().runs] == [HIDDEN, HIDDEN]
+
+
+@pytest.mark.parametrize(
+    ("name", "others"),
+    [("vault.open", 1), ("vault.open", MAX_CARRIED), ("vault.öffne", 1), ("vault." * 50 + "open", 1)],
+)
+def test_a_message_is_sensitive_wherever_it_has_the_signature_of_a_sensitive_task(app, name, others):
+    names = [*(f"other{number}" for number in range(others)), name]
+    body = json.dumps([[], {}, {"chain": [app.signature(each, (MARKER,)) for each in names]}])
+    call = CallInfo(carries=carried_operators(TaskMessage({}, {}, body, "application/json", "utf-8")))
+    catalog = Catalog()
+    assert not catalog.is_sensitive(["first"], call)
+    catalog.on_list("w1", ["first"], sensitive=[operator_name(name)])
+    assert catalog.is_sensitive(["first"], call)
+
+
+@pytest.mark.parametrize("name", [b"v" * 300, rb"\ud800", rb"\x", b"\xff"])
+def test_arguments_that_resemble_a_signature_do_not_invalidate_the_request(name):
+    message = TaskMessage({}, {}, b'{"task": "%b", "args": []}' % name, "application/data", "binary")
+    call = CallInfo(carries=carried_operators(message))
+    assert msgspec.json.decode(msgspec.json.encode(call), type=CallInfo) == call
 
 
 def test_remote_control_lists_it_without_its_arguments(d, app, log_in):

@@ -80,7 +80,7 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     sensitive: bool = False
     """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
     carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
-    """Other operators whose arguments are in the input. The run is sensitive if one of them is."""
+    """Other operators whose arguments are in the input. A full list counts as having a sensitive one, if any exists."""
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

@@ -18,7 +18,7 @@ from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
 from dida.protocols.wire.periodic import Periodic
-from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import Patterns
 from dida.scheduler.runs.reservations import UNRESERVED, Reservations
 
@@ -241,6 +241,8 @@ class Catalog:
             return True
         if not self.sensitive.all:
             return False
+        if call is not None and len(call.carries) == MAX_CARRIED:
+            return True  # one that did not fit may be sensitive
         others = (call.full_name, *call.carries) if call is not None else ()
         return any(self.sensitive.match(name) for name in (*operators, *others) if name)
 
