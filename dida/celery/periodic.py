@@ -46,9 +46,15 @@ class PeriodicSender:
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)
 
     def send(self, schedule: str, key: str, due: datetime | None) -> str:
-        """Send a schedule's task, at most once for each key. Return its id, or why it was not sent."""
+        """Send a schedule's task, at most once for each key. Return its id, or why the settings skip this time.
+
+        Raises LookupError if this version of the code lacks the entry.
+        """
         if schedule not in self._entries:
-            return "not sent: beat_schedule no longer has this entry"
+            raise LookupError(
+                f"the task of {schedule} was not sent, because beat_schedule lacks that entry on this worker:"
+                " unless you have just removed it, give all workers the same code"
+            )
         entry = copy(self._entries[schedule])
         if due and self._is_too_late(entry, due):
             return "not sent: beat_cron_starting_deadline has passed"

@@ -144,6 +144,11 @@ def test_a_time_after_the_starting_deadline_is_not_sent():
     assert "deadline" in sender.send("shop:tick", "a", current_time() - timedelta(seconds=11))
 
 
+def test_a_time_fails_if_the_code_lacks_its_entry():
+    with pytest.raises(LookupError, match="shop:other"):
+        sender_for(5).send("shop:other", "a", current_time())
+
+
 def test_beat_refuses_to_start_even_if_it_imports_the_transport_late(tmp_path, monkeypatch):
     (tmp_path / "dida.toml").write_text(f'[app]\ncelery = "{__name__}:app"\nbeat = true\n')
     monkeypatch.chdir(tmp_path)
