@@ -23,13 +23,14 @@ def main(words: Sequence[str]) -> int:
     """Run the command; return 1 if a target is missed, 2 if something could not be measured."""
     options = argparse.ArgumentParser(prog="make bench", description=__doc__.partition("`python")[0])
     options.add_argument(
-        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all but the last three)"
+        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all but the last four)"
     )
     options.add_argument("--full", action="store_true", help="measure longer, with more turns, and all groups")
     options.add_argument("--seconds", type=float, help="length of one measurement in seconds (default 1, full 3)")
     options.add_argument("--turns", type=int, help="number of measurements of each side (default 3, full 5)")
     options.add_argument("--writes", type=int, help="number of writes of the memory row (default 1,000,000)")
     options.add_argument("--backlog", type=int, help="number of queued runs and sleeping flows (default 100,000)")
+    options.add_argument("--tasks", type=int, help="number of Celery tasks of the day rows (default 1,000,000)")
     options.add_argument("--no-peers", action="store_true", help="leave out other systems")
     options.add_argument("--peers-python", default="", help="interpreter that has the peers' Python packages")
     options.add_argument("--json", type=Path, default=ROOT / "build" / "bench.json", help="file for the raw data")
@@ -40,8 +41,11 @@ def main(words: Sequence[str]) -> int:
         options.error(f"there are no rows {unknown[0]!r}: choose some of {', '.join(rows.GROUPS)}")
     if given.backlog is not None and given.backlog < 1000:
         options.error("--backlog must be at least 1000")
+    if given.tasks is not None and given.tasks < 1000:
+        options.error("--tasks must be at least 1000")
     bench = rows.Bench(with_peers=not given.no_peers, peers_python=given.peers_python)
-    chosen = {name: value for name in (*FULL, "writes", "backlog") if (value := getattr(given, name)) is not None}
+    settings = (*FULL, "writes", "backlog", "tasks")
+    chosen = {name: value for name in settings if (value := getattr(given, name)) is not None}
     bench = evolve(bench, **(FULL | chosen if given.full else chosen))
     groups = names or list(rows.GROUPS if given.full else rows.DEFAULT)
     return measure(bench, groups, given.json)

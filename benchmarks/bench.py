@@ -24,6 +24,8 @@ class Bench:
     """Of the memory row. By a fifth of fewer not all is there yet that is always there under such a load."""
     backlog: int = 100_000
     """Queued runs and sleeping flows. The largest `map` has a tenth as many children."""
+    tasks: int = 1_000_000
+    """The Celery tasks of a day."""
     with_peers: bool = True
     peers_python: str = ""
     """The interpreter that has the peers' Python packages."""

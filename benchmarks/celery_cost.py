@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from benchmarks.bench import Bench
 from benchmarks.celery_systems import Setup, System, on_dida, on_redis
 from benchmarks.ledger import at_most, in_turns_row
 from benchmarks.nodes import cpu_seconds
+from benchmarks.process_tree import descendants, proc_files, proc_number
 from benchmarks.report import Beside, Figure, Row, Target
 from tools.harness.nodes import until
 
@@ -33,23 +33,9 @@ RowSpec = tuple[str, str, str, Target | None]
 """The key of a measurement, and its row's title, unit and target."""
 
 
-def _proc_files(pids: Iterable[int], pattern: str) -> Iterator[tuple[Path, str]]:
-    for pid in pids:
-        for path in Path(f"/proc/{pid}").glob(pattern):
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-                yield path, path.read_text()
-
-
-def _processes(roots: Iterable[int]) -> Iterator[int]:
-    for pid in roots:
-        yield pid
-        for _, children in _proc_files([pid], "task/*/children"):
-            yield from _processes(map(int, children.split()))
-
-
 def _counters(system: System, pattern: str, name: str) -> dict[Path, int]:
-    files = _proc_files(_processes(system.roots), pattern)
-    return {path: int(match[1]) for path, text in files if (match := re.search(rf"\n{name}:\s+(\d+)", text))}
+    files = proc_files(descendants(system.roots), pattern)
+    return {path: proc_number(text, name) for path, text in files if text}
 
 
 def _cpu(system: System) -> float:

@@ -19,6 +19,7 @@ from benchmarks.celery_cost import cost
 from benchmarks.celery_rows import celery
 from benchmarks.cluster import resize, slow_server
 from benchmarks.contention import contention
+from benchmarks.day import day
 from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
@@ -391,7 +392,8 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "sizes": sizes,
     "mixed": mixed,
     "watched": watched,
+    "day": day,
 }
 """The rows by the name of their group."""
-DEFAULT = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched"))
+DEFAULT = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched", "day"))
 """The groups that are measured without `--full`."""

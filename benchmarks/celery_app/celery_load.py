@@ -13,6 +13,8 @@ from pathlib import Path
 from celery import Celery
 
 SENDERS = 4
+BACKLOG_STEP = 100
+"""A sender with a bounded backlog has at most twice as many tasks waiting."""
 TIMEOUT = 120
 URL = os.environ.get("BENCH_BROKER", "dida://")
 app = Celery("load", broker=URL, backend=URL)
@@ -48,6 +50,12 @@ def work(seconds):
 
 early = app.task(name="load.early")(work)
 late = app.task(name="load.late", acks_late=True)(work)
+
+
+@app.task(name="load.confirm")
+def confirm(order, email, language="en"):
+    """Take a few short arguments, and return a small result."""
+    return {"order": order, "sent": True}
 
 
 @app.task(name="load.meet")
@@ -94,6 +102,26 @@ def rate(count, seconds, acks_late):
         return {"rate": SENDERS * count / (time.perf_counter() - began)}
 
 
+def send_orders(orders):
+    """Send a task for each number with a bounded backlog, and wait for the last."""
+    pending = []
+    for at in range(0, len(orders), BACKLOG_STEP):
+        for order in orders[at : at + BACKLOG_STEP]:
+            result = confirm.delay(order, f"user{order}@example.com", language="de")
+        pending.append(result)
+        if len(pending) > 1:
+            pending.pop(0).get(TIMEOUT)
+    for result in pending:
+        result.get(TIMEOUT)
+
+
+def steady(count):
+    """Run so many tasks that store their results."""
+    with multiprocessing.get_context("fork").Pool(SENDERS) as pool:
+        pool.map(send_orders, [range(first, count, SENDERS) for first in range(SENDERS)], 1)
+    return {}
+
+
 def latency(count):
     """Return the medians of `delay()` and of `delay().get()` in milliseconds."""
     sent, done = [], []
@@ -107,5 +135,5 @@ def latency(count):
 
 
 if __name__ == "__main__":
-    measure = {"migrate": migrate, "warm": warm, "rate": rate, "latency": latency}[sys.argv[1]]
+    measure = {"migrate": migrate, "warm": warm, "rate": rate, "steady": steady, "latency": latency}[sys.argv[1]]
     print(json.dumps(measure(*json.loads(sys.argv[2]))))
