@@ -424,7 +424,7 @@ def encode_object(members: Mapping[str, Any] | list[Any] | msgspec.Struct) -> by
 
 def encode_lines(objects: Iterable[msgspec.Struct | Mapping[str, Any]]) -> bytes:
     """Return the objects as lines, for a file."""
-    return _json_lines(objects)
+    return _json_lines(list(objects))  # msgspec 0.22 never frees the iterator of anything else
 
 
 def to_json(value: Any) -> bytes:

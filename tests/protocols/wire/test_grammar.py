@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -469,3 +470,12 @@ def test_nothing_else_parses_lines() -> None:
             assert "json" not in [
                 word for line in module.read_text().splitlines() if "import" in line for word in line.split()
             ]
+
+
+def test_encoding_lines_keeps_no_iterator_alive() -> None:
+    """A storage node does this for every batch of its log."""
+    objects = (each for each in ({"a": 1}, {"b": 2}))
+    reference = weakref.ref(objects)
+    assert grammar.encode_lines(objects) == b'{"a":1}\n{"b":2}\n'
+    del objects
+    assert reference() is None
