@@ -17,6 +17,7 @@ import os
 import signal
 import socket
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from select import POLLIN, poll
@@ -169,7 +170,7 @@ class Parent:
             if request.role == "pool":
                 single.main_forked(self._code, self._await_stopping)
             elif request.role == "relay":
-                import_module(RELAY_MODULE).main_forked(self._environment)
+                self._run_relay()
             else:
                 self._run_shared()
         except BaseException as problem:  # noqa: BLE001 - a child must never return to the parent's loop
@@ -195,6 +196,10 @@ class Parent:
         from dida.worker.runner import shared  # the pool does without most of Twisted
 
         shared.main(self._code)
+
+    def _run_relay(self) -> NoReturn:
+        main: Callable[[dict[str, str]], NoReturn] = import_module(RELAY_MODULE).main_forked
+        main(self._environment)
 
     def _start_afresh(self, role: m.ChildRole) -> NoReturn:
         for number in m.FORKED_PIPES:
