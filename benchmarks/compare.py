@@ -3,6 +3,7 @@
 Each side is measured by a separate process, in its clone and with that clone's environment. Each row has requests (or
 runs) per second, and the CPU seconds that all nodes together take for 100,000 of them, which depend less on what else
 the machine does. Both systems stay up and take short turns, so that a change in the machine's speed hits both alike.
+The row `leader` has Celery's tasks at saturation with simulated workers, and counts only the scheduler's CPU time.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -15,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 from subprocess import PIPE
@@ -33,7 +35,10 @@ CHAINS = {
     "chain-state": (4, "ReadWriteOperator", 500),
 }
 """Rows of chains of three: storage nodes, operator, number of runs for each second of `--seconds`."""
-ROWS = (*REQUESTS, *CHAINS, "calls")
+DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000}
+"""Rows of durable runs on three storage nodes, each with its number of runs for each second of `--seconds`."""
+ROWS = (*REQUESTS, *CHAINS, *DURABLE, "calls")
+CELERY_SENDERS = 4
 HERE = Path(__file__).resolve().parent.parent
 
 
@@ -74,8 +79,45 @@ def loaded(row: str, seconds: float) -> Iterator[Callable[[], tuple[float, float
             yield lambda: (runs, system.at_once(runs, [operator] * 3))
 
 
+@contextmanager
+def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
+    """Do the same for a row of durable runs, and yield its measurement. Runners and log writers count too."""
+    import benchmarks
+
+    benchmarks.__path__.append(str(HERE / "benchmarks"))  # an older clone gets the modules that it lacks
+    from benchmarks import celery_systems, leader, ledger
+    from benchmarks.load import pipelined
+    from benchmarks.nodes import RUN_DEADLINE, cpu_seconds
+
+    def measure(load: Callable[[], float], pids: Sequence[int]) -> Turn:
+        before = sum(map(cpu_seconds, pids))
+        rate = load()
+        return Turn(rate, (sum(map(cpu_seconds, pids)) - before) / runs * 100_000)
+
+    if row == "leader":
+        with leader.simulated() as simulated:
+            yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
+    elif row == "celery":
+        with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:
+            each = max(1, runs // CELERY_SENDERS)
+            yield lambda: measure(lambda: project.measure("rate", each, 0, False)["rate"], project.roots)
+    else:
+        with ledger.durable_system() as system:
+            flows = [f'#r run 3 in_a_row {{"wait": {RUN_DEADLINE}}}'] * runs
+            loads = {
+                "jobs": partial(ledger.job_rate, system, runs),
+                "flows": partial(pipelined, system.port, flows, ledger.AT_ONCE, b"#r ok done"),
+            }
+            yield partial(measure, loads[row], [node.pid for node in system.nodes.values()])
+
+
 def serve(row: str, seconds: float) -> None:
     """For each line of input, run the load once and print its rate and its CPU seconds per 100,000 requests."""
+    if row in DURABLE:
+        with durably_loaded(row, int(DURABLE[row] * seconds)) as measure:
+            for _ in sys.stdin:
+                print(*measure(), flush=True)
+        return
     with loaded(row, seconds) as load:
         for _ in sys.stdin:
             before = nodes_cpu()

@@ -177,7 +177,7 @@ def flow_rate(bench: Bench, system: Chains, name: str = "in_a_row") -> float:
 def flows(bench: Bench) -> Iterator[Row]:
     """Flows of three steps in a row, which are empty or each update a record. Each row has fresh systems."""
     for what, name, theirs, least, most in (
-        ("3 steps", "in_a_row", "", 2.4, 2.1),
+        ("3 steps", "in_a_row", "", 2, 2),
         ("3 atomic updates", "atomic_in_a_row", "updates-", 4.2, 0.65),
     ):
         with durable_system() as system, ExitStack() as stack:

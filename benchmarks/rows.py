@@ -26,6 +26,7 @@ from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
 from benchmarks.history import history, on_call
 from benchmarks.keys import keys
+from benchmarks.leader import scale
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
@@ -359,6 +360,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "queues": ledger.queues,
     "backlog": ledger.backlog,
     "keys": keys,
+    "scale": scale,
     "flows": ledger.flows,
     "one-node": ledger.one_node,
     "calls": calls,
