@@ -125,6 +125,11 @@ def options_of(message: Any) -> dict[str, Any]:
     return dict(zip(message.option_fields, message.option_values(message), strict=True))
 
 
+def option_of(message: Any, name: str) -> Any:
+    """Return one of them."""
+    return getattr(message, message.option_fields[name])
+
+
 class _Validated(Struct):
     add_fields(vars(), RunOptions, lambda name, option: replace(option, member=name))
 

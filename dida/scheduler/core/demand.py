@@ -11,16 +11,15 @@ from dida.scheduler.runs.runs import Runs
 
 
 def due_runs(ledger: Ledger) -> dict[str, int]:
-    """Count, by queue, the runs that are due and are not executing."""
+    """Count, by queue, the runs that are due and are not executing. Idle queues are left out."""
     load = QueueLoad(ledger.jobs, ledger.turns)
-    return {name: load.due(backlog) for name, backlog in ledger.jobs.backlogs.items()}
+    return {backlog.settings.id: load.due(backlog) for backlog in load.busy()}
 
 
 def waiting_without_slot(ledger: Ledger) -> Counter[str]:
     """Count, by queue, the started runs that wait for a worker but are neither queued nor hold a slot."""
-    backlogs = ledger.jobs.backlogs
     waiting = {*ledger.turns.stalled, *ledger.jobs.flows.runnable}
-    for backlog in backlogs.values():
+    for backlog in ledger.jobs.active:
         waiting.update(backlog.resuming)
         waiting -= backlog.running
     return Counter(job.queue for job in waiting)

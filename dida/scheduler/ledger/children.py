@@ -224,7 +224,7 @@ class Children:
             backlog.release(job)
             return False
         elif run.unassigned and not backlog.regain(job):
-            backlog.resuming[job] = None
+            backlog.add_resuming(job)
         elif run.unassigned and (is_patient or run.build is not None or labels.was_stranded(job)):
             labels.on_launch(job)
         return job not in backlog.running and run.unassigned

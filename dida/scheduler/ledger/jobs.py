@@ -95,8 +95,11 @@ class Jobs:
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
         self.retention = Retention(table, environment.keep)
-        queues = {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}
-        self.backlogs = {name: Backlog(queue, environment.now(), self.labels) for name, queue in queues.items()}
+        self.backlogs: dict[str, Backlog] = {}
+        self.active: dict[Backlog, None] = {}
+        """The queues that may not be idle. A tick visits only these."""
+        for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
+            self.add_queue(queue, environment.now())
         self.timers = SortedSet()
         """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
         self.families = Families(self.all)
@@ -137,6 +140,10 @@ class Jobs:
         times = [max(job.start, job.ended) for job in jobs] + [key.until - KEY_AGE for key in self.table[Key].values()]
         if times:
             self.environment.clock_jumps.compare_with_stored(self.environment.now(), max(times), MAX_AGE)
+
+    def add_queue(self, queue: Queue, last_start: float) -> None:
+        """Begin to keep a queue's runs. Its rates count from `last_start`."""
+        self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
@@ -197,7 +204,7 @@ class Jobs:
         elif job.began:
             backlog.hold(job)
             backlog.release(job)
-            backlog.returning[job] = None
+            backlog.add_returning(job)
         elif job.not_before and job.not_before > self.environment.wall():
             backlog.delay(job)
             self.timers.add((job.not_before, job.id))
@@ -250,12 +257,14 @@ class Jobs:
                 self._on_due(self.all[id])
         self.tasks.expire(wall)
         seen, self._labels_seen = self._labels_seen, (self.code, self.environment.catalog.label_changes)
-        for backlog in self.backlogs.values():
-            if backlog.awaits_labels and seen != self._labels_seen:
+        for backlog in list(self.active):
+            if seen != self._labels_seen and backlog.awaits_labels:
                 backlog.reorder()
             self._continue_started(backlog)
-        free = MAX_RUNNING - sum(len(backlog.running) for backlog in self.backlogs.values())
-        for job in islice(self._rotation.take(self.backlogs.values(), room, now), max(0, free)):
+            if backlog.is_idle:
+                del self.active[backlog]
+        free = MAX_RUNNING - sum(len(backlog.running) for backlog in self.active)
+        for job in islice(self._rotation.take(self.active, room, now), max(0, free)):
             free -= 1
             job.began = job.began or wall
             self.labels.pin(job)
@@ -263,14 +272,14 @@ class Jobs:
             self.launch(job)
         for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):
             self._forget(job)
-        waits = [backlog.wait(room, now) for backlog in self.backlogs.values() if free > 0]
+        waits = [backlog.wait(room, now) for backlog in self.active if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, self._postdated.next_limit - now, *waits])
 
     def _on_due(self, job: Job) -> None:
         job.phase = QUEUED
         if job.settling:  # it starts no new work, so a pause of its queue does not apply
             self.backlogs[job.queue].postponed.discard(job)
-            self.backlogs[job.queue].returning[job] = None
+            self.backlogs[job.queue].add_returning(job)
         else:
             self.backlogs[job.queue].offer(job)
 
@@ -309,7 +318,7 @@ class Jobs:
         if job.settling or own.paused or own.rate or own.per_key_rate:  # its queue would hold it for more than a turn
             return False
         need = self.labels.need_of(job)
-        others = (backlog for name, backlog in self.backlogs.items() if name != job.queue)
+        others = (backlog for backlog in self.active if backlog.settings is not own)
         return need is not None and any(each.awaits(need) and not each.settings.paused for each in others)
 
     def launch(self, job: Job, inherited: bool = False) -> None:
@@ -377,7 +386,7 @@ class Jobs:
             job.phase = QUEUED  # not announced with `enter`, which would count it as another run
             self.table.put(job)
             self.backlogs[job.queue].release(job)
-            self.backlogs[job.queue].returning[job] = None
+            self.backlogs[job.queue].add_returning(job)
 
     def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
         """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""

@@ -25,6 +25,11 @@ class KeyRates:
         self._timers: list[tuple[float, str]] = []
         self._timed: set[str] = set()
 
+    @property
+    def is_in_use(self) -> bool:
+        """True while runs wait here, or the last start of a key is remembered."""
+        return bool(self._waiting or self.starts)
+
     def rate_of(self, job: Job) -> Rate | None:
         """Return the rate of a run's key, if it has one. Settling a step starts no new work, so it has none."""
         if not (self._settings.per_key_rate and job.queue_key) or job.settling:

@@ -32,7 +32,7 @@ from dida.protocols.wire.durable import (
 )
 from dida.protocols.wire.live import AskFlow
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.options import options_of
+from dida.protocols.wire.options import option_of
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.run_ids import LENGTH, computed, outbox_run_id
@@ -247,7 +247,7 @@ class Ledger:
             job = Job(id, it.input, it.operator, client_id=it.id or "", traceparent=it.traceparent, call=it.call)
             job.set_options(it)
             job.keyed = bool(it.id) and it.retry
-            job.not_before = self.environment.wall() + delay if (delay := options_of(it)["delay"]) else 0.0
+            job.not_before = self.environment.wall() + delay if (delay := option_of(it, "delay")) else 0.0
             job.serial = bool(job.option("unique"))
             if (other := self.jobs.unique.absorb(job)) is None:
                 if self.declarations.create_undeclared(job.queue):
@@ -293,7 +293,7 @@ class Ledger:
         if it.action == "set" and it.name not in backlogs:
             if len(backlogs) >= MAX_QUEUES:
                 raise BadRequest(f"there are {MAX_QUEUES} queues already: delete one, or use --queue-key")
-            backlogs[it.name] = Backlog(Queue(it.name), -NEVER, self.jobs.labels)
+            self.jobs.add_queue(Queue(it.name), -NEVER)
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
             purged, has_more = self.jobs.cancellation.purge(backlog)
@@ -323,9 +323,10 @@ class Ledger:
         if backlog.queued or backlog.started:
             raise BadRequest(f"queue {name} still has runs: purge it, or let them finish")
         for schedule in self.table[Schedule].values():
-            if options_of(schedule.spec)["queue"] == name:
+            if option_of(schedule.spec, "queue") == name:
                 raise BadRequest(f"schedule {schedule.id} uses queue {name}: change or delete it first")
         del self.jobs.backlogs[name]
+        self.jobs.active.pop(backlog, None)
         self.table.remove(backlog.settings)
 
     def _shown(self, backlog: Backlog, load: QueueLoad) -> dict[str, Any]:

@@ -64,7 +64,7 @@ def _unserved_queues(ledger: Ledger) -> list[str]:
 
 def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     jobs = ledger.jobs
-    waiting = [job for backlog in jobs.backlogs.values() if not backlog.settings.paused for job in backlog.set_aside()]
+    waiting = [job for backlog in jobs.active if not backlog.settings.paused for job in backlog.set_aside()]
     for step in steps:
         job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
         if job is not None and job.phase == RUNNING:

@@ -29,6 +29,10 @@ class QueueLoad:
         for job in (*turns.stalled, *jobs.flows.runnable):
             self._flows[job.queue].add(job)
 
+    def busy(self) -> list[Backlog]:
+        """Return the queues that have open runs."""
+        return [each for each in self._jobs.backlogs.values() if each.queued or each.started]
+
     def due(self, backlog: Backlog) -> int:
         """Return the number of runs that are due and are not executing."""
         return len(backlog.queued) - len(backlog.delayed) + len(self._held_up(backlog))

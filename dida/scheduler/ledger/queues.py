@@ -32,9 +32,9 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 
 
 class Backlog:
-    """The runs of one queue."""
+    """The runs of one queue. It adds itself to `active` whenever it stops being idle."""
 
-    def __init__(self, settings: Queue, now: float, labels: LabelledSteps) -> None:
+    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: dict[Backlog, None]) -> None:
         self.settings = settings
         self.queued: dict[Job, int] = {}
         """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
@@ -57,6 +57,7 @@ class Backlog:
         self.next_place: Need | None = None
         """The kind of place that the run needs which `next_to_start` has last returned."""
         self._labels = labels
+        self._active = active
         self._lines: dict[Need | None, Line] = {}
         """The entries that are set aside for each need, and under None those that nothing is known to hold up."""
         self._open: dict[Need | None, Line] = {}
@@ -73,6 +74,11 @@ class Backlog:
         self._cancelled = 0
         """An upper limit for the entries whose runs are no longer queued."""
         self._tickets = count(1)
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no run is due or holds a slot, so that a tick has nothing to do here."""
+        return not (self._lines or self.running or self.returning or self.resuming or self._key_rates.is_in_use)
 
     # --- runs come and go -----------------------------------------------------------------------
 
@@ -113,6 +119,7 @@ class Backlog:
     def hold(self, job: Job) -> None:
         """Count a run as started."""
         self.running.add(job)
+        self._active[self] = None
         self._hold_keys(job)
 
     def regain(self, job: Job) -> bool:
@@ -120,7 +127,18 @@ class Backlog:
         if job not in self.running and len(self.running) >= (self.settings.concurrency or NEVER):
             return False
         self.running.add(job)
+        self._active[self] = None
         return True
+
+    def add_returning(self, job: Job) -> None:
+        """Let a started run wait for a slot for its next step."""
+        self.returning[job] = None
+        self._active[self] = None
+
+    def add_resuming(self, job: Job) -> None:
+        """Let a launched step wait for the slot that it has given up."""
+        self.resuming[job] = None
+        self._active[self] = None
 
     def release(self, job: Job) -> None:
         """Note that a run neither holds a slot nor waits for one."""
@@ -221,6 +239,7 @@ class Backlog:
             line = self._lines[need] = ArrivalLine() if self._turns is None else FairLine(self._turns)
             if need is None:
                 self._open[None] = line
+            self._active[self] = None
         line.push(entry)
 
     def _pop(self, need: Need | None) -> Entry:

@@ -95,7 +95,8 @@ class Schedules:
     def tick(self, now: float) -> float:
         """Start the runs that are due. Return the seconds until more may be."""
         if not now < self._due <= now + 1:  # the clock may have been set back
-            self._due = min([now + 1, *(self._advance(schedule, now) for schedule in self._all.values())])
+            soon = [schedule for schedule in self._all.values() if (schedule.next or NEVER) < now + 1]
+            self._due = min([now + 1, *(self._advance(schedule, now) for schedule in soon)])
         return self._due - now
 
     def _advance(self, schedule: Schedule, now: float) -> float:

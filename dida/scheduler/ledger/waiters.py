@@ -87,7 +87,7 @@ class Waiters:
             self._stop_waiting(line, job)
             job.phase = QUEUED  # not announced with `enter`, which would count it as another run
             self._jobs.table.put(job)
-            self._jobs.backlogs[job.queue].returning[job] = None
+            self._jobs.backlogs[job.queue].add_returning(job)
 
     def _has_changed(self, key: str, read: Version | None) -> bool:
         current = self._versions.get(key, read)
