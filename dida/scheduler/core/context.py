@@ -86,10 +86,8 @@ class Context:
 
     def threads(self, label: str = "") -> int:
         """Return the threads of the reachable workers that have a label, or of all."""
-        catalog = self.runs.catalog
-        return sum(catalog.threads.get(id, 0) for id in catalog.with_label(label, self.workers.reachable))
+        return self.runs.catalog.count_threads(label, self.workers.reachable)
 
     def processes(self, label: str = "") -> int:
         """Return the number of processes in the pools of the same workers."""
-        catalog = self.runs.catalog
-        return sum(catalog.pool_shares(catalog.with_label(label, self.workers.reachable)).values())
+        return self.runs.catalog.count_processes(label, self.workers.reachable)

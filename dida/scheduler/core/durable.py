@@ -6,7 +6,7 @@ from dida import errors
 from dida.errors import DidaError
 from dida.protocols.wire.chains import CancelStep, ReportTo
 from dida.protocols.wire.grammar import epoch_in
-from dida.protocols.wire.messages import DEFAULT_DEADLINE
+from dida.protocols.wire.messages import DEFAULT_DEADLINE, FIRST
 from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.dispatch import Dispatcher
@@ -145,7 +145,9 @@ class Term:
             if run.postponement is None:  # a late cancellation could reach the next attempt
                 job = self.children.job_of(run)
                 kill = job is not None and self.ledger.jobs.tasks.is_killed(job)
-                self._perform(TellWorkers(CancelStep(run.id, kill=kill)))
+                is_only_execution = run.failed_attempt and run.sealed and run.epoch == FIRST and not run.adopted
+                worker = run.chain[0].worker if is_only_execution else ""
+                self._perform(TellWorkers(CancelStep(run.id, kill=kill), worker))
             self._context.tasks.start(self._fence(run))
 
     def _fence(self, run: RunRecord) -> Work[None]:
@@ -176,7 +178,7 @@ class Term:
         if not (workers.all_reported and self._election.state.certain):
             return
         self.ledger.turns.review_builds()
-        backlogs = self.ledger.jobs.backlogs.values()
+        backlogs = self.ledger.jobs.active
         if now > self._refreshed + REFRESH_INTERVAL and (
             any(run.unassigned for run in children) or any(each.awaits_operators for each in backlogs)
         ):

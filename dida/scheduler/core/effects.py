@@ -106,6 +106,8 @@ class TellWorkers(Struct):
     """Send a request to all connected workers, and ignore their replies."""
 
     request: Request
+    only: str = ""
+    """The one worker that it concerns, if that is known."""
 
 
 class Introduce(Struct):

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dida.protocols.wire.flows import SEMANTICS
 from dida.scheduler.ledger.history import History
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import Job
@@ -69,6 +68,8 @@ class Builds:
             if len(refused_by) == len(able):
                 refused_by.clear()
             able = [id for id in able if id not in refused_by]
+        if preferred is None:
+            return able
         return [id for id in able if catalog.build_of(id) == preferred] or able
 
     def on_refusal(self, job: Job, worker: str) -> None:
@@ -143,8 +144,7 @@ class Builds:
         catalog = self._jobs.environment.catalog
         name, _, semantics = self._requirements(job)
         allowed = catalog.with_label(self._jobs.labels.of_queue(job), workers)
-        able = catalog.with_flow(name, job.code or "", allowed)
-        return [id for id in able if catalog.semantics.get(id, SEMANTICS) >= semantics]
+        return catalog.with_flow(name, job.code or "", catalog.knowing(semantics, allowed))
 
     def _living(self, job: Job) -> set[str]:
         environment = self._jobs.environment

@@ -20,6 +20,8 @@ from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import Patterns
+from dida.scheduler.runs.fleet import Places as Places
+from dida.scheduler.runs.fleet import among, remembered
 from dida.scheduler.runs.reservations import UNRESERVED, Reservations
 
 MAX_NAMES = 20_000
@@ -28,9 +30,6 @@ MAX_SHOWN = 10
 """The most operators that a refusal names."""
 NO_BUILD = ""
 """Stands for the build of a worker that reports none."""
-
-Places = Mapping[str, tuple[str, int]]
-"""Reachable workers, with host and port."""
 
 
 @define
@@ -52,7 +51,12 @@ class _List:
 class Catalog:
     """The lists of all workers."""
 
+    code = ""
+    """The workers' own code has no version."""
+
     def __init__(self) -> None:
+        self.revision = 0
+        """Whoever notes something about a worker or a deployment must raise it (`dida.scheduler.runs.fleet`)."""
         self._lists: dict[str, _List] = {}
         self._everywhere: frozenset[str] = frozenset()
         """The classes that are in all lists. Most are, and every run asks."""
@@ -100,6 +104,7 @@ class Catalog:
         """The size of each worker's pool."""
         self.pool_groups: dict[str, str] = {}
         """The group of each worker that shares its application's concurrency with others on its machine."""
+        self.group_members: dict[str, set[str]] = {}
         self._concurrency: dict[str, int] = {}
         self._pooled_at: dict[str, Collection[str]] = {}
         self._pooled: frozenset[str] = frozenset()
@@ -143,6 +148,7 @@ class Catalog:
 
     def on_bundle(self, code: str, manifest: Manifest | None) -> None:
         """Take note of what a deployment has, or that it was dropped."""
+        self.revision += 1
         if manifest is None:
             self.bundles.pop(code, None)
         else:
@@ -154,6 +160,7 @@ class Catalog:
 
     def on_deployed(self, code: str, time: float) -> None:
         """Take note of the current deployment."""
+        self.revision += 1
         self.current, self.deployed = code, time
         self._summarize_sensitive()
 
@@ -226,6 +233,7 @@ class Catalog:
             self._needed = now
             self.has_labels = True
             self.label_changes += 1
+            self.revision += 1
 
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
@@ -261,14 +269,17 @@ class Catalog:
         """Return a worker's build."""
         return self.builds.get(worker, NO_BUILD)
 
+    @remembered
     def preferring(self, build: str | None, workers: Places) -> Places:
         """Return the workers of a build, or all of them if it has none."""
         if build is None:
             return workers
-        return {id: place for id, place in workers.items() if self.build_of(id) == build} or workers
+        return among(workers, lambda id: self.build_of(id) == build) or workers
 
     def on_pool(self, worker: str, processes: int, operators: Collection[str]) -> None:
         """Take note of the size of a worker's pool, and of the operators in its own code that run there."""
+        if (processes, operators) == (self.processes.get(worker), self._pooled_at.get(worker)):
+            return
         self.processes[worker] = processes
         self._pooled_at[worker] = operators
         if not processes:
@@ -281,11 +292,15 @@ class Catalog:
 
     def on_pool_group(self, worker: str, group: str = "", concurrency: int = 0) -> None:
         """Note a worker's group, if it has one, and the concurrency that its own application asks for."""
+        if former := self.pool_groups.pop(worker, ""):
+            del self._concurrency[worker]
+            self.group_members[former].remove(worker)
+            if not self.group_members[former]:
+                del self.group_members[former]
         if group:
             self.pool_groups[worker] = group
             self._concurrency[worker] = concurrency
-        elif worker in self.pool_groups:
-            del self.pool_groups[worker], self._concurrency[worker]
+            self.group_members.setdefault(group, set()).add(worker)
 
     def group_limit(self, worker: str) -> int:
         """Return how many pool steps a worker's group may run at once, or 0 if there is no such limit."""
@@ -296,6 +311,7 @@ class Catalog:
             return self._concurrency[worker]
         return manifest.pool.processes if manifest.pool else 0
 
+    @remembered
     def pool_shares(self, workers: Collection[str]) -> dict[str, int]:
         """Return how many processes each worker may use, when each group's limit is divided among these workers."""
         shares = {id: self.processes[id] for id in workers if id in self.processes}
@@ -309,6 +325,16 @@ class Catalog:
                 shares[id] = min(shares[id], share + (rank < remainder))
         return shares
 
+    @remembered
+    def count_processes(self, label: str, workers: Places) -> int:
+        """Return the processes that the workers with a label may use."""
+        return sum(self.pool_shares(self.with_label(label, workers)).values())
+
+    @remembered
+    def count_threads(self, label: str, workers: Places) -> int:
+        """Return the threads of the workers with a label."""
+        return sum(self.threads.get(id, 0) for id in self.with_label(label, workers))
+
     def is_pooled(self, operator: str) -> bool:
         """Return True if an operator needs a process of a pool."""
         return operator in self._pooled
@@ -320,12 +346,14 @@ class Catalog:
     def with_label(self, label: str, workers: Places) -> Places:
         """Return the workers that have a label, or all of several that are separated by spaces."""
         for each in label.split():
-            if not each.startswith(UNRESERVED):
-                workers = {id: place for id, place in workers.items() if each in self.labels.get(id, ())}
-            elif self.reservations.queues:
-                queue = each.removeprefix(UNRESERVED)
-                workers = {id: place for id, place in workers.items() if self.reservations.serves(id, queue)}
+            workers = self._with_word(each, workers)
         return workers
+
+    @remembered
+    def _with_word(self, word: str, workers: Places) -> Places:
+        if not word.startswith(UNRESERVED):
+            return among(workers, lambda id: word in self.labels.get(id, ()))
+        return among(workers, lambda id: self.reservations.serves(id, word.removeprefix(UNRESERVED)))
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
         """Return True if one of the workers is known to have an operator in that version of the code."""
@@ -389,17 +417,17 @@ class Catalog:
         manifest = self.bundles[self.current].manifest if self.current in self.bundles else None
         self.sensitive = Patterns(listed.union(manifest.sensitive if manifest else ()))
 
+    @remembered
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator."""
         if operator in self._needed:
             workers = self.with_label(self._needed[operator], workers)
         if self.builds and not workers.keys() <= self._lists.keys():  # a newcomer may run another image
-            listed = {id: place for id, place in workers.items() if id in self._lists}
-            workers = self.able(operator, listed) or workers
+            workers = self.able(operator, among(workers, self._lists.__contains__)) or workers
         if operator in self._everywhere:
             return workers
         lists = self._lists
-        return {id: place for id, place in workers.items() if id not in lists or operator in lists[id].classes}
+        return among(workers, lambda id: id not in lists or operator in lists[id].classes)
 
     def is_flow(self, name: str, code: str = "") -> bool | None:
         """Return whether an operator is a flow; None if no worker lists it."""
@@ -423,6 +451,12 @@ class Catalog:
             return any(name in kind for kind in kinds for name in names)
         return not self._durable.isdisjoint(names)
 
+    @remembered
+    def knowing(self, semantics: int, workers: Places) -> Places:
+        """Return the workers that know those rules for flows."""
+        return among(workers, lambda id: self.semantics.get(id, SEMANTICS) >= semantics)
+
+    @remembered
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
         if code:  # if it lacks the flow, the worker's reply parks the run
@@ -438,9 +472,10 @@ class Catalog:
         """Return the rules for a flow that starts now: the newest that every worker knows."""
         return min([SEMANTICS, *self.semantics.values()])
 
+    @remembered
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute durable steps."""
-        return {id: place for id, place in workers.items() if id in self.threads}
+        return among(workers, self.threads.__contains__)
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
         """Return True if each operator is known to be at one of the workers."""
@@ -448,8 +483,11 @@ class Catalog:
             return False
         if self._everywhere.issuperset(operators) and not self._lists.keys().isdisjoint(workers):
             return True
-        lists = [known.classes for id in workers if (known := self._lists.get(id))]
-        return all(any(name in classes for classes in lists) for name in set(operators))
+        return all(self._is_listed(name, workers) for name in set(operators))
+
+    @remembered
+    def _is_listed(self, operator: str, workers: Places) -> bool:
+        return any(id in self._lists and operator in self._lists[id].classes for id in workers)
 
     def were_broken(self, operators: Collection[str]) -> bool:
         """Return True if one of the operators was last seen in a broken file. It may be repaired, and be a flow."""
@@ -479,6 +517,11 @@ class BundleCatalog:
     """None if this scheduler has not loaded it; then it may have any operator."""
     _workers: Catalog
 
+    @property
+    def revision(self) -> int:
+        """That of the workers' catalog."""
+        return self._workers.revision
+
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
         return self.manifest.labels.get(operator, "") if self.manifest else ""
@@ -491,18 +534,20 @@ class BundleCatalog:
         """Return True if an operator needs a process of a pool."""
         return self.manifest is not None and operator in self.manifest.pooled
 
+    @remembered
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute this code."""
         able = self._workers.with_runners if self.manifest and self.manifest.app else self._workers.engines
         # A `dida worker` only finishes the runs of former deployments. It is about to be refused if one is current.
         excluded = self._workers.declarations if self.code == self._workers.current else ()
-        return {id: place for id, place in workers.items() if id in able and id not in excluded}
+        return among(workers, lambda id: id in able and id not in excluded)
 
+    @remembered
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that can execute the operator."""
         found, workers = self.manifest, self._workers.with_label(self.label_of(operator), self.modern(workers))
         if found and operator in found.engines:
-            return {id: place for id, place in workers.items() if found.engines[operator] in self._workers.engines[id]}
+            return among(workers, lambda id: found.engines[operator] in self._workers.engines[id])
         return workers if found is None or operator in found.operators or operator in found.classes else {}
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:

@@ -156,13 +156,13 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     workers = runs.catalog.with_label(run.label, workers)
     able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
     able = runs.catalog.preferring(run.build, able)
-    free = pools.free(able, run) if able else {}
-    if free and free.get(step.worker, 0) <= 0:
-        worker = max(free, key=free.__getitem__)
-        if free[worker] <= 0:
+    if runs.catalog.pool_shares(able) and not pools.has_room(step.worker, able, run):
+        free = pools.free(able, run)
+        if not free:
             pools.hold(run, step)
             run.extend(run.limit, now)
             return None
+        worker = max(free, key=free.__getitem__)
         runs.policy.on_confirm(step.worker)
         runs.policy.on_move(worker)
         run.why[step.position] = f"it had a free process; {step.worker} was planned"

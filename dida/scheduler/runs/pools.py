@@ -11,6 +11,7 @@ another during a restart gives that worker's id as its group, and the steps of e
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Collection, Iterator
 
 from dida.protocols.wire.records import Assignment
 from dida.scheduler.runs.catalog import Catalog, Places
@@ -48,24 +49,37 @@ class Pools:
         run.redispatch_reason = NO_FREE_PROCESS
 
     def free(self, workers: Places, run: RunRecord | None = None) -> dict[str, int]:
-        """Return the number of processes that are free, or are counted for that run, at each worker with a pool."""
+        """Return the number of free processes of each worker that has some. That of a run counts as free."""
+        return dict(self._with_free(workers, self.workers.get(run, "") if run is not None else ""))
+
+    def has_room(self, worker: str, workers: Places, run: RunRecord) -> bool:
+        """Return True if that worker, among those, has a process for a run."""
+        share = self._catalog.pool_shares(workers).get(worker, 0)
+        return self._free_at(worker, share, self.workers.get(run, "")) > 0
+
+    def _with_free(self, workers: Places, own: str) -> Iterator[tuple[str, int]]:
+        taken = self._taken.get
+        for id, share in self._catalog.pool_shares(workers).items():
+            if (share > taken(id, 0) or id == own) and (free := self._free_at(id, share, own)) > 0:
+                yield id, free
+
+    def _free_at(self, worker: str, share: int, own: str) -> int:
+        """Return a worker's free processes, if one process of the worker `own` counts as free."""
         catalog = self._catalog
-        own = self.workers.get(run, "") if run is not None else ""
-        taken = {id: count - (id == own) for id, count in self._taken.items()}
-        in_group: dict[str, int] = {}
-        for id, group in catalog.pool_groups.items():  # this includes a draining worker, whose steps still run
-            in_group[group] = in_group.get(group, 0) + taken.get(id, 0)
-        free = {}
-        for id, share in catalog.pool_shares(workers).items():
-            free[id] = share - taken.get(id, 0)
-            if limit := catalog.group_limit(id):
-                free[id] = min(free[id], limit - in_group[catalog.pool_groups[id]])
-        for stand_in, worker in catalog.pool_groups.items():
-            if worker in catalog.processes:  # the group is named after a worker
-                pair = catalog.processes.keys() & {stand_in, worker}
-                left = min(catalog.processes[id] for id in pair) - sum(taken.get(id, 0) for id in pair)
-                free.update({id: min(free[id], left) for id in pair if id in free})
+        free = share - self._taken.get(worker, 0) + (worker == own)
+        if not catalog.pool_groups:
+            return free
+        group = catalog.pool_groups.get(worker, "")
+        if limit := catalog.group_limit(worker):  # this includes a draining worker, whose steps still run
+            free = min(free, limit - self._taken_at(catalog.group_members[group], own))
+        stand_ins = catalog.group_members.get(worker, ())  # their group is named after this worker
+        for other in (*stand_ins, group) if group in catalog.processes else stand_ins:
+            pair = catalog.processes.keys() & {worker, other}
+            free = min(free, min((catalog.processes[id] for id in pair), default=0) - self._taken_at(pair, own))
         return free
+
+    def _taken_at(self, workers: Collection[str], own: str) -> int:
+        return sum(self._taken.get(id, 0) for id in workers) - (own in workers)
 
     def next_to_start(self, workers: Places) -> RunRecord | None:
         """Return the run that has waited longest among those for which a process is free."""
@@ -84,7 +98,7 @@ class Pools:
 
     def has_free(self, workers: Places) -> bool:
         """Return True if one of the workers has a free process."""
-        return max(self.free(workers).values(), default=0) > 0
+        return any(self._with_free(workers, ""))
 
     def _release(self, run: RunRecord) -> None:
         worker = self.workers.pop(run, "")

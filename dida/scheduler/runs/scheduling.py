@@ -9,25 +9,32 @@ until their runs have ended, and every run ends.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
+from itertools import count
+from operator import attrgetter
 
-from attrs import define
+from msgspec import Struct
 
 from dida.errors import Unavailable
 
+MAX_NAMED = 10
+"""The most workers whose counts are given as the reason for a choice."""
 
-@define
-class Load:
-    """The counts of one worker."""
 
-    active: int = 0
-    """Assignments not yet confirmed."""
+class Load(Struct, order=True, kw_only=True, gc=False):
+    """The counts of one worker. Of two loads, the lesser one is that of the less busy worker."""
+
     executing: int = 0
-    """Of these, those whose turn it is."""
-    assigned: int = 0
-    """All assignments so far."""
+    """Assignments whose turn it is."""
+    active: int = 0
+    """Assignments not yet confirmed, including those."""
     last: int = 0
     """The time of the last assignment, counted in assignments of all workers."""
+    number: int
+    """Workers are numbered in the order in which they came."""
+    worker: str
+    assigned: int = 0
+    """All assignments so far."""
 
 
 class LeastActive:
@@ -43,10 +50,12 @@ class LeastActive:
     def __init__(self) -> None:
         self.loads: dict[str, Load] = {}
         self._count = 0
+        self._numbers = count()
 
     def on_worker(self, worker: str) -> None:
         """Add a worker."""
-        self.loads.setdefault(worker, Load())
+        if worker not in self.loads:
+            self.loads[worker] = Load(number=next(self._numbers), worker=worker)
 
     def on_gone(self, worker: str) -> None:
         """Remove a worker; none of its assignments counts."""
@@ -57,12 +66,11 @@ class LeastActive:
 
         `before`: the worker of the step before in the plan.
         """
-        candidates = [worker for worker in self.loads if worker in reachable]
-        if not candidates:
+        load = self._choose(self._loads_of(reachable), due)
+        if load is None:
             raise Unavailable("no worker can be reached")
-        worker = self._choose(candidates, due)
-        self._give(self.loads[worker])
-        return worker
+        self._give(load)
+        return load.worker
 
     def on_due(self, planned: str, reachable: Collection[str], before: str = "") -> str:
         """Choose the worker for an operator whose turn has come: the planned one, unless another one executes less.
@@ -70,15 +78,13 @@ class LeastActive:
         `before`: the worker that has executed the step before.
         """
         plan = self.loads.get(planned)
-        candidates = [worker for worker in self.loads if worker in reachable and worker != planned]
-        if plan is None or not candidates or not self.due_anew:
+        if plan is None or not self.due_anew:
             return planned
-        worker = self._choose(candidates, due=True)
-        load = self.loads[worker]
-        if planned in reachable and self._keeps(plan, load):
+        load = self._choose((each for each in self._loads_of(reachable) if each is not plan), due=True)
+        if load is None or (planned in reachable and self._keeps(plan, load)):
             return planned
         self._replan(plan, load)
-        return worker
+        return load.worker
 
     def _keeps(self, plan: Load, other: Load) -> bool:
         """Return True if an operator stays with the worker of the plan, though there is that other one."""
@@ -103,17 +109,20 @@ class LeastActive:
 
     def on_move(self, worker: str) -> None:
         """Add an assignment to a worker that the policy did not choose, and may not know yet."""
-        load = self.loads.setdefault(worker, Load())
+        self.on_worker(worker)
+        load = self.loads[worker]
         load.active += 1
         load.assigned += 1
 
     def counts(self, workers: Collection[str], due: bool = True) -> str:
         """Return the counts of these workers, for an operator that is `due` or planned, as a text."""
-        loads = self.loads.items()
-        shown = [(load.executing if due else load.active, worker) for worker, load in loads if worker in workers]
-        shown.sort()
-        rest = f" and {len(shown) - 10} more" if len(shown) > 10 else ""
-        return f"{self.name}: " + ", ".join([f"{worker} {count}" for count, worker in shown[:10]]) + rest
+        if len(workers) > MAX_NAMED:
+            return f"{self.name}: chosen among {len(workers)} workers"
+        shown = sorted([(load.executing if due else load.active, load.worker) for load in self._loads_of(workers)])
+        return f"{self.name}: " + ", ".join([f"{worker} {steps}" for steps, worker in shown])
+
+    def _loads_of(self, workers: Iterable[str]) -> Iterator[Load]:
+        return filter(None, map(self.loads.get, workers))
 
     def _give(self, load: Load) -> None:
         self._count += 1
@@ -121,9 +130,10 @@ class LeastActive:
         load.assigned += 1
         load.last = self._count
 
-    def _choose(self, candidates: list[str], due: bool) -> str:
-        loads = self.loads
-        return min(candidates, key=lambda id: (due and loads[id].executing, loads[id].active, loads[id].last))
+    def _choose(self, candidates: Iterable[Load], due: bool) -> Load | None:
+        if due:
+            return min(candidates, default=None)
+        return min(candidates, key=attrgetter("active", "last", "number"), default=None)
 
 
 class RoundRobin(LeastActive):
@@ -132,8 +142,8 @@ class RoundRobin(LeastActive):
     name = "round-robin"
     due_anew = False
 
-    def _choose(self, candidates: list[str], due: bool) -> str:
-        return min(candidates, key=lambda worker: self.loads[worker].last)
+    def _choose(self, candidates: Iterable[Load], due: bool) -> Load | None:
+        return min(candidates, key=attrgetter("last", "number"), default=None)
 
 
 class Affinity(LeastActive):

@@ -56,7 +56,8 @@ class Driver:
 
     def run(self, work: Work[T]) -> Deferred[T]:
         """Start one of the machine's procedures."""
-        self.tasks.start(work, result := Deferred[T]())
+        result: Deferred[T] = Deferred()
+        self.tasks.start(work, result)
         return result
 
     def stop(self) -> None:
@@ -68,13 +69,13 @@ class Driver:
 
     def _perform(self, effect: effects.Effect) -> None:
         match effect:
+            case effects.Respond(Deferred() as caller, result):
+                caller.errback(result) if isinstance(result, Exception) else caller.callback(result)
             case effects.AskWorker():
                 link = self._workers[effect.worker].link
                 link.send(effect.request, effect.timeout, partial(self.tasks.resume, effect))
             case effects.RunEnded() | effects.NewRole():
                 self._on_event(effect)
-            case effects.Respond(Deferred() as caller, result):
-                caller.errback(result) if isinstance(result, Exception) else caller.callback(result)
             case Release(run):
                 self.journals.release(run)
             case effects.Wait(_, seconds) if not self._stopped:
@@ -100,8 +101,8 @@ class Driver:
             case effects.AskScheduler(url, request):
                 to = Address.parse(url)
                 self.schedulers.send(to.host, to.port, request, HOP_TIMEOUT, partial(self.tasks.resume, effect))
-            case effects.TellWorkers(request):
-                self._workers.tell(request)
+            case effects.TellWorkers(request, only):
+                self._workers.tell(request, only)
             case effects.Introduce(report):
                 self._workers.introduce(report)
             case effects.RefreshCatalog():

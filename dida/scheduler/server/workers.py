@@ -8,7 +8,7 @@ The module is a little long because the state of a link and what the scheduler m
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol, cast
 
 from attrs import frozen
@@ -30,6 +30,7 @@ from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import ListOperators
 from dida.scheduler.runs.catalog import NO_BUILD, Catalog
+from dida.scheduler.runs.fleet import Fleet
 from dida.scheduler.runs.scheduling import LeastActive, Load
 
 MAX_WORKERS = 1000
@@ -96,6 +97,8 @@ class Worker(LinkListener):
         """The last time its connection broke or it became silent."""
         self.lost_before: float | None = None
         """What `lost` was before it became silent."""
+        self.listing: Mapping[str, Any] | None = None
+        """Its last reply to `operators`, while the catalog has all of it."""
         self.edit = (0.0, "")
         """The time of the last edit in its folder that a deployment shadows, and the warning."""
         self._workers = workers
@@ -175,7 +178,7 @@ class Workers:
         self.timing = timing
         self.declared = declared
         self._listener = listener
-        self.reachable: dict[str, tuple[str, int]] = {}
+        self.reachable = Fleet({})
         """The workers that may get operators, with host and port."""
         self.ready = not declared
         """True once every declared worker was reached, or did not come within the start deadline."""
@@ -285,9 +288,9 @@ class Workers:
             _log.info("{id} is leaving", id=id)
             self.look()
 
-    def tell(self, request: Request) -> None:
-        """Send a request to all connected workers, silent ones included, and ignore their replies."""
-        for worker in self:
+    def tell(self, request: Request, only: str = "") -> None:
+        """Send a request to one or all connected workers, silent ones included, and ignore their replies."""
+        for worker in [self._all[only]] if only in self._all else self:
             if worker.there or worker.silent:
                 worker.link.ask(request, HOP_TIMEOUT).addErrback(ignored)
 
@@ -309,7 +312,9 @@ class Workers:
         oldest = self._now() - self.start_deadline
         self.ready = all(worker.reached or not worker.named or worker.declared < oldest for worker in self)
         self.all_reported = self.all_reported or self._have_all_reported()
-        self.reachable = {worker.id: (worker.address.host, worker.address.port) for worker in self if worker.reachable}
+        reachable = {worker.id: (worker.address.host, worker.address.port) for worker in self if worker.reachable}
+        if reachable != self.reachable:
+            self.reachable = Fleet(reachable)
         self._listener.on_workers()
 
     def _have_all_reported(self) -> bool:
@@ -366,53 +371,14 @@ class Workers:
             worker.operators_at = self._now() + ASK_EVERY
             if isinstance(result, Failure):
                 ignored(result)
-            operators = result.object.get("operators") if isinstance(result, Ok) else None
             if self._all.get(worker.id) is not worker:
                 return
-            for flag, those in (("apps", self._catalog.with_runners), ("loading", self._catalog.loading)):
-                if isinstance(result, Ok):
-                    (those.add if result.object.get(flag) else those.discard)(worker.id)
+            listing = result.object if isinstance(result, Ok) else None
+            if listing is None or listing != worker.listing:
+                self._on_catalog_change(worker)
+            self._note_listing(worker, listing)
             if worker.id in self._catalog.loading:
                 worker.operators_at = self._now()
-            if isinstance(operators, dict):
-                found = cast(Ok, result).object
-                others, unable = found.get("classes"), found.get("unable")
-                (self._catalog.without_blobs.discard if "blobs" in found else self._catalog.without_blobs.add)(
-                    worker.id
-                )
-                self._catalog.set_format(worker.id, found.get("format", 0))
-                if "threads" in found:
-                    self._catalog.threads[worker.id] = found["threads"]
-                    self._catalog.semantics[worker.id] = found.get("semantics", 0)
-                if "deployable" in found:
-                    self._catalog.engines[worker.id] = found.get("engines", ())
-                    worker.edit = tuple(found.get("edit", (0.0, "")))
-                self._catalog.on_list(
-                    worker.id,
-                    operators,
-                    map(str, others) if isinstance(others, list) else (),
-                    {
-                        name: text
-                        for each in (found.get("hints"), unable)
-                        if isinstance(each, dict)
-                        for name, text in each.items()
-                    },
-                    found.get("flows", ()),
-                    found.get("sql_steps", ()),
-                    found.get("failure_hooks", {}),
-                    found.get("aliases", {}),
-                    found.get("rates", {}),
-                    found.get("sensitive", ()),
-                )
-                self._catalog.on_reservation(worker.id, found.get("queues", ()))
-                self._catalog.on_build(worker.id, str(found.get("build", NO_BUILD)))
-                self._catalog.on_labels(worker.id, found.get("labels", ()), found.get("on", {}))
-                self._catalog.on_pool(worker.id, found.get("processes", 0), found.get("pooled", ()))
-                self._catalog.on_pool_group(worker.id, found.get("pool_group", ""), found.get("concurrency", 0))
-                self._note_declaration(worker, found.get("declares"))
-                self._note_periodic(worker, found.get("periodic"))
-            elif worker.id not in self._catalog.builds:  # the last list of an image still holds
-                self._catalog.on_unknown(worker.id)
 
         deployed = self._catalog.bundles.get(self._catalog.current)
         request = ListOperators(
@@ -424,6 +390,52 @@ class Workers:
             deadline=self.timing.ask_timeout,
         )
         return worker.link.ask(request, request.deadline).addBoth(answered)
+
+    def _on_catalog_change(self, worker: Worker) -> None:
+        """Call this whenever the catalog's entries about a worker change."""
+        worker.listing = None
+        self._catalog.revision += 1
+
+    def _note_listing(self, worker: Worker, found: Mapping[str, Any] | None) -> None:
+        """Give the catalog a worker's reply to `operators`, or with None tell it that there was none."""
+        catalog, id = self._catalog, worker.id
+        if found is not None:
+            (catalog.with_runners.add if found.get("apps") else catalog.with_runners.discard)(id)
+            (catalog.loading.add if found.get("loading") else catalog.loading.discard)(id)
+        if found is None or not isinstance(found.get("operators"), dict):
+            if id not in catalog.builds:  # the last list of an image still holds
+                catalog.on_unknown(id)
+            return
+        worker.listing = found
+        (catalog.without_blobs.discard if "blobs" in found else catalog.without_blobs.add)(id)
+        catalog.set_format(id, found.get("format", 0))
+        if "threads" in found:
+            catalog.threads[id] = found["threads"]
+            catalog.semantics[id] = found.get("semantics", 0)
+        if "deployable" in found:
+            catalog.engines[id] = found.get("engines", ())
+            worker.edit = tuple(found.get("edit", (0.0, "")))
+        others = found.get("classes")
+        reasons = (each for each in (found.get("hints"), found.get("unable")) if isinstance(each, dict))
+        catalog.on_list(
+            id,
+            found["operators"],
+            map(str, others) if isinstance(others, list) else (),
+            {name: text for each in reasons for name, text in each.items()},
+            found.get("flows", ()),
+            found.get("sql_steps", ()),
+            found.get("failure_hooks", {}),
+            found.get("aliases", {}),
+            found.get("rates", {}),
+            found.get("sensitive", ()),
+        )
+        catalog.on_reservation(id, found.get("queues", ()))
+        catalog.on_build(id, str(found.get("build", NO_BUILD)))
+        catalog.on_labels(id, found.get("labels", ()), found.get("on", {}))
+        catalog.on_pool(id, found.get("processes", 0), found.get("pooled", ()))
+        catalog.on_pool_group(id, found.get("pool_group", ""), found.get("concurrency", 0))
+        self._note_declaration(worker, found.get("declares"))
+        self._note_periodic(worker, found.get("periodic"))
 
     def _note_declaration(self, worker: Worker, members: dict[str, Any] | None) -> None:
         worker.ephemeral = members is not None
@@ -457,6 +469,7 @@ class Workers:
 
     def _forget_release(self, worker: Worker) -> None:
         """Stop holding back the features that a worker is too old for."""
+        self._on_catalog_change(worker)
         self._catalog.semantics.pop(worker.id, None)
         self._catalog.without_blobs.discard(worker.id)
         self._catalog.forget_format(worker.id)
@@ -494,6 +507,7 @@ class Workers:
         worker.reached = True
         worker.silent = worker.leaving = worker.left = worker.stranger = False
         worker.name = ""
+        self._on_catalog_change(worker)
         self._catalog.on_build(worker.id, NO_BUILD)
         self._catalog.on_unknown(worker.id)
         self._catalog.threads.pop(worker.id, None)
@@ -557,7 +571,8 @@ class Workers:
                     worker.lost_before, worker.lost = worker.lost, self._now()
             elif worker.silent:  # on the same connection, so it still has its steps
                 worker.lost = worker.lost_before
-            worker.silent = isinstance(result, Failure)
-            self.look()
+            if worker.silent != isinstance(result, Failure):
+                worker.silent = not worker.silent
+                self.look()
 
         worker.link.ask(Ping(), self.timing.ping_timeout).addBoth(answered)

@@ -23,6 +23,7 @@ from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
 from dida.scheduler.ledger.effects import Release
+from dida.scheduler.runs.fleet import Fleet
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
@@ -98,6 +99,7 @@ class Scheduler(Process):
         """Begin a new life. Its wall clock is wrong by up to a second."""
         self.broken_at: dict[str, float] = {}
         """When the connection to each worker last broke."""
+        self._fleet = Fleet({})
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
@@ -149,7 +151,10 @@ class Scheduler(Process):
     @property
     def reachable(self) -> dict[str, tuple[str, int]]:
         alive, silent = (id for id, worker in self.world.workers.items() if worker.alive), self.silent
-        return {id: (id, 1) for id in alive if id not in silent and (self.name, id) not in self.world.cut}
+        places = {id: (id, 1) for id in alive if id not in silent and (self.name, id) not in self.world.cut}
+        if places != self._fleet:
+            self._fleet = Fleet(places)
+        return self._fleet
 
     @property
     def there(self) -> set[str]:
@@ -220,8 +225,8 @@ class Scheduler(Process):
                     check_pool(name, request, self.table)
                 arrive = partial(self._deliver, world.workers[name], request)
                 world.ask(self, world.workers[name], arrive, partial(self.tasks.resume, effect))
-            case effects.TellWorkers(request):
-                for worker in world.workers.values():
+            case effects.TellWorkers(request, only):
+                for worker in [world.workers[only]] if only else world.workers.values():
                     world.ask(self, worker, partial(self._deliver, worker, request), lambda reply: None)
             case effects.AskScheduler(url, request):
                 world.cluster.say(f"{self.name} HANDS a run over to {url}")

@@ -284,7 +284,18 @@ def test_the_end_of_a_run_is_announced_once_it_is_committed(leader):
 def test_the_workers_are_told_to_stop_a_cancelled_step(leader):
     job, request = running(leader)
     leader.start(leader.machine.requests.change(Cancel(job.id)))
-    assert [each.request.run for each in leader.performed(TellWorkers)] == [request.meta.run]
+    assert [(each.request.run, each.only) for each in leader.performed(TellWorkers)] == [(request.meta.run, "")]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_failure_is_told_to_all_workers_only_if_another_may_have_the_step(leader, has_moved):
+    job, request = running(leader)
+    if has_moved:
+        reply = leader.report(Reassign(run=job.child, position=0, avoid=(request.assignment.worker,)))
+        worker, _, _, attempt = reply[0].words
+        request = replace(request.with_step(worker=worker, attempt=int(attempt)), epoch=reply[0].object["epoch"])
+    leader.report(replace(failure_of(request), epoch=request.epoch))
+    assert [each.only for each in leader.performed(TellWorkers)] == ["" if has_moved else request.assignment.worker]
 
 
 def test_the_commit_of_a_failure_depends_on_the_updates_that_its_fence_has_found(leader):

@@ -1,0 +1,74 @@
+"""What the scheduler learns from each worker's link, and what it sends over it."""
+
+from unittest.mock import Mock
+
+import pytest
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.testing import MemoryReactorClock
+
+from dida.base.addresses import Address
+from dida.protocols.wire.chains import CancelStep, ReportTo
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.runs import ListOperators
+from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.scheduling import LeastActive
+from dida.scheduler.server import workers as module
+
+
+class Link:
+    def __init__(self, *arguments, **options):
+        self.client, self.sent, self.is_mute = object(), [], False
+        self.listing = {"operators": {"a": "a.py"}, "threads": 4}
+        self.start = self.stop = lambda: None
+
+    def ask(self, request, timeout):
+        self.sent.append(request)
+        if self.is_mute:
+            return Deferred()
+        return succeed(Ok((), dict(self.listing)) if isinstance(request, ListOperators) else Ok())
+
+
+@pytest.fixture
+def catalog():
+    return Catalog()
+
+
+@pytest.fixture
+def workers(monkeypatch, catalog):
+    monkeypatch.setattr(module, "ReconnectingClient", Link)
+    workers = module.Workers(MemoryReactorClock(), (), ReportTo("sc1:1"), LeastActive(), catalog, 30, Mock())
+    for port, id in enumerate(("w1", "w2"), 1):
+        workers.add(id, Address("localhost", port))
+        workers.on_up(workers[id])
+    return workers
+
+
+def test_placement_sees_a_changed_listing_at_once(workers, catalog):
+    assert catalog.count_threads("", workers.reachable) == 8
+    workers["w1"].link.listing |= {"operators": {"b": "b.py"}, "threads": 1}
+    workers.ask_for_operators()
+    assert catalog.count_threads("", workers.reachable) == 5
+    assert list(catalog.able("a", workers.reachable)) == ["w2"]
+
+
+def test_placement_forgets_the_listing_of_a_worker_that_has_reconnected(workers, catalog):
+    assert len(catalog.modern(workers.reachable)) == 2
+    workers["w1"].link.is_mute = True
+    workers.on_up(workers["w1"])
+    assert list(catalog.modern(workers.reachable)) == ["w2"]
+    workers["w1"].link.is_mute = False
+    workers.ask_for_operators()
+    assert len(catalog.modern(workers.reachable)) == 2
+
+
+def test_pings_and_equal_listings_keep_what_placement_has_worked_out(workers, catalog):
+    shares = catalog.pool_shares(workers.reachable)
+    workers.tick()
+    workers.ask_for_operators()
+    assert catalog.pool_shares(workers.reachable) is shares
+
+
+@pytest.mark.parametrize(("only", "told"), [("", ["w1", "w2"]), ("w2", ["w2"]), ("gone", ["w1", "w2"])])
+def test_a_request_goes_to_the_one_worker_that_it_concerns(workers, only, told):
+    workers.tell(CancelStep("r1"), only)
+    assert [worker.id for worker in workers if CancelStep("r1") in worker.link.sent] == told
