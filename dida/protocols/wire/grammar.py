@@ -151,10 +151,12 @@ def tag_of(line: bytes) -> str | None:
 def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     """Return tag, words and object of a line. The text of a BadRequest says what is malformed."""
     at = line.find(b" {")
+    if line.find(b'"', 0, len(line) if at < 0 else at) >= 0:
+        return _scan(line)
     try:
         text = (line if at < 0 else line[:at]).decode()
         # Of all blanks only the space is printable, so that split() cuts at nothing else.
-        if not text.isprintable() or '"' in text or " [" in text or text[:1] in "[{":
+        if not text.isprintable() or " [" in text or text[:1] in "[{":
             return _scan(line)
         words = text.split(None, MAX_WORDS)
         members: dict[str, Any] = {} if at < 0 else _parse_json(line[at + 1 :])
@@ -194,6 +196,10 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
             tag = match[1]
             at = match.end()
             continue
+        if text[at] == '"' and (string := _usual_string(text, at)):
+            words.append(string[0])
+            at = string[1]
+            continue
         match = _TOKEN.match(text, at)
         if match is None or (match.end() < end and text[match.end()] not in " \t"):
             raise BadRequest(_what_is_wrong(text, at))
@@ -210,6 +216,15 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     if not words:
         raise BadRequest("no verb: a line begins with one, try help")
     return tag, words, members
+
+
+def _usual_string(text: str, start: int) -> tuple[str, int] | None:
+    """Return the word in quotes at a column, and its end, if the next quote before a space closes it. This is quick."""
+    end = text.find('" ', start + 1) + 1
+    try:
+        return (_parse_json(text[start:end]), end) if end else None
+    except msgspec.DecodeError:
+        return None
 
 
 def _json_at(text: str, start: int, end: int, what: str) -> Any:

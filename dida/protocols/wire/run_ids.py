@@ -26,13 +26,10 @@ _NUMBER = re.compile(r"[0-9]{1,9}\Z")
 def computed(id: str, input: str, operators: Sequence[str], application: str) -> str:
     """Return the id of the run that such a request starts: `r7-…` if the client's id ends in 7, `r0-…` without a
     number."""
-    digest = hashlib.sha256()
-    for text in (id, application, input, *operators):
-        data = text.encode()
-        digest.update(b"%d:" % len(data) + data)
-    rest = int.from_bytes(digest.digest(), "big") % (_BASE * _POWERS[-1])
+    parts = [b"%d:%b" % (len(data), data) for data in map(str.encode, (id, application, input, *operators))]
+    rest = int.from_bytes(hashlib.sha256(b"".join(parts)).digest(), "big") % (_BASE * _POWERS[-1])
     characters = [_DIGITS[rest // power % _BASE] for power in _POWERS]
-    number = _NUMBER.search(id)
+    number = _NUMBER.search(id[-9:])
     return f"r{int(number[0]) if number else 0}-{''.join(characters)}"
 
 

@@ -165,16 +165,16 @@ class SchedulerMachine:
 
     def on_report(self, report: Request) -> Answer:
         """Take a worker's report. Raises no-such-run if the worker must send `adopt` first."""
-        runs, id = self.runs, getattr(report, "run", "")
-        if isinstance(report, Emit | Once):
+        if isinstance(report, (Emit, Once)):
             return self.live.from_step(report)
         if isinstance(report, Permit):
             return self.requests.read(report)
-        if is_child(id) and id not in runs and not isinstance(report, Completed | Defaults):
+        runs, id = self.runs, getattr(report, "run", "")
+        if id not in runs and is_child(id) and not isinstance(report, Completed | Defaults):
             return Ok()  # workers keep outcomes for the next leader
-        if is_child(id) and isinstance(report, Reassign) and not self.election.state.certain:
+        if isinstance(report, Reassign) and is_child(id) and not self.election.state.certain:
             return Ok()
-        if isinstance(report, Ended | Failed):
+        if isinstance(report, (Ended, Failed)):
             return self._verifier.on_outcome(report)
         if isinstance(report, Adopt):
             return self._adopt(report)

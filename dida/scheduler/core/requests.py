@@ -41,8 +41,9 @@ class LedgerRequests:
 
     def submit(self, request: Run) -> Work[Ok]:
         """Accept a durable run. Every later batch will depend on its timestamp, so a wrong one would stop them all."""
-        for option in filter(options_of(request).get, ("unique", "tags")):
-            self._election.check_upgraded(option)
+        if not self._election.environment.upgraded:
+            for option in filter(options_of(request).get, ("unique", "tags")):
+                self._election.check_upgraded(option)
         if not covers(self._election.ledger().after, request.after):
             yield from checked(ConfirmUpdates(request.after, request.deadline / 2))
         return (yield from self.change(request))

@@ -241,16 +241,17 @@ class Leadership:
         now = self._environment.now()
         if now > since + usual:
             for backlog in ledger.jobs.backlogs.values():
-                backlog.postpone(since, now - since - usual)
+                if backlog.settings.rate or backlog.settings.per_key_rate:
+                    backlog.postpone(since, now - since - usual)
             ledger.jobs.labels.operator_starts.postpone(since, now - since - usual)
         return now
 
     def _write(self, batch: Writes) -> Work[None]:
-        encoded = msgspec.json.encode(batch)
-        if len(encoded) <= MAX_BYTES and len(batch) <= MAX_KEYS:
+        if _fits(batch):
             yield from self._commit(batch)
             return
-        staging: Writes = {f"{STAGED}{number}": text for number, text in enumerate(parts(encoded.decode()))}
+        whole = msgspec.json.encode(batch).decode()
+        staging: Writes = {f"{STAGED}{number}": text for number, text in enumerate(parts(whole))}
         for piece in _pieces(staging):
             yield from self._commit(piece)
         yield from self._commit({}, staged=len(staging))
@@ -354,6 +355,14 @@ def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequen
         user_checks |= each.steps.checks
         user_writes |= each.steps.writes
     return LedgerCommit({LEADER: version}, writes, user_checks, user_writes, after=row.after)
+
+
+def _fits(batch: Writes) -> bool:
+    """Return True if one commit can hold a batch. Most are too small for it to be worth encoding them to find out."""
+    if len(batch) > MAX_KEYS:
+        return False
+    most = 6 * sum(map(len, batch)) + 4 * sum(map(len, filter(None, batch.values()))) + 10 * len(batch) + 2
+    return most <= MAX_BYTES or len(msgspec.json.encode(batch)) <= MAX_BYTES
 
 
 def _pieces(writes: Writes) -> Iterator[Writes]:

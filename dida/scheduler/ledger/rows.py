@@ -163,7 +163,7 @@ class Job(Row, eq=False):
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""
-        return getattr(self, name, self.options.get(name, OPTIONS[name].default))
+        return getattr(self, name) if name in _JOB_FIELDS else self.options.get(name, OPTIONS[name].default)
 
     def set_options(self, message: Struct, parent: Job | None = None) -> None:
         """Take the run options of a request or a call, except for its delay, which callers turn into `not_before`."""
@@ -172,7 +172,7 @@ class Job(Row, eq=False):
             if name in ("durable", "delay"):
                 continue
             value = parent.option(name) if given is None and parent and OPTIONS[name].inherited else given
-            if name in self.__struct_fields__:
+            if name in _JOB_FIELDS:
                 setattr(self, name, value)
             elif value:
                 self.options[name] = value
@@ -187,6 +187,9 @@ class Job(Row, eq=False):
     def child(self) -> str:
         """The id of the current step's execution, and of its journal."""
         return f"{self.id}~{self.generation}.{len(self.steps)}"
+
+
+_JOB_FIELDS = frozenset(Job.__struct_fields__)
 
 
 class InlineCall(Row, eq=False):

@@ -88,8 +88,8 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
     """End a run with an outcome that counts in `epoch`. Return None if it was superseded."""
     if isinstance(it, Ended):
         on_printed(runs, it.run, len(it.chain) - 1, it.printed)
-        runs[it.run].stopped, runs[it.run].flow_commands, runs[it.run].ended_in = it.stop, it.turned, it.epoch
-        runs[it.run].result = it.result
+        record = runs[it.run]
+        record.stopped, record.flow_commands, record.ended_in, record.result = it.stop, it.turned, it.epoch, it.result
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
     on_printed(runs, it.run, it.position, it.printed, it.traceback)
     run = endings.on_failed(

@@ -42,6 +42,8 @@ class RunIds:
         id."""
         run = self._named.get(id)
         if run is None:
+            if not (self._forgotten or self._journalled):
+                return None
             name = computed(id, input, operators, application) + self.suffix
             return name if self.forgotten(name) else None
         if not run.matches(input, operators, application):

@@ -207,15 +207,21 @@ def _step(step: Step) -> dict[str, object]:
 
 def _optional(run: RunView) -> Mapping[str, object]:
     """Return the members that only some runs have."""
-    names = {"id": run.client_id, "application": run.application, "traceparent": run.traceparent, "code": run.code}
-    names["last_error"] = run.last_error
-    names["sent_by"] = run.call.sent_by
-    if cause := run.cause:
-        names["cause"] = cause.id
+    last_error, cause = run.last_error, run.cause
     if run.state == GOING_ON and (it := run.execution) and it.last_retry and it.last_retry[0] not in it.confirmed:
-        names["last_error"] = it.last_retry[2]
-    optional = {**names, "tags": run.tags, "expected": run.is_expected}
-    members: dict[str, object] = {member: value for member, value in optional.items() if value}
+        last_error = it.last_retry[2]
+    optional = (
+        ("id", run.client_id),
+        ("application", run.application),
+        ("traceparent", run.traceparent),
+        ("code", run.code),
+        ("last_error", last_error),
+        ("sent_by", run.call.sent_by),
+        ("cause", cause and cause.id),
+        ("tags", run.tags),
+        ("expected", run.is_expected),
+    )
+    members: dict[str, object] = {member: value for member, value in optional if value}
     if run.call.sensitive:
         members["sensitive"] = True
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members

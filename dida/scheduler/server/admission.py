@@ -68,9 +68,9 @@ class Admission:
         for name in request.operator:
             if not is_operator_name(name):
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
-        if self._known(request) is not None:
+        if (request.durable and self._may_await_operators(request)) or self._known(request) is not None:
             return self._start(request)
-        if request.durable and (self._may_await_operators(request) or self._has_operators(request)):
+        if request.durable and self._has_operators(request):
             return self._start(request)
         if self._needs_no_reports(request) and self._has_worker_for(request) and self._has_operators(request):
             return self._start(request)

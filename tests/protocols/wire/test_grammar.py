@@ -479,3 +479,9 @@ def test_encoding_lines_keeps_no_iterator_alive() -> None:
     assert grammar.encode_lines(objects) == b'{"a":1}\n{"b":2}\n'
     del objects
     assert reference() is None
+
+
+@pytest.mark.parametrize("word", ['say "hi" twice', "ends with \\", '" ', '{"a": "b" }', 'é \\" 😀', ""])
+def test_a_quote_before_a_space_does_not_end_a_word_early(word):
+    request = Write(word or "key", word)
+    assert grammar.decode(grammar.encode(request), {"write": Write}) == (None, request)

@@ -2,6 +2,7 @@
 
 from itertools import count
 
+import msgspec
 import pytest
 
 from dida import errors
@@ -12,7 +13,7 @@ from dida.protocols.wire.messages import LedgerCommit, LedgerList, LedgerRead, N
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger import leadership, table
 from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.leadership import POLL, TAKEOVER, Leadership, Sleep
+from dida.scheduler.ledger.leadership import MAX_BYTES, POLL, TAKEOVER, Leadership, Sleep, _fits
 from dida.scheduler.ledger.table import LEADER, STAGED
 from tests.support.ledgers import store
 
@@ -333,3 +334,10 @@ def test_a_long_lease_ends_as_soon_as_a_standby_may_have_seen_a_shorter_one():
     storage.run(TAKEOVER / 2, leader, commits=1)
     storage.run(2 * TAKEOVER, standby)
     assert (standby.certain, leader.certain) == (True, False)
+
+
+@pytest.mark.parametrize("character", ["a", '"', "é", "😀"])
+def test_a_batch_fits_one_commit_exactly_if_its_encoding_does(character):
+    for length in range(MAX_BYTES // 5, MAX_BYTES + 10_000, 5000):
+        batch = {"\x01" * 100: character * length, "deleted": None}
+        assert _fits(batch) == (len(msgspec.json.encode(batch)) <= MAX_BYTES)
