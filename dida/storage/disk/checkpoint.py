@@ -48,8 +48,6 @@ FILE = "checkpoint.sqlite"
 RECORDS = "SELECT key, number, replica, value, id FROM records"
 WAIT = 60.0
 """Seconds to wait for another process that writes to the file."""
-PAGE_SIZE = 8192
-"""For new files. A row that exceeds a quarter of a page gets another page to itself, and a task's row has 2 KiB."""
 
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """SQLite's errors that are about the content of the file, not about the system."""
@@ -60,12 +58,13 @@ _SCHEMA = """
 CREATE TABLE IF NOT EXISTS records (
     key TEXT, number INTEGER, replica INTEGER, value TEXT, id TEXT,
     PRIMARY KEY (key, number DESC, replica)  -- newest version first
-) WITHOUT ROWID;
+);
 CREATE TABLE IF NOT EXISTS sessions (number INTEGER PRIMARY KEY, name TEXT, answers TEXT);
 CREATE INDEX IF NOT EXISTS names ON sessions (name);
 CREATE TABLE IF NOT EXISTS expired (number INTEGER PRIMARY KEY, name TEXT UNIQUE);
 CREATE TABLE IF NOT EXISTS state (what TEXT PRIMARY KEY, value TEXT) WITHOUT ROWID;
 """
+"""In older files `records` is WITHOUT ROWID, which gives every row above 1 kB another page. The queries suit both."""
 
 
 class _Rest(Struct):
@@ -144,7 +143,6 @@ class Checkpoint:
             prepare_private(self._file)
             self._connection = sqlite3.connect(self._file, timeout=WAIT, isolation_level=None)
             with _closed_on_error(self._connection):
-                self._connection.execute(f"PRAGMA page_size = {PAGE_SIZE}")
                 self._connection.execute("PRAGMA synchronous = FULL")
                 self._connection.execute("PRAGMA fullfsync = ON")  # macOS; no effect elsewhere
                 self._connection.execute("BEGIN IMMEDIATE")

@@ -18,7 +18,7 @@ from dida.storage.disk import archive, checkpoint
 from dida.storage.disk.checkpoint import Checkpoint, recover
 from dida.storage.disk.log import Found, Log, Rot, path_of, segments
 from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised
+from dida.storage.replication.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.messages import Prepared, Record, View
 from dida.storage.replication.recovery import Recovered, replay
 from tests.support.lives import ME, lives, records_of, write
@@ -235,9 +235,20 @@ def test_a_checkpoint_keeps_every_number_that_versions_must_exceed(tmp_path: Pat
         assert {name: getattr(file.recovery.recovered.state, name) for name in floors} == floors
 
 
+def test_a_checkpoint_whose_records_have_no_rowid_goes_on(tmp_path: Path) -> None:
+    """Releases up to 0.5 have written such files."""
+    older = checkpoint._SCHEMA.replace("first\n);", "first\n) WITHOUT ROWID;")
+    assert older != checkpoint._SCHEMA
+    with closing(sqlite3.connect(tmp_path / checkpoint.FILE)) as connection:
+        connection.executescript(older)
+    write(tmp_path, [Began("1:x", 10), _versions(*"ab")])
+    _take_in(tmp_path)
+    assert [value for _, value, _ in records_of(recover(tmp_path, Config(), ME, 0.0)[0])["key"]] == ["b", "a"]
+
+
 def test_a_row_as_long_as_that_of_a_task_shares_its_page(tmp_path: Path) -> None:
     records = tuple(Record("1:x", n, {}, f"key {n}", 1, 1, "x" * 1800) for n in range(1, 101))
-    write(tmp_path, [Began("1:x", 10), Logged(records)])
+    write(tmp_path, [Began("1:x", 10), Logged(records), Truncated({"1:x": len(records)})])
     _take_in(tmp_path)
     with closing(sqlite3.connect(tmp_path / checkpoint.FILE)) as connection:
         assert connection.execute("SELECT count(*) FROM records").fetchone()[0] == len(records)
