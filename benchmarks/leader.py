@@ -25,7 +25,7 @@ from benchmarks.stand_ins import QUEUE, TASK, Crowd, crowd
 WORKERS = 8
 PROCESSES = 200
 """Of all workers together."""
-STEADY_RATE = 400
+STEADY_RATE = 300
 """The tasks per second of the rows that compare two systems at the same load."""
 KEEP_RUNS = 100
 """So few that each task displaces an earlier one from the ledger, as on a system that has been running for long."""
@@ -107,7 +107,10 @@ def scale(bench: Bench) -> Iterator[Row]:
     """The cost of a task at saturation, and what idle things and many workers add to it."""
 
     def steady(system: Simulated) -> float:
-        return system.cost(bench.scaled(2 * STEADY_RATE), STEADY_RATE).leader
+        cost = system.cost(bench.scaled(3 * STEADY_RATE), STEADY_RATE)
+        if cost.rate < 0.9 * STEADY_RATE:
+            bench.note(f"in scale, a system fell behind {STEADY_RATE} tasks a second, so the loads were not the same")
+        return cost.leader
 
     def row(what: str, unit: str, measure: Callable[[Simulated], float], baseline: str, most: float) -> Row:
         other = (baseline, partial(measure, plain), at_most(most))
