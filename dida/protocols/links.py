@@ -85,6 +85,8 @@ class LineClient(Protocol):
         """`max_sent`: the longest line that the peer takes, in bytes. If it is not known (0), no requests share a line
         (`several`)."""
         self.clock = clock
+        self.heard_at = float("-inf")
+        """When the peer last sent anything."""
         self._max_sent = max_sent
         self._max_shared = min(MAX_SHARED, max_sent // 2)
         self._sharing: list[tuple[str, bytes]] = []
@@ -226,6 +228,7 @@ class LineClient(Protocol):
                     _give(take, reply)
 
     def dataReceived(self, data: bytes) -> None:
+        self.heard_at = self.clock.seconds()
         for line in self._buffer.take(data):
             if not self._open:
                 return

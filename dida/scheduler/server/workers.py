@@ -1,7 +1,7 @@
 """The workers of a scheduler: the link to each, and whether it gets operators.
 
-A ping every second detects a worker that is connected but silent. A worker that is leaving (`drain`) finishes its
-operators and gets no new ones. The choice among the workers is `dida.scheduler.runs.scheduling`.
+A ping after a second without any reply detects a worker that is connected but silent. A worker that is leaving
+(`drain`) finishes its operators and gets no new ones. The choice among the workers is `dida.scheduler.runs.scheduling`.
 
 The module is a little long because the state of a link and what the scheduler may do with the worker change together.
 """
@@ -337,9 +337,11 @@ class Workers:
         for worker in self:
             if not worker.there and now >= (worker.lost or worker.declared) + self.timing.gone_for:
                 self._forget_release(worker)
-            if worker.link.client is not None and now >= worker.ping_at:
+            if (client := worker.link.client) is None:
+                continue
+            if now >= worker.ping_at and (worker.silent or now >= client.heard_at + self.timing.ping_every):
                 self._ping(worker)
-            if worker.link.client is not None and now >= worker.operators_at - sooner:
+            if now >= worker.operators_at - sooner:
                 self._ask_for_operators(worker)
 
     def ask_for_operators(self) -> Deferred[bool]:

@@ -8,7 +8,7 @@ from twisted.internet.testing import MemoryReactorClock
 
 from dida.base.addresses import Address
 from dida.protocols.wire.chains import CancelStep, ReportTo
-from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.messages import Ok, Ping
 from dida.protocols.wire.runs import ListOperators
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.scheduling import LeastActive
@@ -17,7 +17,7 @@ from dida.scheduler.server import workers as module
 
 class Link:
     def __init__(self, *arguments, **options):
-        self.client, self.sent, self.is_mute = object(), [], False
+        self.client, self.sent, self.is_mute = Mock(heard_at=-1.0), [], False
         self.listing = {"operators": {"a": "a.py"}, "threads": 4}
         self.start = self.stop = lambda: None
 
@@ -72,3 +72,12 @@ def test_pings_and_equal_listings_keep_what_placement_has_worked_out(workers, ca
 def test_a_request_goes_to_the_one_worker_that_it_concerns(workers, only, told):
     workers.tell(CancelStep("r1"), only)
     assert [worker.id for worker in workers if CancelStep("r1") in worker.link.sent] == told
+
+
+@pytest.mark.parametrize(("ago", "is_silent", "is_pinged"), [(0.9, False, False), (1, False, True), (0, True, True)])
+def test_a_worker_that_has_just_replied_needs_no_ping(workers, ago, is_silent, is_pinged):
+    worker = workers["w1"]
+    worker.link.client.heard_at, worker.silent = -ago, is_silent
+    workers.tick()
+    assert (Ping() in worker.link.sent) == is_pinged
+    assert not worker.silent
