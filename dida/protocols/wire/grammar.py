@@ -182,6 +182,7 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     words: list[str] = []
     members: dict[str, Any] = {}
     at, end = 0, len(text)
+    may_guess = True
     while True:
         blanks = _BLANKS.match(text, at)
         at = blanks.end() if blanks is not None else at
@@ -196,10 +197,12 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
             tag = match[1]
             at = match.end()
             continue
-        if text[at] == '"' and (string := _usual_string(text, at)):
-            words.append(string[0])
-            at = string[1]
-            continue
+        if text[at] == '"' and may_guess:
+            if string := _usual_string(text, at):
+                words.append(string[0])
+                at = string[1]
+                continue
+            may_guess = False  # every wrong guess may read the whole rest of the line
         match = _TOKEN.match(text, at)
         if match is None or (match.end() < end and text[match.end()] not in " \t"):
             raise BadRequest(_what_is_wrong(text, at))

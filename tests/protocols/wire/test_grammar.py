@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -485,3 +486,12 @@ def test_encoding_lines_keeps_no_iterator_alive() -> None:
 def test_a_quote_before_a_space_does_not_end_a_word_early(word):
     request = Write(word or "key", word)
     assert grammar.decode(grammar.encode(request), {"write": Write}) == (None, request)
+
+
+@pytest.mark.parametrize("word", ['"a"\t', '"\\" " ', '"a" '])
+def test_a_line_with_many_quoted_words_is_not_read_again_for_each(monkeypatch, word):
+    lengths = []
+    monkeypatch.setattr(grammar, "_parse_json", lambda text: lengths.append(len(text)) or msgspec.json.decode(text))
+    line = f'verb {word * 100}"{"x" * 10_000}" last'.encode()
+    assert len(grammar._split(line)[1]) == 103
+    assert sum(lengths) < 2 * len(line)
