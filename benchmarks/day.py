@@ -5,20 +5,27 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
+from secrets import token_hex
 
 from attrs import asdict, frozen
 
 from benchmarks.bench import Bench
 from benchmarks.celery_systems import Setup, System, on_dida, on_redis
 from benchmarks.ledger import at_most
+from benchmarks.load import LoadFailed, pipelined
 from benchmarks.process_tree import descendants, proc_files, proc_number
 from benchmarks.report import Beside, Figure, Row, Target
+from benchmarks.stand_ins import submission
+from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
 
 SETUP = Setup(slots=4)
+BACKLOG = 400
+"""At most twice as many tasks are waiting."""
 SAMPLES = 50
 EARLY_SAMPLE = 15
 """The number of the sample with which the last one is compared."""
@@ -91,12 +98,31 @@ def _sample(system: System, tasks: int, seconds: float) -> Sample:
     return Sample(tasks, seconds, by_kind, sorted(kinds), total / 1024, directory / 2**20, archive / 2**20)
 
 
-def _samples(who: str, system: System, count: int, tasks_each: int) -> list[Sample]:
+def _send_lines(system: System, tasks: int) -> None:
+    """Run the tasks that Celery's side gets, but send their lines directly, which saves time."""
+
+    def open_runs() -> int:
+        time.sleep(0.25)
+        status = object_of(ask(port, "status"))
+        if status["failed"]:
+            raise LoadFailed(f"{status['failed']} tasks have failed")
+        return int(status["going_on"])
+
+    port, sender = int(system.url.rpartition(":")[2]), token_hex(8)
+    for first in range(0, tasks, BACKLOG):
+        orders = range(first, min(first + BACKLOG, tasks))
+        lines = (submission(f"{sender}:{n}", "load.confirm", n, f"user{n}@example.com", language="de") for n in orders)
+        pipelined(port, (f"#r {line}" for line in lines), 100, b"#r ok")
+        until("the backlog has shrunk", lambda: open_runs() <= BACKLOG, 300)
+    until("all tasks have ended", lambda: not open_runs(), 300)
+
+
+def _samples(who: str, system: System, send: Callable[[int], object], count: int, tasks_each: int) -> list[Sample]:
     """Send tasks in so many rounds, and print a sample after each. Those that are compared wait for a checkpoint."""
     samples = []
     began = time.monotonic()
     for number in range(1, count + 1):
-        system.measure("steady", tasks_each)
+        send(tasks_each)
         if number in (EARLY_SAMPLE, count):
             until("the checkpoint has ended", lambda: CHECKPOINT not in _kinds(system).values(), 300)
         samples.append(_sample(system, number * tasks_each, time.monotonic() - began))
@@ -140,7 +166,7 @@ def day(bench: Bench) -> Iterator[Row]:
     """One side runs at a time, so that the two share no pages. Celery's stops at the early sample."""
     tasks_each = bench.tasks // SAMPLES
     with on_dida(SETUP) as system:
-        samples = _samples("DIDA", system, SAMPLES, tasks_each)
+        samples = _samples("DIDA", system, partial(_send_lines, system), SAMPLES, tasks_each)
     early, late = samples[EARLY_SAMPLE - 1], samples[-1]
     if early.pids != late.pids:
         bench.note(f"the processes after {late.tasks:,} tasks are not the same as after {early.tasks:,}")
@@ -149,7 +175,7 @@ def day(bench: Bench) -> Iterator[Row]:
     beside = []
     with ExitStack() as stack:
         if peer := bench.peer(stack, "Celery", on_redis(SETUP)):
-            theirs = _samples("Celery", peer, EARLY_SAMPLE, tasks_each)[-1]
+            theirs = _samples("Celery", peer, partial(peer.measure, "steady"), EARLY_SAMPLE, tasks_each)[-1]
             beside.append(Beside("Celery on Redis", Figure(theirs.total, "MiB")))
             bench.note("Redis keeps only a task's result; DIDA also keeps the run, with its arguments, and syncs both")
     what = f"memory (PSS) after {early.tasks:,} tasks"

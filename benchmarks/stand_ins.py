@@ -36,22 +36,23 @@ TIMEOUT = 120.0
 _encode, _decode = msgspec.json.encode, msgspec.json.decode
 
 
-def _message(id: str) -> str:
-    headers: dict[str, object] = {"lang": "py", "task": TASK, "id": id, "root_id": id, "retries": 0}
+def submission(key: str, task: str, *args: object, **kwargs: object) -> str:
+    """Return the line with which `delay()` sends a task. The key must be unique."""
+    id = str(uuid.uuid4())
+    headers: dict[str, object] = {"lang": "py", "task": task, "id": id, "root_id": id, "retries": 0}
     headers |= dict.fromkeys(("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers"))
-    headers |= {"timelimit": [None, None], "argsrepr": "(0,)", "kwargsrepr": "{}", "origin": "gen1000@host"}
+    headers |= {"timelimit": [None, None], "argsrepr": repr(args), "kwargsrepr": repr(kwargs), "origin": "gen1000@host"}
     headers |= {"ignore_result": False, "replaced_task_nesting": 0, "stamps": {}}
     route = {"exchange": "", "routing_key": QUEUE}
     properties = {"correlation_id": id, "reply_to": id, "delivery_mode": 2, "delivery_info": route, "priority": 0}
-    body = json.dumps([[0], {}, dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))])
+    body = json.dumps([args, kwargs, dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))])
     content = ["application/json", "utf-8"]
-    return _encode({"celery_headers": headers, "properties": properties, "content": content, "body": body}).decode()
-
-
-def _submission(id: str, key: str) -> bytes:
-    call = {"summary": "(0,)", "awaits_operator": True, "epilogue": EPILOGUE, "arguments": "(0)"}
+    message = _encode({"celery_headers": headers, "properties": properties, "content": content, "body": body})
+    shown = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())])
+    summary = f"{args!r} {kwargs!r}" if kwargs else repr(args)
+    call = {"summary": summary, "awaits_operator": True, "epilogue": EPILOGUE, "arguments": f"({shown})"}
     members = {"id": key, "retry": False, "durable": True, "queue": QUEUE, "tags": {"task_id": id}, "call": call}
-    return b"run %b %b %b\r\n" % (_encode(_message(id)), TASK.encode(), _encode(members | {"deadline": 30.0}))
+    return f"run {_encode(message.decode()).decode()} {task} {_encode(members | {'deadline': 30.0}).decode()}"
 
 
 def _outcome(step: dict[str, Any]) -> dict[str, Any]:
@@ -222,7 +223,7 @@ class Crowd:
         while self._allowed and self._idle_senders and self._open < BACKLOG:
             self._allowed -= 1
             self._open += 1
-            self._idle_senders.pop().write(_submission(str(uuid.uuid4()), next(self._keys)))
+            self._idle_senders.pop().write(f"{submission(next(self._keys), TASK, 0)}\r\n".encode())
 
     def _on_stored(self, connection: int, line: bytes) -> None:
         if not line.startswith(b"ok"):
