@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, Retry, Signal
-from dida.protocols.wire.flows import Command, Event, Output, Turn, Turned
+from dida.protocols.wire.flows import SEMANTICS, Command, Event, Output, Turn, Turned
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import ReadStream, Upgrade
 from dida.protocols.wire.messages import Error, No
@@ -330,3 +330,9 @@ def test_an_upgrade_does_not_revive_a_flow_that_has_ended_during_its_replay(lead
     leader.ledger.jobs.flows.fail(job, "has reached its deadline")
     answer_turn(leader, wait)
     assert (job.phase, replies[0].object["upgraded"]) == ("failed", False)
+
+
+def test_a_flow_is_replayed_only_by_workers_that_know_its_rules(leader):
+    job = leader.submit("main")
+    leader.runs.catalog.semantics.update(w1=SEMANTICS - 1, w2=SEMANTICS)
+    assert leader.ledger.jobs.flows.builds.candidates(job, leader.workers.reachable) == ["w2"]

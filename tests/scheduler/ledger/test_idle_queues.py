@@ -1,5 +1,7 @@
 """A tick visits only the queues that can act."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dida.protocols.wire.durable import ChangeQueue
@@ -72,3 +74,19 @@ def test_the_charts_count_due_runs_without_the_idle_queues(ledger):
         ledger.submit(queue="q")
     ledger.advance()
     assert due_runs(ledger.ledger) == {"q": 2}
+
+
+def test_a_settlement_that_is_tried_again_wakes_its_queue(ledger):
+    job = ledger.ledger.job(ledger.submit(queue="q"))
+    ledger.advance()
+    job.settling = ("failed", "its worker is lost")
+    ledger.jobs.postponed.reschedule(job, 5, "its database is down")
+    assert visited(ledger) == []
+    assert ledger.advance(5) == [job.id]
+
+
+def test_the_charts_count_a_started_run_that_waits_for_a_worker(ledger):
+    ledger.submit(queue="q")
+    ledger.advance()
+    ledger.jobs.tasks.execution_of = lambda job: SimpleNamespace(unassigned=True)
+    assert due_runs(ledger.ledger) == {"q": 1}

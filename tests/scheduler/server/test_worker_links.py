@@ -7,8 +7,9 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.testing import MemoryReactorClock
 
 from dida.base.addresses import Address
+from dida.errors import UNAVAILABLE
 from dida.protocols.wire.chains import CancelStep, ReportTo
-from dida.protocols.wire.messages import Ok, Ping
+from dida.protocols.wire.messages import Error, Ok, Ping
 from dida.protocols.wire.runs import ListOperators
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.scheduling import LeastActive
@@ -81,3 +82,10 @@ def test_a_worker_that_has_just_replied_needs_no_ping(workers, ago, is_silent, i
     workers.tick()
     assert (Ping() in worker.link.sent) == is_pinged
     assert not worker.silent
+
+
+def test_a_worker_whose_listing_is_refused_may_have_any_operator_again(workers, catalog):
+    assert not catalog.able("b", workers.reachable)
+    workers["w1"].link.ask = lambda request, timeout: succeed(Error(UNAVAILABLE))
+    workers.ask_for_operators()
+    assert list(catalog.able("b", workers.reachable)) == ["w1"]
