@@ -117,7 +117,8 @@ class Worker(Lifecycle):
 
     def run_without_parent(self) -> None:
         # The receivers often send tasks, which the system may accept only once this worker is ready.
-        Thread(target=self._become_ready, name="worker_ready", daemon=True).start()
+        Thread(target=self.on_ready, name="worker_ready", daemon=True).start()
+        self._heart.start()
         atexit.register(self._shut_down)
 
     def preload(self) -> None:
@@ -166,15 +167,6 @@ class Worker(Lifecycle):
                 "eta": request.eta,
             }
             _strategy_log.info(trace.LOG_RECEIVED, data, extra={"data": data})
-
-    def _become_ready(self) -> None:
-        self._start_heart_if_needed()
-        self.on_ready()
-        self._start_heart_if_needed()  # a receiver or a bootstep may have begun to listen
-
-    def _start_heart_if_needed(self) -> None:
-        if self.heartbeat_interval is not None and self._heart.ident is None:
-            self._heart.start()
 
     def _send_heartbeats(self) -> None:
         while not self._stopping.is_set():

@@ -5,7 +5,7 @@ import sys
 from logging.handlers import BufferingHandler
 
 import pytest
-from celery import bootsteps, signals
+from celery import bootsteps
 
 from dida.celery import checks
 from dida.celery.bootsteps import sort_steps
@@ -114,21 +114,3 @@ def test_overlapping_tasks_copy_their_text_once_and_leave_the_streams_as_they_we
         sys.stdout.write("the second\n")
     assert [each.getMessage() for each in handler.buffer] == ["both", "the second"]
     assert (sys.stdout, sys.stderr) == streams
-
-
-@pytest.mark.parametrize("steps", [(), (Probe,)])
-def test_a_worker_that_does_not_fork_has_a_heartbeat_thread_only_if_something_listens(steps, monkeypatch):
-    started = []
-
-    def start(thread):
-        started.append(thread.name)
-        if thread.name == "worker_ready":
-            thread.run()
-
-    monkeypatch.setattr("threading.Thread.start", start)
-    monkeypatch.setattr("atexit.register", lambda function: None)
-    monkeypatch.setattr(signals.heartbeat_sent, "receivers", [])
-    worker = worker_of(application())
-    monkeypatch.setattr(worker, "on_ready", lambda: worker.steps.extend(steps))
-    worker.run_without_parent()
-    assert started.count("heartbeat_sent") == len(steps)
