@@ -128,8 +128,8 @@ def _route(
     for position, operator in enumerate(operators, first):
         due = position == first
         able = runs.catalog.of(code).able(operator, workers) or workers
-        why[position] = runs.policy.counts(able, due)
         worker = runs.policy.on_assign(able, due, chain[-1].worker if chain else "")
+        why[position] = runs.policy.reason(worker, able, due)
         chain.append(Assignment(operator, position, worker, *workers[worker]))
     return chain, why
 
@@ -142,7 +142,7 @@ def choose_again(runs: Runs, run: RunRecord, step: Assignment, workers: Places) 
         return None
     host, port = workers[worker]
     new = run.chain[step.position] = replace(step, worker=worker, host=host, port=port)
-    run.why[step.position] = f"{runs.policy.counts(able)}; {step.worker} was planned"
+    run.why[step.position] = f"{runs.policy.reason(worker, able)}; {step.worker} was planned"
     return new
 
 
@@ -211,8 +211,8 @@ def reassign(
     candidates = runs.catalog.preferring(run.build, candidates)
     if workers and not candidates:
         candidates = {old.worker: (old.host, old.port)}
-    counts = runs.policy.counts(candidates)
     worker = runs.policy.on_assign(candidates)
+    counts = runs.policy.reason(worker, candidates)
     runs.policy.on_confirm(old.worker)
     host, port = candidates[worker]
     new = replace(old, worker=worker, host=host, port=port, attempt=old.attempt + 1)

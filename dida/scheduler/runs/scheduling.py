@@ -114,12 +114,15 @@ class LeastActive:
         load.active += 1
         load.assigned += 1
 
-    def counts(self, workers: Collection[str], due: bool = True) -> str:
-        """Return the counts of these workers, for an operator that is `due` or planned, as a text."""
-        if len(workers) > MAX_NAMED:
-            return f"{self.name}: chosen among {len(workers)} workers"
-        shown = sorted([(load.executing if due else load.active, load.worker) for load in self._loads_of(workers)])
-        return f"{self.name}: " + ", ".join([f"{worker} {steps}" for steps, worker in shown])
+    def reason(self, chosen: str, workers: Collection[str], due: bool = True) -> str:
+        """Return the counts by which one of the workers has just been chosen. Of many, only that one is named."""
+        named = workers if len(workers) <= MAX_NAMED else (chosen,)
+        counts = sorted(
+            (load.executing if due else load.active - (load.worker == chosen), load.worker)
+            for load in self._loads_of(named)
+        )
+        rest = "" if named is workers else f" and {len(workers) - 1} more"
+        return f"{self.name}: " + ", ".join([f"{worker} {steps}" for steps, worker in counts]) + rest
 
     def _loads_of(self, workers: Iterable[str]) -> Iterator[Load]:
         return filter(None, map(self.loads.get, workers))

@@ -471,8 +471,8 @@ class Workers:
 
     def _forget_release(self, worker: Worker) -> None:
         """Stop holding back the features that a worker is too old for."""
-        self._on_catalog_change(worker)
-        self._catalog.semantics.pop(worker.id, None)
+        if self._catalog.semantics.pop(worker.id, None) is not None:
+            self._on_catalog_change(worker)
         self._catalog.without_blobs.discard(worker.id)
         self._catalog.forget_format(worker.id)
 
@@ -485,6 +485,7 @@ class Workers:
     def _forget(self, worker: Worker) -> None:
         worker.link.stop()
         del self._all[worker.id]
+        self._on_catalog_change(worker)
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
         self._catalog.on_pool_group(worker.id)

@@ -41,8 +41,10 @@ def test_the_reason_names_a_few_workers_and_counts_many():
     for id in IDS:
         policy.on_worker(id)
     policy.on_turn("", "w0")
-    assert policy.counts(IDS[:3]) == "least-active: w1 0, w2 0, w0 1"
-    assert policy.counts(IDS) == "least-active: chosen among 12 workers"
+    chosen = policy.on_assign(IDS)
+    assert policy.reason(chosen, IDS[:3]) == "least-active: w1 0, w2 0, w0 1"
+    assert policy.reason(chosen, IDS[:3], due=False) == "least-active: w0 0, w1 0, w2 0"
+    assert policy.reason(chosen, IDS) == "least-active: w1 0 and 11 more"
 
 
 def free_by_scan(catalog, taken, workers):

@@ -89,3 +89,12 @@ def test_a_worker_whose_listing_is_refused_may_have_any_operator_again(workers, 
     workers["w1"].link.ask = lambda request, timeout: succeed(Error(UNAVAILABLE))
     workers.ask_for_operators()
     assert list(catalog.able("b", workers.reachable)) == ["w1"]
+
+
+def test_a_worker_that_stays_away_does_not_keep_placement_starting_over(workers, catalog):
+    workers["w1"].link.client = None
+    workers._reactor.advance(workers.timing.gone_for)
+    workers.tick()
+    shares = catalog.pool_shares(workers.reachable)
+    workers.tick()
+    assert catalog.pool_shares(workers.reachable) is shares
