@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import browser, compare, load, nodes, peers, report, rows, scale, scripts
+from benchmarks import browser, compare, leader, load, nodes, peers, report, rows, scale, scripts
 from benchmarks.evaluate import PARTS, where
 from benchmarks.load import Load, LoadFailed, pipelined
 from benchmarks.nodes import KEYS, bare, chains, populate, storage
@@ -247,3 +247,11 @@ def test_a_missing_peer_is_left_out_with_the_reason(monkeypatch):
         (True, None, None)
     ] * 4
     assert brief.notes == ["DBOS is left out: no initdb", "Temporal is left out: no temporal"]
+
+
+@pytest.mark.smoke
+def test_simulated_workers_finish_their_tasks():
+    with leader.simulated(workers=2) as simulated:
+        assert simulated.cost(50, rate=500).leader > 0
+        status = simulated.system.nodes["sc1"].status()
+    assert (status["done"], status["failed"], status["going_on"]) == (10 * leader.KEEP_RUNS + 50, 0, 0)
