@@ -345,6 +345,8 @@ class Catalog:
 
     def with_label(self, label: str, workers: Places) -> Places:
         """Return the workers that have a label, or all of several that are separated by spaces."""
+        if not label or (label == UNRESERVED and not self.reservations.queues):
+            return workers
         for each in label.split():
             workers = self._with_word(each, workers)
         return workers

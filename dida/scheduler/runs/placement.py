@@ -153,10 +153,11 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     """
     pools = runs.pools
     catalog = runs.catalog.of(run.code)
-    workers = runs.catalog.with_label(run.label, workers)
-    able = catalog.able(step.operator, workers) if catalog.is_pooled(step.operator) else {}
-    able = runs.catalog.preferring(run.build, able)
-    if runs.catalog.pool_shares(able) and not pools.has_room(step.worker, able, run):
+    able: Places = {}
+    if catalog.is_pooled(step.operator):
+        able = catalog.able(step.operator, runs.catalog.with_label(run.label, workers))
+        able = runs.catalog.preferring(run.build, able)
+    if able and runs.catalog.pool_shares(able) and not pools.has_room(step.worker, able, run):
         free = pools.free(able, run)
         if not free:
             pools.hold(run, step)

@@ -117,10 +117,8 @@ class LeastActive:
     def reason(self, chosen: str, workers: Collection[str], due: bool = True) -> str:
         """Return the counts by which one of the workers has just been chosen. Of many, only that one is named."""
         named = workers if len(workers) <= MAX_NAMED else (chosen,)
-        counts = sorted(
-            (load.executing if due else load.active - (load.worker == chosen), load.worker)
-            for load in self._loads_of(named)
-        )
+        loads = self._loads_of(named)
+        counts = sorted([(it.executing if due else it.active - (it.worker == chosen), it.worker) for it in loads])
         rest = "" if named is workers else f" and {len(workers) - 1} more"
         return f"{self.name}: " + ", ".join([f"{worker} {steps}" for steps, worker in counts]) + rest
 
