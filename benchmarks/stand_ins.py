@@ -30,6 +30,8 @@ SENDERS = 64
 """Each sends its next task when the one before is stored, as `delay()` does."""
 BACKLOG = 500
 """The most tasks that are sent and have not ended."""
+MAX_SHARED = 100
+"""The most reports that the protocol allows in one line."""
 REGISTER_EVERY = 2.0
 TIMEOUT = 120.0
 
@@ -140,7 +142,9 @@ class _Worker:
 
     def _flush(self) -> None:
         """Send the reports of one turn of the loop in one line."""
-        reports, self._reports = self._reports, []
+        reports, self._reports = self._reports[:MAX_SHARED], self._reports[MAX_SHARED:]
+        if self._reports:
+            asyncio.get_running_loop().call_soon(self._flush)
         first = self._last_tag + 1
         self._waiting.update(zip(count(first), (then for _, _, then in reports)))
         self._last_tag += len(reports)
