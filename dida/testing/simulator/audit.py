@@ -214,6 +214,8 @@ class Audit:
         if job.queue == NARROW.name:
             # A waiting flow frees its slot, perhaps within the batch in which it started.
             earlier = [each for each in others if job.operator not in FLOWS or each.began <= job.began]
+            if job.operator in FLOWS:  # a step that was retried in this batch may have got the slot afterwards
+                earlier = [each for each in earlier if each.attempts[0] <= before.get(each.id, each).attempts[0]]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
             chains = sum(each.phase == RUNNING and not each.flow for each in earlier)
