@@ -214,8 +214,8 @@ class Audit:
         if job.queue == NARROW.name:
             # A waiting flow frees its slot, perhaps within the batch in which it started.
             earlier = [each for each in others if job.operator not in FLOWS or each.began <= job.began]
-            if job.operator in FLOWS:  # a step that was retried in this batch may have got the slot afterwards
-                earlier = [each for each in earlier if each.attempts[0] <= before.get(each.id, each).attempts[0]]
+            if job.operator in FLOWS:  # a step that has queued again may have got the slot afterwards
+                earlier = [each for each in earlier if not _has_queued_again(before.get(each.id, each), each)]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
             chains = sum(each.phase == RUNNING and not each.flow for each in earlier)
@@ -291,3 +291,8 @@ class Audit:
             entry, expected = world.store_of(key).current(key), str(int(INITIAL[key]) + change)
             if (entry and entry.value) != expected:
                 yield f"the counter {key} is {entry and entry.value}, and the ledger accounts for {expected}"
+
+
+def _has_queued_again(old: Job, new: Job) -> bool:
+    """Return True if a step has waited in the ledger for a retry. One that its worker retries is not fenced."""
+    return new.attempts[0] > old.attempts[0] and (new.generation, new.epoch) != (old.generation, old.epoch)
