@@ -68,14 +68,16 @@ def _outcome(step: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Lines(asyncio.Protocol):
-    """One end of a connection. `on_line` returns what to send in answer."""
+    """One end of a connection. `on_line` returns what to send in answer, and `opened` collects the transports."""
 
-    def __init__(self, on_line: Callable[[bytes], bytes | None]) -> None:
+    def __init__(self, on_line: Callable[[bytes], bytes | None], opened: list[asyncio.Transport]) -> None:
         self._on_line = on_line
+        self._opened = opened
         self._rest = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self._opened.append(self.transport)
 
     def data_received(self, data: bytes) -> None:
         *lines, self._rest = (self._rest + data).split(b"\r\n")
@@ -97,7 +99,8 @@ class _Worker:
     async def serve(self) -> None:
         """Listen, and register again and again as a real worker does."""
         loop = asyncio.get_running_loop()
-        async with await loop.create_server(lambda: _Lines(self._answer), "127.0.0.1", 0) as server:
+        accept = partial(_Lines, self._answer, self._crowd.transports)
+        async with await loop.create_server(accept, "127.0.0.1", 0) as server:
             self._scheduler = await self._crowd.connect(self._on_reply)
             line = f"#0 register {self._id} 127.0.0.1:{server.sockets[0].getsockname()[1]}\r\n"
             while True:
@@ -171,9 +174,11 @@ class Crowd:
     """The stand-ins around one scheduler. They live on an event loop in a thread of their own."""
 
     def __init__(self, port: int, loop: asyncio.AbstractEventLoop) -> None:
+        self.transports: list[asyncio.Transport] = []
+        """Every connection, including those that the scheduler has opened to a worker."""
         self._port = port
         self._loop = loop
-        self._transports: list[asyncio.Transport] = []
+        self._senders: list[asyncio.Transport] = []
         self._workers: list[asyncio.Task[None]] = []
         self._idle_senders: list[asyncio.Transport] = []
         self._keys = map(f"{secrets.token_hex(8)}:{{}}".format, count(1))
@@ -189,8 +194,9 @@ class Crowd:
 
     async def connect(self, on_line: Callable[[bytes], bytes | None]) -> asyncio.Transport:
         """Open a connection to the scheduler."""
-        transport, _ = await self._loop.create_connection(lambda: _Lines(on_line), "127.0.0.1", self._port)
-        self._transports.append(transport)
+        transport, _ = await self._loop.create_connection(
+            lambda: _Lines(on_line, self.transports), "127.0.0.1", self._port
+        )
         return transport
 
     async def gather(self, workers: int, processes: int) -> None:
@@ -199,15 +205,15 @@ class Crowd:
             worker = _Worker(self, f"w{number + 1}", processes // workers)
             self._workers.append(asyncio.create_task(worker.serve()))
             await asyncio.wait_for(worker.is_listed.wait(), 10)
-        for _ in range(SENDERS):
-            await self.connect(partial(self._on_stored, len(self._transports)))
-            self._idle_senders.append(self._transports[-1])
+        self._senders = [await self.connect(partial(self._on_stored, number)) for number in range(SENDERS)]
+        self._idle_senders = list(self._senders)
 
     async def disperse(self) -> None:
-        """Close the ports and the connections to the scheduler."""
+        """Close the ports first, so that the scheduler cannot connect again, and then all connections."""
         for worker in self._workers:
             worker.cancel()
-        for transport in self._transports:
+        await asyncio.sleep(0.05)
+        for transport in self.transports:
             transport.abort()
         await asyncio.sleep(0.05)
 
@@ -229,10 +235,10 @@ class Crowd:
             self._open += 1
             self._idle_senders.pop().write(f"{submission(next(self._keys), TASK, 0)}\r\n".encode())
 
-    def _on_stored(self, connection: int, line: bytes) -> None:
+    def _on_stored(self, sender: int, line: bytes) -> None:
         if not line.startswith(b"ok"):
             self.fail(line)
-        self._idle_senders.append(self._transports[connection])
+        self._idle_senders.append(self._senders[sender])
         self._send_more()
 
     def on_ended(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import re
 import shutil
@@ -255,3 +256,5 @@ def test_simulated_workers_finish_their_tasks():
         assert simulated.cost(50, rate=500).leader > 0
         status = simulated.system.nodes["sc1"].status()
     assert (status["done"], status["failed"], status["going_on"]) == (10 * leader.KEEP_RUNS + 50, 0, 0)
+    del simulated
+    gc.collect()  # a socket that is still open warns now, which is an error
