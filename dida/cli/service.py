@@ -56,6 +56,8 @@ WantedBy=multi-user.target
 def service() -> None:
     """Print a systemd unit that runs dida up in this directory.
 
+    Like dida up, it reloads saved files unless you set reload = false in [app], or deploy the code.
+
     \b
     To install it:
       dida service | sudo tee /etc/systemd/system/dida.service
@@ -70,7 +72,9 @@ def service() -> None:
     project = settings({}, MachineFolder(StateFolder.of_project(here).membership).read())
     _warn_of_dropped_variables(here / ENVIRONMENT)
     if not project.data:
-        warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")
+        _warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")
+    if project.app and project.app.reload:
+        _warn("the service reloads your code whenever a file changes: set reload = false in [app], or use dida deploy")
     path = os.pathsep.join(dict.fromkeys([os.path.dirname(sys.executable), "/usr/local/bin", "/usr/bin", "/bin"]))
     unit = UNIT.format(
         directory=str(here).replace("%", "%%"),
@@ -99,8 +103,11 @@ def _warn_of_dropped_variables(file: Path) -> None:
     kept = {line.partition("=")[0].strip() for line in lines}
     dropped = sorted(name for name in os.environ if name.startswith(NEEDED) and name not in kept)
     if dropped:
-        text = f"the service does not get {', '.join(dropped)} from this shell: set them in {file}"
-        warn(text, prefix="# dida: ")  # a unit that is saved together with this line stays valid
+        _warn(f"the service does not get {', '.join(dropped)} from this shell: set them in {file}")
+
+
+def _warn(text: str) -> None:
+    warn(text, prefix="# dida: ")  # a unit that is saved together with this line stays valid
 
 
 def _quoted(word: str) -> str:
