@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from dida.compat import MovedModules, former_module
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _PUBLIC = {
     "functions": {

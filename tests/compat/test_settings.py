@@ -67,3 +67,8 @@ def test_queues_and_schedules_are_declared(released):
             for key, value in settings.items():
                 is_list_in_text = key == "operators" and isinstance(value, str)
                 assert found[name][key.replace("-", "_")] == (value.split() if is_list_in_text else value)
+
+
+def test_reserved_workers_keep_their_options(released):
+    table, project = released
+    assert msgspec.json.decode(msgspec.json.encode(project.workers)) == table.get("workers", {})
