@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import repeat
 
+import dida
 from benchmarks import peers
 from benchmarks.bench import Bench
 from benchmarks.load import LoadFailed, one_by_one, pipelined
@@ -93,6 +95,16 @@ def job_rate(system: Chains, count: int, job: str = JOB) -> float:
     return count / (time.perf_counter() - begun)
 
 
+def _client_job_rate(system: Chains, count: int, senders: int) -> float:
+    """Do the same through the Python client, in threads that each wait until their job is stored, as DBOS's do."""
+    with dida.connect(f"localhost:{system.port}") as client, ThreadPoolExecutor(senders) as pool:
+        durable = client.options(durable=True)
+        begun = time.perf_counter()
+        list(pool.map(lambda _: durable.submit("empty", "x" * 100), range(count)))
+        _drain(system)
+        return count / (time.perf_counter() - begun)
+
+
 def _dbos(bench: Bench, stack: ExitStack, measurement: str, count: int, target: Target | None = None) -> list[Other]:
     """Start DBOS and return its side of a row, or nothing if it is not installed."""
     dbos = bench.peer(stack, "DBOS", peers.workflows("dbos", bench.peers_python))
@@ -107,10 +119,14 @@ def _submit_p50(bench: Bench, system: Chains) -> float:
 
 def queues(bench: Bench) -> Iterator[Row]:
     """Jobs per second, and the time until one is stored while the earlier ones run."""
-    with durable_system() as system, ExitStack() as stack:
-        others = _dbos(bench, stack, "queue", 200, at_least(5))
+    for senders, what, target in ((1, "one sender", None), (AT_ONCE, f"{AT_ONCE} senders", at_least(5))):
+        with durable_system() as system, ExitStack() as stack:
+            others = _dbos(bench, stack, f"queue-{senders}", 500, target)
+            rate = partial(_client_job_rate, system, bench.scaled(500), senders)
+            yield in_turns_row(bench, "queues", f"queued jobs finished, {what}", "/s", rate, others)
+    with durable_system() as system:
         rate = partial(job_rate, system, bench.scaled(2000))
-        yield in_turns_row(bench, "queues", "queued jobs finished", "/s", rate, others)
+        yield in_turns_row(bench, "queues", "queued jobs finished, pipelined", "/s", rate, [])
     with durable_system() as system, ExitStack() as stack:
         others = _dbos(bench, stack, "enqueue-p50", 200)
         yield in_turns_row(

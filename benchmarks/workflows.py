@@ -77,9 +77,10 @@ def _dbos(url: str) -> None:
         for _ in range(3):
             update(key)
 
-    def enqueue(count: int) -> None:
-        for handle in [queue.enqueue(queued, "x" * 100) for _ in range(count)][-1:]:
-            handle.get_result(polling_interval_sec=POLL)
+    def enqueue(count: int, senders: int = 1) -> None:
+        with ThreadPoolExecutor(senders) as pool:
+            handles = list(pool.map(lambda _: queue.enqueue(queued, "x" * 100), range(count)))
+        handles[-1].get_result(polling_interval_sec=POLL)
         drain()
 
     def drain() -> None:
@@ -101,7 +102,7 @@ def _dbos(url: str) -> None:
         "updates-": lambda: updating(randrange(1000)),
         "enqueue-": partial(queue.enqueue, queued, "x" * 100),
     }
-    _serve(flows, drain, queue=enqueue)
+    _serve(flows, drain, **{f"queue-{senders}": partial(enqueue, senders=senders) for senders in (1, AT_ONCE)})
 
 
 class Three:
