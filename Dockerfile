@@ -1,4 +1,4 @@
-# The image of DIDA's servers, and a base for applications. See docs/howto/containers.md.
+# The image of DIDA's servers, and a base for applications. See docs/reference/clusters.md.
 FROM python:3.13-slim
 RUN --mount=target=/src,rw \
     pip install --no-cache-dir --require-hashes -r /src/requirements/image.lock \

@@ -1,4 +1,4 @@
-# Three servers, and two workers that run an example application. See docs/howto/containers.md.
+# Three servers, and two workers that run an example application. See docs/reference/clusters.md.
 #
 #   dida secrets > dida.env
 #   docker compose --env-file dida.env up

@@ -63,7 +63,7 @@ from tools.doc_tables import (
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, environment, free_port, until
 
-# --- what the tables of docs/reference/protocol.md are made from --------------------------------------------
+# --- what the tables of docs/contributors/protocol.md are made from --------------------------------------------
 
 
 def test_the_states_in_replication_md_are_those_of_the_code() -> None:
@@ -77,7 +77,7 @@ def test_the_states_in_replication_md_are_those_of_the_code() -> None:
 
 
 def test_the_verbs_in_protocol_md_are_those_of_the_code() -> None:
-    """Every verb of every node is in docs/reference/protocol.md, with its words, members, types and defaults."""
+    """Every verb of every node is in docs/contributors/protocol.md, with its words, members, types and defaults."""
     text = PROTOCOL.read_text()
     assert with_tables(text) == text, "run: python -m tools.doc_tables"
     tables = {(match[2], match[3]) for match in _TABLE.finditer(text)}
@@ -238,11 +238,11 @@ def test_the_classes_that_pages_name_are_exported():
         assert [name for name in named if not hasattr(dida, name)] == [], page
 
 
-CONSOLE = DOCS / "reference" / "console.md"
-SCRIPTS = DOCS / "tutorial" / "puppetmaster.md"
-BY_HAND = DOCS / "howto" / "start-by-hand.md"
-RETRY = DOCS / "howto" / "retry.md"
-FROM_PYTHON = DOCS / "howto" / "use-from-python.md"
+CONSOLE = DOCS / "daemons" / "console.md"
+SCRIPTS = DOCS / "daemons" / "puppetmaster.md"
+BY_HAND = DOCS / "daemons" / "start-by-hand.md"
+RETRY = DOCS / "reference" / "history.md"
+FROM_PYTHON = DOCS / "reference" / "client.md"
 
 # --- examples -----------------------------------------------------------------------------------------
 
@@ -508,7 +508,7 @@ def test_the_system_by_hand(by_hand: Place, page: Path, heading: str) -> None:
 @pytest.mark.system
 def test_watching_a_system(place: Place) -> None:
     """The three command lines of the guide: a node has metrics, Prometheus finds all nodes, and a run is a trace."""
-    text = (DOCS / "howto" / "watch-a-system.md").read_text()
+    text = (DOCS / "reference" / "monitoring.md").read_text()
     node, prometheus, up = re.findall(r"^    (\S.*)$", text, re.MULTILINE)
     metrics, web, gateway = free_port(), free_port(), free_port()
     place.ports["8080"] = gateway
@@ -557,13 +557,13 @@ def _healthy(url: str) -> list[dict[str, Any]]:
 @pytest.mark.smoke
 def test_records_on_disk(place: Place) -> None:
     """All steps of the guide, one after the other."""
-    page = DOCS / "howto" / "keep-records.md"
+    page = DOCS / "daemons" / "keep-records.md"
     try:
         for heading in re.findall(r"^## .+$", page.read_text(), re.MULTILINE):
             for block in blocks(page, heading):
                 place.run(block)
             if heading == "## Save a backup":
-                for block in blocks(DOCS / "howto" / "backups.md", "## Restore a single node"):
+                for block in blocks(DOCS / "reference" / "backups.md", "## Restore a single node"):
                     place.run(block)
     finally:
         place.end()
@@ -573,7 +573,7 @@ def test_records_on_disk(place: Place) -> None:
 def test_the_command_line_and_http(place: Place) -> None:
     """All steps of the two guides, in one system, are as shown."""
     gateway = place.ports["8080"] = free_port()
-    line, http = DOCS / "howto" / "command-line.md", DOCS / "howto" / "http.md"
+    line, http = DOCS / "reference" / "cli.md", DOCS / "reference" / "http.md"
     first, *headings, last = re.findall(r"^## .+$", line.read_text(), re.MULTILINE)
     for block in blocks(line, first):
         place.run(block)
@@ -625,7 +625,7 @@ def test_the_script_that_is_a_test(place: Place) -> None:
 @pytest.mark.system
 def test_the_seeds(place: Place) -> None:
     """The commands of the guide to seeds are taken, and find nothing."""
-    for block in blocks(DOCS / "explanation" / "test-results.md", "## Reproduce a seed"):
+    for block in blocks(DOCS / "contributors" / "testing.md", "## Reproduce a seed"):
         place.shell(commands_of(block.text)[0])
 
 
@@ -642,7 +642,7 @@ SESSIONS = ["## Replies", "## Every node", "## Storage", "## Scheduler", "## Wor
 
 @pytest.fixture(scope="module")
 def conversed(by_hand: Place) -> Place:
-    """The same after the exchanges of docs/reference/protocol.md, one after the other; they start a PCS."""
+    """The same after the exchanges of docs/contributors/protocol.md, one after the other; they start a PCS."""
     for heading in SESSIONS:
         for block in blocks(PROTOCOL, heading):
             by_hand.run(block)
@@ -651,13 +651,13 @@ def conversed(by_hand: Place) -> Place:
 
 @pytest.mark.system
 def test_exchanges_in_protocol_md(conversed: Place) -> None:
-    """The exchanges of docs/reference/protocol.md are answered as they stand there."""
+    """The exchanges of docs/contributors/protocol.md are answered as they stand there."""
     assert "10000" in conversed.ports
 
 
 @pytest.mark.system
 def test_the_tour_of_telnet_md(place: Place) -> None:
-    """Each exchange of docs/tutorial/telnet.md is answered as it stands there, one after the other."""
+    """Each exchange of docs/daemons/telnet.md is answered as it stands there, one after the other."""
     headings = re.findall(r"^## .+$", without_blocks(TELNET.read_text()), re.MULTILINE)
     try:
         for heading in headings:

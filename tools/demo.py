@@ -117,7 +117,7 @@ def show_next_steps(kept: list[tuple[str, str]]) -> None:
         *(kept or [("make demo KEEP=1", "the same, and then look at it in the dashboard")]),
         ("less examples/checkout/operators/checkout.py", "the flow that has just run"),
         (f"{os.path.relpath(BIN)}/twistd -n puppetmaster < pmscripts/demo", "a script that starts and kills nodes"),
-        ("less docs/tutorial/web-shop.md", "build such a shop yourself"),
+        ("less docs/guide/tutorial.md", "build such a shop yourself"),
     ]
     width = max(len(step) for step, _ in steps)
     say("\nNext:")

@@ -4,7 +4,7 @@
     broker_transport = "dida.celery:Transport"
     result_backend = "dida://"
 
-docs/howto/celery.md is the guide.
+docs/reference/celery.md is the guide.
 
 Read `transport` first.
 """

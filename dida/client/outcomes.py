@@ -33,7 +33,7 @@ class Outcome(Struct, frozen=True, weakref=True):
     reason: str
     """Why it has failed; empty if it has not."""
     members: Mapping[str, Any]
-    """The steps, the milliseconds, and what else the reply to `result` has (docs/reference/protocol.md)."""
+    """The steps, the milliseconds, and what else the reply to `result` has (docs/contributors/protocol.md)."""
 
     @property
     def steps(self) -> list[StepInfo]:

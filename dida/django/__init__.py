@@ -2,7 +2,7 @@
 
     TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
 
-docs/howto/django.md is the guide.
+docs/reference/django.md is the guide.
 
 Read `backend` first.
 """

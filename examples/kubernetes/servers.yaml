@@ -1,4 +1,4 @@
-# Three DIDA servers. docs/howto/containers.md explains how to create the Secret and the images.
+# Three DIDA servers. docs/reference/clusters.md explains how to create the Secret and the images.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,7 @@ spec:
   # The first server founds the cluster only after all the others have answered.
   podManagementPolicy: Parallel
   # A rolling update of Parallel pods goes on while another server is down, which can cost the majority.
-  # Replace them one at a time, as in "Update the servers" in docs/howto/containers.md.
+  # Replace them one at a time, as in "Update the servers" in docs/reference/clusters.md.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels:

@@ -41,7 +41,7 @@ def dida(*words):
 
 
 def test_the_upgrade_notes_have_a_row_for_each_difference():
-    notes = (Path(__file__).parents[2] / "docs/howto/drain-and-upgrade.md").read_text()
+    notes = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text()
     table = re.search(r"\| without `defaults` .*\n.*\n((?:\|.*\n)+)", notes)[1]
     assert len(table.splitlines()) == len(Defaults.__struct_fields__)
 

@@ -165,6 +165,6 @@ def test_both_sides_are_really_observed(on_celery, on_dida, ending, pattern):
 
 
 def test_the_guide_lists_the_allowed_differences():
-    guide = (ROOT / "docs/howto/celery.md").read_text()
+    guide = (ROOT / "docs/reference/celery.md").read_text()
     table = guide.partition("| when | in Celery | in DIDA |")[2].partition("\n\n")[0]
     assert re.findall(r"^\| (.+?) \|", table, re.MULTILINE)[1:] == list(DIFFERENCES)

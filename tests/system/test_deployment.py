@@ -12,7 +12,7 @@ from tools.harness.nodes import ROOT, TWISTD, environment
 
 pytestmark = pytest.mark.system
 
-GUIDE = (ROOT / "docs" / "howto" / "start-by-hand.md").read_text().partition("## Run nodes under systemd")[2]
+GUIDE = (ROOT / "docs" / "daemons" / "start-by-hand.md").read_text().partition("## Run nodes under systemd")[2]
 POSIX_ONLY = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests" / "support" / "posix_only"), str(ROOT)])}
 HOSTS = {"anna": "10.9.0.1", "ben": "10.9.0.2", "cara": "10.9.0.3"}
 ISOLATED = """

@@ -219,7 +219,7 @@ def test_waiting_ends_when_a_flow_is_parked(system, tmp_path, monkeypatch):
 
 def test_the_documented_metrics_exist(system):
     text = system.ask("GET /metrics", system.viewer, at=schedulers()[0]["metrics"])[1]
-    names = re.findall(r"`(dida_\w+)`", (ROOT / "docs/howto/queues.md").read_text())
+    names = re.findall(r"`(dida_\w+)`", (ROOT / "docs/reference/queues.md").read_text())
     assert names and all(f"\n{name}" in text for name in names)
 
 

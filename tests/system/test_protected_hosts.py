@@ -14,7 +14,7 @@ from tests.support.hosts import Hosts, Unmakeable
 from tools.harness.nodes import ROOT, TWISTD, environment, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
-GUIDE = ROOT / "docs" / "howto" / "protect-a-system.md"
+GUIDE = ROOT / "docs" / "daemons" / "tls.md"
 NAMES = ("anna", "ben", "carla")
 SCAN = """
 import socket, sys

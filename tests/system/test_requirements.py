@@ -151,7 +151,7 @@ def test_the_guides_export_of_a_uv_workspace_deploys(system, d, tmp_path):
     (built,) = links.iterdir()
     digest = hashlib.sha256(built.read_bytes()).hexdigest()
     write(links, {"leaf/index.html": f'<a href="../{built.name}#sha256={digest}">{built.name}</a>'})
-    (command,) = re.findall(r"(?m)^    (uv export .*)", (ROOT / "docs" / "howto" / "deploy.md").read_text())
+    (command,) = re.findall(r"(?m)^    (uv export .*)", (ROOT / "docs" / "reference" / "deployments.md").read_text())
     variables = installer_variables(tmp_path, "uv") | {"UV_DEFAULT_INDEX": links.as_uri(), "UV_PYTHON": sys.executable}
     subprocess.run(command, shell=True, cwd=project, env=variables, check=True)
     with (project / "requirements.txt").open("a") as file:

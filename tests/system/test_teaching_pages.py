@@ -15,7 +15,7 @@ from tools.doc_tables import DOCS, README
 from tools.harness.nodes import ROOT
 from tools.harness.secured import SECURED
 
-TUTORIAL = DOCS / "tutorial" / "web-shop.md"
+TUTORIAL = DOCS / "guide" / "tutorial.md"
 
 
 @pytest.mark.skipif(SECURED, reason="the tutorial runs without TLS")
@@ -53,7 +53,7 @@ def test_the_settings_in_the_readme_are_those_of_the_guides(way):
 
 def test_the_flow_patterns():
     """The page has an example of every call of a flow, and all of them work."""
-    code = [block.text for block in all_blocks(DOCS / "howto" / "flow-patterns.md") if block.language == "python"]
+    code = [block.text for block in all_blocks(DOCS / "reference" / "workflows.md") if block.language == "python"]
     with local_client() as d:
         names = {"d": d, "__name__": __name__}
         for text in code:
@@ -65,7 +65,7 @@ def test_the_large_values(tmp_path):
     (film := tmp_path / "film").write_bytes(b"")
     with local_client() as d:
         names = {"__name__": __name__}
-        for block in all_blocks(DOCS / "howto" / "large-values.md"):
+        for block in all_blocks(DOCS / "reference" / "large-values.md"):
             exec(block.text if block.language == "python" else "", names)
         assert d.call(names["book"], 2) == 40_000_000
         assert names["upload"](d, str(film)).startswith("e3b0c442")
@@ -77,7 +77,7 @@ def test_the_large_values(tmp_path):
 def test_the_concepts():
     with local_client() as d:
         names = {"d": d, "__name__": __name__}
-        for block in all_blocks(DOCS / "explanation" / "concepts.md"):
+        for block in all_blocks(DOCS / "guide" / "concepts.md"):
             exec(block.text, names)
         assert names["later"].value() == 4
 
@@ -95,7 +95,7 @@ def test_a_guide_quotes_its_example(page, example):
 
 
 def test_the_move_from_celery(tmp_path):
-    place, found = Place(tmp_path), all_blocks(DOCS / "howto" / "from-celery.md")
+    place, found = Place(tmp_path), all_blocks(DOCS / "reference" / "celery.md")
     for block in found:
         place.run(block)
     (submit,) = (each.text for each in found if each.text.startswith("run = d."))

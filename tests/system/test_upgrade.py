@@ -1,4 +1,4 @@
-"""A system that the previous release has started is upgraded as docs/howto/drain-and-upgrade.md says."""
+"""A system that the previous release has started is upgraded as docs/reference/upgrading.md says."""
 
 import shutil
 import subprocess

@@ -222,8 +222,8 @@ async def test_operators_that_await_more() -> None:
 
 
 def test_the_examples_of_the_documentation(dida_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests that docs/howto/test-an-operator.md shows pass, with the operators of docs/reference/operators.md."""
-    pages = [ROOT / "docs" / "reference" / "operators.md", ROOT / "docs" / "howto" / "test-an-operator.md"]
+    """The tests that docs/reference/testing.md shows pass, with the operators of docs/daemons/operator-classes.md."""
+    pages = [ROOT / "docs" / "daemons" / "operator-classes.md", ROOT / "docs" / "reference" / "testing.md"]
     text = "\n".join(page.read_text() for page in pages)
     blocks = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
     (tmp_path / "operators").mkdir()

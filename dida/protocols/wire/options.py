@@ -1,7 +1,7 @@
 """The options of a run. Each is declared once, as a keyword argument that is annotated with an `Option`.
 
 The class that declares an option decides where it applies. Requests, HTTP bodies, flags, `dida.toml` and the reference
-are derived from these classes; docs/howto/extend.md explains how to add one.
+are derived from these classes; docs/contributors/extend.md explains how to add one.
 """
 
 from __future__ import annotations

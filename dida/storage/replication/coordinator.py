@@ -17,7 +17,7 @@ A commit of ledger keys alone gets no message of its own for a whole tick: no pl
 next PREPARE names it before it asks for any lock.
 The module is long because a transaction is read as one piece, from its first round to its release.
 
-Source: two-phase commit (Gray, 1978), with one coordinator per key; docs/explanation/replication.md has the reasons.
+Source: two-phase commit (Gray, 1978), with one coordinator per key; docs/contributors/replication.md has the reasons.
 Views, and what becomes of transactions when they change, are decided by `dida.storage.replication.membership`.
 """
 

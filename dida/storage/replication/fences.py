@@ -6,7 +6,7 @@ epochs whose records are not out. Where such a record is prepared, whether it is
 is asked again until that is over. Then the node fetches what it lacks of the run's updates, and replies with their
 journals. A change of the view begins the fence again.
 
-Source: the epochs of ZooKeeper's and Kafka's fenced producers; the rules are in docs/explanation/chains.md.
+Source: the epochs of ZooKeeper's and Kafka's fenced producers; the rules are in docs/contributors/chains.md.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from tools.harness.nodes import ROOT
 @pytest.mark.system
 def test_the_lines_of_the_guide_are_all_that_new_options_need(tmp_path):
     """Once they are added to a copy of the package, each way to start a run stores the three options."""
-    lines = re.findall(r"^   (\w+: Annotated.*\n)", (ROOT / "docs/howto/extend.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^   (\w+: Annotated.*\n)", (ROOT / "docs/contributors/extend.md").read_text(), re.MULTILINE)
     shutil.copytree(ROOT / "dida", tmp_path / "dida")
     shutil.copy(ROOT / "tests/protocols/wire/with_new_options.py", tmp_path)
     module = tmp_path / "dida/protocols/wire/options.py"

@@ -110,7 +110,7 @@ class Prometheus:
 
     def __init__(self, site, stack):
         self._hosts = site.hosts
-        guide = (ROOT / "docs/howto/watch-a-system.md").read_text()
+        guide = (ROOT / "docs/reference/monitoring.md").read_text()
         *preparations, start = re.findall(r"^host1\$ (.*)", guide, re.MULTILINE)
         monitoring = shutil.copytree(ROOT / "monitoring", site.host1.folder / "monitoring")
         path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
