@@ -1,9 +1,14 @@
 """The documentation as a site, built by Sphinx with MyST: `make docs`."""
 
+import re
 import sys
+import tomllib
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
+from docutils.nodes import make_id
+
+DOCS = Path(__file__).parent
+sys.path.insert(0, str(DOCS.parent))
 
 project = "DIDA"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
@@ -25,22 +30,22 @@ html_theme = "furo"
 html_title = "DIDA"
 html_copy_source = False
 
-# The address of a page that was renamed, or merged into another one, leads to its new place.
-MOVED = {
-    "explanation/control": "explanation/architecture#control-processes",
-    "explanation/reliability": "reference/guarantees#records",
-    "howto/attach-to-a-system": "tutorial/puppetmaster#attach-to-a-running-system",
-    "howto/find-out-why": "howto/retry#find-out-why",
-    "howto/index": "index#guides",
-    "howto/reproduce-a-seed": "explanation/test-results#reproduce-a-seed",
-    "howto/run-nodes": "howto/start-by-hand#pid-files-and-logs",
-    "howto/standby": "howto/start-by-hand#add-a-standby-scheduler",
-    "howto/systemd": "howto/start-by-hand#run-nodes-under-systemd",
-    "howto/use-a-cluster": "howto/dask-and-ray#run-an-operator-on-a-dask-or-ray-cluster",
-    "howto/write-a-client": "reference/protocol#write-a-client",
-    "howto/write-a-script": "tutorial/puppetmaster#write-a-script",
-    "reference/environment": "reference/configuration#environment-variables",
-}
+MOVED = tomllib.loads((DOCS / "moved.toml").read_text())
+
+
+def sections_of(page):
+    """Return the HTML ids of a page's headings."""
+    headings = re.findall(r"^#+ (.+)", (DOCS / f"{page}.md").read_text(), re.MULTILINE)
+    return [make_id(heading) for heading in headings]
+
+
+def redirect(targets):
+    """Return a former address's page and section, and the page of each section that a link may name."""
+    pages = [target.partition("#")[0] for target in targets]
+    sections = {section: page for page in reversed(pages) for section in sections_of(page)}
+    return {"page": pages[0], "section": targets[0].partition("#")[2], "sections": sections}
+
+
 templates_path = ["templates"]
 html_additional_pages = dict.fromkeys(MOVED, "redirect.html")
-html_context = {"moved": MOVED}
+html_context = {"redirects": {address: redirect(targets) for address, targets in MOVED.items()}}

@@ -36,16 +36,17 @@ from dida.cli.main import main
 from dida.console.puppetmaster.commands import COMMANDS as CONSOLE_COMMANDS
 from dida.storage.replication.outputs import CHANGING, OTHER_VIEW
 from tests.support.traces import collecting
+from tools.doc_figures import FIGURE, with_figures
 from tools.doc_tables import (
     _TABLE,
     ARCHITECTURE,
     CLI,
+    CLIENT,
     COMMANDS,
     DOCS,
     DOCUMENTS,
     ENVIRONMENT,
     ERRORS,
-    FUNCTIONS,
     HTTP,
     NODES,
     OPTIONS,
@@ -111,7 +112,7 @@ def test_the_reference_has_exactly_the_public_names():
     assert documented - exported == {"dida.client.sync.Storage", "dida.client.results"}
 
 
-@pytest.mark.parametrize("path", [FUNCTIONS, PACKAGE], ids=lambda path: path.name)
+@pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)
 def test_the_run_options_and_the_typed_imports_are_current(path):
     assert with_tables(path.read_text()) == path.read_text(), "run: python -m tools.doc_tables"
 
@@ -187,11 +188,11 @@ def members_of_classes() -> dict[str, set[str]]:
     return own
 
 
-@pytest.mark.parametrize("page", sorted((DOCS / "explanation").glob("*.md")), ids=lambda path: path.name)
+@pytest.mark.parametrize("page", sorted((DOCS / "contributors").glob("*.md")), ids=lambda path: path.name)
 def test_the_methods_that_pages_name_exist(page: Path) -> None:
-    """Each `Class.method` of an explanation is one of the code."""
+    """Each `Class.method` in a page for contributors is one of the code."""
     there = members_of_classes()
-    named = re.findall(r"`([A-Z]\w+)\.(\w+)`", page.read_text())
+    named = re.findall(r"`(?!VERB)([A-Z]\w+)\.(\w+)`", page.read_text())
     assert [f"{kind}.{name}" for kind, name in named if name not in there.get(kind, ())] == []
     assert named or page != ARCHITECTURE
 
@@ -225,11 +226,38 @@ def test_links_lead_somewhere(document: Path) -> None:
         assert not anchor or anchor in heading_anchors(path.read_text()), f"{document.name} links to {target}"
 
 
-def test_old_addresses_lead_to_a_heading():
-    for old, new in runpy.run_path(str(DOCS / "conf.py"))["MOVED"].items():
-        page, anchor = new.split("#")
+def test_old_addresses_lead_to_a_page_and_a_heading():
+    site = runpy.run_path(str(DOCS / "conf.py"))
+    for old, targets in site["MOVED"].items():
         assert not (DOCS / f"{old}.md").exists()
-        assert anchor in heading_anchors((DOCS / f"{page}.md").read_text()), new
+        for page, _, section in (target.partition("#") for target in targets):
+            assert section in ["", *site["sections_of"](page)], old
+
+
+def test_a_section_of_a_divided_page_leads_to_its_new_page():
+    sections = runpy.run_path(str(DOCS / "conf.py"))["html_context"]["redirects"]["reference/functions"]["sections"]
+    assert (sections["retry-later"], sections["run-options"]) == ("reference/tasks", "reference/client")
+
+
+@pytest.mark.parametrize("page", DOCUMENTS, ids=lambda path: path.name)
+def test_the_figures_are_those_of_the_code(page):
+    text = page.read_text()
+    assert with_figures(text) == text, "run: python -m tools.doc_tables"
+    assert not re.findall(r".{0,20}<!--\S.*?-->", FIGURE.sub("", text)), "a source must follow a figure"
+
+
+def test_a_figure_is_written_in_the_unit_of_its_page():
+    stale = "5<!--scheduler.server.workers.MAX_WORKERS-->, 9 GiB<!--scheduler:history-size*MiB-->"
+    assert re.sub("<.*?>", "", with_figures(stale)) == "1,000, 2 GiB"
+
+
+def test_the_pages_that_files_name_exist():
+    """Messages, templates and comments point to pages by their path."""
+    files = [*ROOT.glob("dida/**/*.py"), *ROOT.glob("tools/**/*.*"), *ROOT.glob("examples/**/*.yaml"), *ROOT.glob("*")]
+    texts = (path.read_text(errors="replace") for path in files if path.is_file() and path.suffix != ".pyc")
+    named = {name for text in texts for name in re.findall(r"\bdocs/[\w/-]+\.md", text)}
+    assert named
+    assert [name for name in named if not (ROOT / name).exists()] == []
 
 
 def test_the_classes_that_pages_name_are_exported():
@@ -241,8 +269,6 @@ def test_the_classes_that_pages_name_are_exported():
 CONSOLE = DOCS / "daemons" / "console.md"
 SCRIPTS = DOCS / "daemons" / "puppetmaster.md"
 BY_HAND = DOCS / "daemons" / "start-by-hand.md"
-RETRY = DOCS / "reference" / "history.md"
-FROM_PYTHON = DOCS / "reference" / "client.md"
 
 # --- examples -----------------------------------------------------------------------------------------
 
@@ -468,7 +494,7 @@ def test_the_stock_scripts(place, name):
 
 @pytest.mark.system
 def test_getting_started(place):
-    """The README works as printed, and so do the guides to Python and to retries in its project."""
+    """The README works as printed, and so do the examples of the client in its project."""
     gateway = free_port()
     place = evolve(place, forking=False)  # one system starts exactly as a user's does
     inside = evolve(place, folder=place.folder / "hello")
@@ -476,7 +502,7 @@ def test_getting_started(place):
     try:
         output = place.shell(commands.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
         assert "HELLO EVE, VISIT 1\n" in output
-        for block in blocks(FROM_PYTHON, "# Use DIDA from Python") + blocks(RETRY, "# Debug and retry failed runs"):
+        for block in blocks(CLIENT, "# Submitting tasks"):
             inside.run(block)
         inside.shell(down)
     finally:
@@ -562,42 +588,19 @@ def test_records_on_disk(place: Place) -> None:
         for heading in re.findall(r"^## .+$", page.read_text(), re.MULTILINE):
             for block in blocks(page, heading):
                 place.run(block)
-            if heading == "## Save a backup":
-                for block in blocks(DOCS / "reference" / "backups.md", "## Restore a single node"):
-                    place.run(block)
     finally:
         place.end()
 
 
 @pytest.mark.system
-def test_the_command_line_and_http(place: Place) -> None:
-    """All steps of the two guides, in one system, are as shown."""
-    gateway = place.ports["8080"] = free_port()
-    line, http = DOCS / "reference" / "cli.md", DOCS / "reference" / "http.md"
-    first, *headings, last = re.findall(r"^## .+$", line.read_text(), re.MULTILINE)
-    for block in blocks(line, first):
-        place.run(block)
-    inside = evolve(place, folder=place.folder / "hello")
-    pages = [*((line, heading) for heading in headings), (http, "## Records"), (http, "## Errors"), (http, "## Runs")]
-    try:
-        for page, heading in [*pages, (line, last)]:
-            for block in blocks(page, heading):
-                options = f"up --detach --ports 21000 --http {gateway}\n"
-                inside.run(evolve(block, text=block.text.replace("$ dida up --detach\n", f"$ dida {options}")))
-    finally:
-        if (inside.folder / ".dida" / "system.json").exists():
-            inside.shell("dida down")
-
-
-@pytest.mark.system
 def test_the_references_on_a_project(place: Place) -> None:
-    """The examples of live runs, history and blobs in the references are as shown, on a system of `dida up`."""
+    """The examples of the protocol, the commands and HTTP in the references are as shown, on a system of `dida up`."""
     gateway = place.ports["8080"] = free_port()
     place.shell("dida init hello")
     inside = evolve(place, folder=place.folder / "hello")
     flow, *shown = blocks(PROTOCOL, "## Live runs")
     shown += [*blocks(PROTOCOL, "## History"), *blocks(PROTOCOL, "## Blobs")]
-    shown += [*blocks(CLI, "# The dida command"), *blocks(HTTP, "# HTTP routes")]
+    shown += [*blocks(CLI, "# The dida command"), *blocks(HTTP, "# HTTP")]
     inside.run(flow)
     inside.shell(f"dida up --detach --storage-nodes 1 --worker-nodes 1 --ports {free_port()} --http {gateway}")
     try:

@@ -36,6 +36,7 @@ from dida.storage.replication import messages as peer_messages
 from dida.storage.replication.coordinator import TRANSITIONS
 from dida.storage.server.node import StorageNode
 from dida.worker.server.node import WorkerNode
+from tools.doc_figures import with_figures
 from tools.harness.nodes import ROOT
 
 _TABLE = re.compile(r"(<!-- table: (\w+) ?([\w ]*) -->\n)(.*?)((?:    # )?<!-- end -->)", re.DOTALL)
@@ -53,9 +54,9 @@ PYTHON = DOCS / "reference" / "python.md"
 CLI = DOCS / "reference" / "cli.md"
 HTTP = DOCS / "reference" / "http.md"
 ENVIRONMENT = DOCS / "reference" / "configuration.md"
-FUNCTIONS = DOCS / "reference" / "tasks.md"
+CLIENT = DOCS / "reference" / "client.md"
 PACKAGE = ROOT / "dida" / "__init__.py"
-GENERATED = (PROTOCOL, REPLICATION, OPTIONS, PYTHON, CLI, HTTP, ENVIRONMENT, FUNCTIONS, PACKAGE)
+GENERATED = (PROTOCOL, REPLICATION, OPTIONS, PYTHON, CLI, HTTP, ENVIRONMENT, CLIENT, PACKAGE)
 """The files that have such tables."""
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")])
 TYPES: dict[str, Any] = {
@@ -436,3 +437,5 @@ def with_tables(text: str) -> str:
 if __name__ == "__main__":
     for page in GENERATED:
         page.write_text(with_tables(page.read_text()))
+    for page in DOCUMENTS:
+        page.write_text(with_figures(page.read_text()))

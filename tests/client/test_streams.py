@@ -142,7 +142,7 @@ def test_an_error_separates_its_subject_from_its_explanation():
 def test_every_run_option_is_documented(name):
     """In `help` and in the reference."""
     assert f"`{name}`" in sync.Client.options.__doc__
-    assert f"| `{name}` |" in (Path(__file__).parents[2] / "docs/reference/tasks.md").read_text()
+    assert f"| `{name}` |" in (Path(__file__).parents[2] / "docs/reference/client.md").read_text()
 
 
 def test_an_application_is_not_deployed_through_a_scheduler_that_would_ignore_its_settings(tmp_path):

@@ -222,7 +222,7 @@ async def test_operators_that_await_more() -> None:
 
 
 def test_the_examples_of_the_documentation(dida_client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tests that docs/reference/testing.md shows pass, with the operators of docs/daemons/operator-classes.md."""
+    """The tests that the manual shows pass, with its operator classes."""
     pages = [ROOT / "docs" / "daemons" / "operator-classes.md", ROOT / "docs" / "reference" / "testing.md"]
     text = "\n".join(page.read_text() for page in pages)
     blocks = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)

@@ -748,8 +748,9 @@ async def test_many_runs_at_once(stage: Stage) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_the_operators_of_the_documentation(stage: Stage) -> None:
-    """The examples of docs/daemons/operator-classes.md work as they stand there."""
-    text = (Path(__file__).parent.parent.parent / "docs" / "daemons" / "operator-classes.md").read_text()
+    """The operators of the manual work as they stand there."""
+    pages = ("daemons/operator-classes.md", "reference/records.md", "reference/tasks.md")
+    text = "".join((Path(__file__).parents[2] / "docs" / page).read_text() for page in pages)
     for number, code in enumerate(re.findall("```python\n(.*?)```", text, re.DOTALL)):
         (stage.folder / f"example{number}.py").write_text(code)
     stage.storage.group.put("page", "7")
@@ -762,7 +763,7 @@ async def test_the_operators_of_the_documentation(stage: Stage) -> None:
         ("await_report", "page", "9"),
         ("sell_one", "page", "8"),
         ("visit", "home", "1"),
-        ("transfer", '["page", "home", 3]', "moved 3"),
+        ("move", '["page", "home", 3]', "moved 3"),
         ("total", '["page", "home", "home"]', "13"),
     ):
         ended = await stage.outcome(stage.request(f"{operator}@w1", input=input))

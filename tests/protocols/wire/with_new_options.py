@@ -1,4 +1,4 @@
-"""A program for a copy of DIDA that has the options of docs/contributors/extend.md. It uses them wherever they apply."""
+"""A program for a copy of DIDA with the options of docs/contributors/extend.md. It uses them wherever they apply."""
 
 import tomllib
 from contextlib import nullcontext

@@ -1,0 +1,212 @@
+"""The guide works as printed."""
+
+import json
+import os
+import re
+import signal
+
+import pytest
+
+import dida
+from dida.client.declared import Declared
+from dida.machine.project.config import Project, load
+from dida.supervisor.node_options import node_options
+from dida.testing import local_client
+from tests.support.apps import write
+from tests.support.readers import Reader, all_blocks
+from tests.test_docs import Place, alike, blocks, commands_of
+from tools.doc_tables import DOCS, README
+from tools.harness.nodes import ROOT
+from tools.harness.secured import SECURED
+
+GUIDE = DOCS / "guide"
+TUTORIAL = GUIDE / "tutorial.md"
+
+
+def follow(reader, page):
+    """Follow a page in its project. Python without a file's name is typed at a prompt that has the page's modules."""
+    prompt = "import dida\nd = dida.connect()\n"
+    for block in all_blocks(page):
+        if block.name.startswith("operators/"):
+            prompt += f"from {block.name.removesuffix('.py').replace('/', '.')} import *\n"
+        if block.language == "python" and not block.name:
+            prompt += "".join(re.findall(r"^from .*\n", block.text, re.MULTILINE))
+            write(reader.place.folder, {".typed.py": prompt + block.text})
+            reader.place.shell("python .typed.py")
+        elif block.name.startswith(("bank/", "settings.py")):
+            continue  # these belong to a Django project, which has a test of its own
+        elif block.language == "toml" and page.stem == "queues":
+            with (reader.place.folder / "dida.toml").open("a") as settings:
+                settings.write(f"\n{block.text}")
+        else:
+            reader.follow(block)
+
+
+@pytest.mark.skipif(SECURED, reason="the guide runs without TLS")
+@pytest.mark.parametrize(
+    "pages", ["install retries queues", "workflows state testing", "failures troubleshooting operations sql"]
+)
+def test_the_pages_of_the_first_project(pages, tmp_path):
+    with Reader(Place(tmp_path)) as reader:
+        start = blocks(GUIDE / "install.md", "## Start a project")[0]
+        reader.follow(start)
+        reader.enter("hello")
+        for name in pages.split():
+            page = tmp_path / f"{name}.md"
+            page.write_text((GUIDE / page.name).read_text().replace(start.text, "\n"))
+            follow(reader, page)
+
+
+@pytest.mark.parametrize("page", sorted(GUIDE.glob("*.md")), ids=lambda path: path.stem)
+def test_the_settings_are_valid(page, tmp_path):
+    for block in all_blocks(page):
+        if block.language == "toml":
+            write(tmp_path, {"dida.toml": block.text})
+            project = load(tmp_path / "dida.toml", Project)
+            node_options(project, "dida.toml")
+            Declared(project)
+
+
+BANK = {
+    "bank/models.py": """
+        from django.db import models
+
+        class Account(models.Model):
+            balance = models.IntegerField(default=0)
+
+        class Deposit(models.Model):
+            account = models.ForeignKey(Account, models.CASCADE)
+            cents = models.IntegerField()
+        """,
+    "bank/__init__.py": """
+        from celery import Celery
+
+        app = Celery("bank", broker="dida://", broker_transport="dida.celery:Transport")
+        app.config_from_object("django.conf:settings", namespace="CELERY")
+        """,
+    "dida.toml": '[app]\ndjango = "settings"\ncelery = "bank:app"\n',
+    "script.py": """
+        import django
+        from django.core.management import call_command
+        from django.db import transaction
+        from dida.testing import local_client
+
+        django.setup()
+        call_command("migrate", run_syncdb=True, verbosity=0)
+        from bank.models import Account
+        from bank.tasks import deposit
+
+        with local_client():
+            account = Account.objects.create()
+            deposit(account.pk, 5)
+            with transaction.atomic():
+                deposit(account.pk, 100)
+                transaction.set_rollback(True)
+        print(Account.objects.get().balance)
+        """,
+}
+BANK_SETTINGS = """
+INSTALLED_APPS = ["bank"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+"""
+
+
+def test_the_deposit_is_credited_only_if_it_commits(tmp_path):
+    quoted = {block.name: block.text for block in all_blocks(GUIDE / "sql.md")}
+    write(
+        tmp_path,
+        BANK | {"bank/tasks.py": quoted["bank/tasks.py"], "settings.py": BANK_SETTINGS + quoted["settings.py"]},
+    )
+    assert Place(tmp_path).shell("DJANGO_SETTINGS_MODULE=settings python script.py") == "5\n"
+
+
+@pytest.mark.skipif(SECURED, reason="the tutorial runs without TLS")
+def test_the_tutorial(tmp_path):
+    """Which worker is killed, and its process id, are for the reader to find out."""
+    first, *rest = all_blocks(TUTORIAL)
+    installed = os.environ.get("TESTS_INSTALLATION")
+    variables = {"PATH": f"{installed}/bin:/usr/bin:/bin", "PYTHONPATH": ""} if installed else {}
+    with Reader(Place(tmp_path, forking=not installed, variables=variables)) as reader:
+        reader.follow(first)
+        reader.enter("teashop")
+        for block in rest:
+            command, shown = commands_of(block.text)
+            if command == "dida workers":
+                header, *rows = reader.place.shell(command).splitlines()
+                assert alike(shown.splitlines()[0], header)
+                (busy,) = (row.split()[0] for row in rows if row.split()[1] == "1")
+            elif "dida shell" in command:
+                status = reader.place.shell(command.replace("w2", busy)).strip()
+                assert alike(shown.replace("4002", "…"), status)
+            elif command.startswith("kill -9"):
+                os.kill(json.loads(status.removeprefix("ok "))["pid"], signal.SIGKILL)
+            else:
+                reader.follow(block)
+
+
+def test_the_flow_in_the_readme_is_that_of_the_tutorial():
+    assert blocks(README, "# DIDA")[0].text in TUTORIAL.read_text()
+
+
+@pytest.mark.parametrize("way", ["Django", "Celery"])
+def test_the_settings_in_the_readme_are_those_of_the_guides(way):
+    assert blocks(README, f"### {way}")[0].text in (GUIDE / f"{way.lower()}.md").read_text()
+
+
+def test_the_examples_of_workflows():
+    """The manual has an example of every call of a flow, and those of the reference work."""
+    found = blocks(DOCS / "reference" / "workflows.md", "## More examples")
+    code = [block.text for block in found if block.language == "python"]
+    with local_client() as d:
+        names = {"d": d, "__name__": __name__}
+        for text in code:
+            exec(text, names)
+    shown = "".join(code) + (GUIDE / "workflows.md").read_text()
+    assert [name for name in vars(dida.Flow) if name[0] != "_" and f"flow.{name}" not in shown] == []
+
+
+def test_the_large_values(tmp_path):
+    (film := tmp_path / "film").write_bytes(b"")
+    with local_client() as d:
+        names = {"__name__": __name__}
+        for block in all_blocks(DOCS / "reference" / "large-values.md"):
+            exec(block.text if block.language == "python" else "", names)
+        assert d.call(names["book"], 2) == 40_000_000
+        assert names["upload"](d, str(film)).startswith("e3b0c442")
+        for image in (b"old", b"new"):
+            d.call(names["set_avatar"], "ada", image)
+        assert d.state.get("avatar/ada", dida.Blob).open().read() == b"new"
+
+
+def test_the_concepts():
+    with local_client() as d:
+        names = {"d": d, "__name__": __name__}
+        for block in all_blocks(GUIDE / "concepts.md"):
+            exec(block.text, names)
+        assert names["later"].value() == 4
+
+
+@pytest.mark.parametrize(
+    ("page", "example"),
+    [("django.md", "django_polls"), ("celery.md", "celery_shop"), ("fastapi-and-flask.md", "fastapi_shop")],
+)
+def test_a_guide_quotes_its_example(page, example):
+    """tests/system/test_framework_examples.py runs the examples."""
+    folder = ROOT / "examples" / example
+    quoted = [each for each in all_blocks(GUIDE / page) if each.name or each.language == "console"]
+    assert len(quoted) > 5
+    for block in quoted:
+        assert block.text in (folder / (block.name or "README.md")).read_text()
+
+
+def test_the_move_from_celery(tmp_path):
+    place, found = Place(tmp_path), blocks(DOCS / "reference" / "celery.md", "## Rewrite tasks without Celery")
+    for block in found:
+        place.run(block)
+    (submit,) = (each.text for each in found if each.text.startswith("run = d."))
+    script = (
+        "from dida.testing import local_client\nfrom crawler.flows import *\nd = local_client()\n"
+        f"{submit}print(d.call(measure_site, ['a', 'bc']))"
+    )
+    write(tmp_path, {"crawler/web.py": "def download(url): return url", "script.py": script})
+    assert place.shell("dida check dida.toml; python script.py").split() == ["dida.toml:", "ok", "19", "3"]
