@@ -165,14 +165,12 @@ def test_the_examples_of_workflows():
     assert [name for name in vars(dida.Flow) if name[0] != "_" and f"flow.{name}" not in shown] == []
 
 
-def test_the_large_values(tmp_path):
-    (film := tmp_path / "film").write_bytes(b"")
+def test_the_large_values():
     with local_client() as d:
         names = {"__name__": __name__}
         for block in all_blocks(DOCS / "reference" / "large-values.md"):
             exec(block.text if block.language == "python" else "", names)
         assert d.call(names["book"], 2) == 40_000_000
-        assert names["upload"](d, str(film)).startswith("e3b0c442")
         for image in (b"old", b"new"):
             d.call(names["set_avatar"], "ada", image)
         assert d.state.get("avatar/ada", dida.Blob).open().read() == b"new"

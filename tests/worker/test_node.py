@@ -758,13 +758,12 @@ async def test_the_operators_of_the_documentation(stage: Stage) -> None:
     assert isinstance(ended, Ended)
     assert ended.chain[0].output == "hello, Ada (1.1)"
     for operator, input, output in (
-        ("visit", "page", "8"),
-        ("take_number", "page", "8"),
-        ("await_report", "page", "9"),
-        ("sell_one", "page", "8"),
-        ("visit", "home", "1"),
-        ("move", '["page", "home", 3]', "moved 3"),
-        ("total", '["page", "home", "home"]', "13"),
+        ("greet", "Ada", "Hello Ada, visit 1"),
+        ("greet", "Ada", "Hello Ada, visit 2"),
+        ("take_number", "page", "7"),
+        ("add_to_cart", '["Ada", "tea"]', '["tea"]'),
+        ("add_to_cart", '["Ada", "mug"]', '["tea","mug"]'),
+        ("total", '["page", "visits/Ada", "visits/Ada"]', "12"),
     ):
         ended = await stage.outcome(stage.request(f"{operator}@w1", input=input))
         assert isinstance(ended, Ended), ended
