@@ -231,7 +231,9 @@ def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
     if outcome.reason:
         if form in ("json", "ndjson"):
             emit(form, outcome.shown, lambda page: [])
-        warn(f"run {outcome.id} {'is' if outcome.shown['state'] == 'going on' else 'failed:'} {outcome.reason}")
+        verb = "is" if outcome.shown["state"] == "going on" else "failed:"
+        undone = "; its compensations have succeeded" if outcome.shown.get("compensated") else ""
+        warn(f"run {outcome.id} {verb} {outcome.reason}{undone}")
         sys.exit(FAILED)
     emit(form, outcome.shown, lambda page: [displayed(outcome.output)], [outcome.output])
 

@@ -47,6 +47,15 @@ async def doomed(flow: dida.Flow) -> None:
     flow.on_failure(broken)
     await flow.call(broken)
 
+@dida.operator
+def refund(path: str) -> None:
+    os.stat(path)
+
+@dida.flow
+async def paid(flow: dida.Flow, path: str) -> None:
+    flow.on_failure(refund, path)
+    await flow.signal("go", int)
+
 @dida.flow
 async def tidy(flow: dida.Flow) -> None:
     fine()
@@ -103,6 +112,18 @@ def test_bulk_retry_leaves_out_calls_but_not_compensations(url, d):
     assert len(listed(url, "runs", "--operator", "broken")) == 2
     words = ("retry", "--failed", "--operator", "broken")
     assert listed(url, *words, "--dry-run") == listed(url, *words, "--detach") == [compensation]
+
+
+def test_a_cancelled_flow_says_whether_its_compensations_have_succeeded(url, d, tmp_path):
+    flow = d.submit("paid", str(tmp_path / "bank"))
+    until("it waits", lambda: flow.status().waiting_for == "signal go")
+    flow.cancel()
+    flow.outcome()
+    assert "a compensation failed: refund" in cli(url, "runs", "--phase", "cancelled").stdout
+    assert "FileNotFoundError" in cli(url, "failures", "--operator", "refund").stdout
+    assert "have succeeded" not in cli(url, "retry", flow.id).stderr
+    (tmp_path / "bank").touch()
+    assert "; its compensations have succeeded" in cli(url, "retry", flow.id).stderr
 
 
 def project(folder, operator, queue):
