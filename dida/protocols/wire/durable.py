@@ -26,6 +26,8 @@ LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only 
 Stage = Literal["active", "reserved", "scheduled"]
 """Whether a task is executing, waits for its turn, or waits for its time."""
 MAX_REVOKED_AT_ONCE = 1000
+MAX_SIGNAL = 100_000
+"""The most characters of a signal's value."""
 UNMET = "unmet"
 """The word of the reply to a conditional change that was not made."""
 
@@ -146,7 +148,7 @@ class Signal(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.RUNNER
     run: Name
     name: Name
-    value: Annotated[str, Meta(max_length=100_000)]
+    value: Annotated[str, Meta(max_length=MAX_SIGNAL)]
     id: ClientId = ""
     """Makes the request safe to repeat."""
 

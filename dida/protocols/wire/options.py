@@ -27,9 +27,11 @@ Priority = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]
 ClientId = Annotated[str, Meta(max_length=200)]
 """A name that a client gives; empty if it gives none."""
 MAX_TAGS = 20
-_TagKey = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.:-]+$(?!\n)", max_length=100)]
+MAX_TAG_KEY, MAX_TAG_VALUE = 100, 200
+"""The most characters of a tag's key, and of its value."""
+_TagKey = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.:-]+$(?!\n)", max_length=MAX_TAG_KEY)]
 Tags = Annotated[
-    dict[_TagKey, Annotated[str, Meta(max_length=200)]],
+    dict[_TagKey, Annotated[str, Meta(max_length=MAX_TAG_VALUE)]],
     Meta(max_length=MAX_TAGS),
 ]
 

@@ -19,6 +19,11 @@ from dida.scheduler.runs.archived import MAX_CHILDREN, Position, entry_of, liste
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import RunView, summary
 
+LATER_FAILURES = 100
+"""The most failed calls that a flow's entry keeps beyond its first ones."""
+FIRST_CALLS = MAX_CHILDREN - LATER_FAILURES
+"""How many of a flow's first calls and waits its entry keeps."""
+
 
 def _generation(run: RunRecord | Job) -> int:
     """Return a number that a retry never lowers, whatever the clocks say."""
@@ -81,9 +86,10 @@ class Ended:
         if term is None:
             return None
         if run.id in term.ledger.jobs.flows.histories:
-            calls = tree(term.ledger.jobs, run, Tree(run.id, limit=MAX_CHILDREN - 100))
+            calls = tree(term.ledger.jobs, run, Tree(run.id, limit=FIRST_CALLS))
             if rest := calls.pop("next", 0):
-                calls["children"] += tree(term.ledger.jobs, run, Tree(run.id, rest, 100, "failed"))["children"]
+                failed = tree(term.ledger.jobs, run, Tree(run.id, rest, LATER_FAILURES, "failed"))
+                calls["children"] += failed["children"]
         due = None if run.retry_id else run.not_before
         return entry_of(term.views.of(run), _generation(run), run.ended, run.keyed, calls, due)
 

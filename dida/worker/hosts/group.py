@@ -29,6 +29,8 @@ from dida.worker.runner.threads import Threads
 from dida.worker.server.step_log import LogOfSteps
 
 MIN_IMPORT_TIMEOUT = 20.0
+IMPORT_MARGIN = 5
+"""The seconds by which an import may take longer than an operator."""
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
 TICK = 0.5
@@ -111,7 +113,8 @@ class RunnerGroup:
     @property
     def import_timeout(self) -> float:
         """The seconds that one of its processes may take to import the code."""
-        return import_timeout_on_worker(self.source.app, max(self._settings.timeout + 5, MIN_IMPORT_TIMEOUT))
+        own = max(self._settings.timeout + IMPORT_MARGIN, MIN_IMPORT_TIMEOUT)
+        return import_timeout_on_worker(self.source.app, own)
 
     def close(self) -> None:
         """Close all runners. Later work would start new ones."""
