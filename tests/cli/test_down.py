@@ -52,3 +52,14 @@ def test_a_run_that_has_put_itself_off_is_named_instead(dida_client, capsys):
     assert "throttled  waiting for attempt 2" in text
     assert "dida.Retry" in text
     assert "--wait" not in text
+
+
+def test_runs_that_only_wait_are_not_said_to_be_interrupted(dida_client, capsys):
+    @dida.flow
+    async def patient(flow: dida.Flow) -> None:
+        await flow.signal("go")
+
+    dida_client.submit(patient)
+    dida_client.options(delay="1h").submit(flaky)
+    _report(dida_client.runs().runs, memory_only=False)
+    assert capsys.readouterr().out.startswith("leaving 2 runs waiting, which will resume at the next dida up:")
