@@ -1,6 +1,6 @@
 """What a step may rely on. Every host and `dida_client` give the same outcomes, reasons, logs, streams and records.
 
-The exceptions are those in the table of docs/reference/app.md.
+The exceptions are those in the table of docs/reference/tasks.md.
 """
 
 import re
