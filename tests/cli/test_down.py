@@ -63,3 +63,11 @@ def test_runs_that_only_wait_are_not_said_to_be_interrupted(dida_client, capsys)
     dida_client.options(delay="1h").submit(flaky)
     _report(dida_client.runs().runs, memory_only=False)
     assert capsys.readouterr().out.startswith("leaving 2 runs waiting, which will resume at the next dida up:")
+
+
+@pytest.mark.parametrize("other", ["queued", "waiting", "parked"])
+def test_a_running_run_among_others_is_said_to_be_interrupted(other, capsys):
+    _report([{"run": phase, "operators": [], "phase": phase} for phase in (other, "running")], memory_only=False)
+    first = capsys.readouterr().out.splitlines()[0]
+    assert first.startswith("interrupting")
+    assert "--wait" in first

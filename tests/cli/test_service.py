@@ -22,3 +22,10 @@ def test_it_says_that_the_service_would_reload_saved_files(tmp_path, monkeypatch
     result = CliRunner().invoke(service, catch_exceptions=False)
     assert ("set reload = false" in result.stderr) == is_mentioned
     assert all(line.startswith("# ") for line in result.stderr.splitlines())
+
+
+def test_the_warning_about_a_memory_only_system_is_a_comment_in_the_unit(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "dida.toml").write_text("")
+    warnings = CliRunner().invoke(service, catch_exceptions=False).stderr
+    assert "# dida: this system is memory-only" in warnings
