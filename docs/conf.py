@@ -35,7 +35,8 @@ MOVED = tomllib.loads((DOCS / "moved.toml").read_text())
 
 def sections_of(page):
     """Return the HTML ids of a page's headings."""
-    headings = re.findall(r"^#+ (.+)", (DOCS / f"{page}.md").read_text(), re.MULTILINE)
+    prose = re.sub(r"(?ms)^```.*?^```$", "", (DOCS / f"{page}.md").read_text())
+    headings = re.findall(r"(?m)^#+ (.+)", prose)
     return [make_id(heading) for heading in headings]
 
 

@@ -502,6 +502,7 @@ def test_getting_started(place):
     try:
         output = place.shell(commands.replace("dida up", f"dida up --ports 21000 --http {gateway}"))
         assert "HELLO EVE, VISIT 1\n" in output
+        assert inside.shell("python test_greet.py") == "ok\n"
         for block in blocks(CLIENT, "# Submitting tasks"):
             inside.run(block)
         inside.shell(down)

@@ -4,7 +4,7 @@
     broker_transport = "dida.celery:Transport"
     result_backend = "dida://"
 
-docs/reference/celery.md is the guide.
+docs/guide/celery.md is the guide.
 
 Read `transport` first.
 """

@@ -2,7 +2,7 @@
 
     TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}
 
-docs/reference/django.md is the guide.
+docs/guide/django.md is the guide.
 
 Read `backend` first.
 """
