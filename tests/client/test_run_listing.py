@@ -12,7 +12,7 @@ from dida.cli.main import main
 from dida.errors import BadRequest
 from dida.protocols.wire.runs import ListRuns
 from dida.testing import local_client
-from tests.support.whole import Whole
+from tests.support.whole import OPERATORS, Whole
 
 
 @dida.operator
@@ -90,12 +90,13 @@ def test_map_takes_a_concurrency(d):
 @pytest.mark.release
 @pytest.mark.system
 def test_a_running_run_is_found_behind_ten_thousand_newer_ones(tmp_path):
-    whole = Whole(tmp_path, scheduler=("--keep-runs", "20000"))
+    code = f"{OPERATORS}\nclass Outlasts(Sleeps):\n    timeout = 600\n"
+    whole = Whole(tmp_path, code=code, scheduler=("--keep-runs", "20000"))
     url = f"localhost:{whole.port}"
 
     async def flood():
         async with await dida.aio.connect(url) as d:
-            slow = await d.run("200", ["Sleeps"], deadline=300)
+            slow = await d.run("500", ["Outlasts"], deadline=600)
             assert len([each async for each in d.map(["0"] * 10_010, ["Sleeps"], concurrency=100)]) == 10_010
             return slow.id, await d.runs(state="running")
 

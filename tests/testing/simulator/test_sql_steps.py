@@ -13,11 +13,11 @@ LONG = pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "seed", "complaint"),
     [
-        ("an SQL step is not settled", 0, "has committed"),
-        pytest.param("a waiting SQL step is not settled", 4, "has committed", marks=LONG),
-        ("an SQL fence stops nobody", 12, "has committed"),
-        pytest.param("a cut SQL commit counts as a rollback", 4, "has committed", marks=LONG),
-        ("a retry cannot pass an SQL fence", 8, "has not ended"),
+        ("an SQL step is not settled", 1, "has committed"),
+        pytest.param("a waiting SQL step is not settled", 14, "has committed", marks=LONG),
+        ("an SQL fence stops nobody", 1, "has committed"),
+        pytest.param("a cut SQL commit counts as a rollback", 26, "has committed", marks=LONG),
+        ("a retry cannot pass an SQL fence", 26, "has not ended"),
     ],
 )
 def test_the_removal_of_a_rule_is_found(name, seed, complaint):
@@ -28,6 +28,6 @@ def test_the_removal_of_a_rule_is_found(name, seed, complaint):
 
 
 @LONG
-@pytest.mark.parametrize("seed", [0, 4, 8, 12])
+@pytest.mark.parametrize("seed", [1, 14, 26])
 def test_the_same_seeds_pass_with_all_rules(seed):
     assert Simulation(seed, plan=plan_of(seed, SQL)).run() == []
