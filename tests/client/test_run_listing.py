@@ -12,7 +12,7 @@ from dida.cli.main import main
 from dida.errors import BadRequest
 from dida.protocols.wire.runs import ListRuns
 from dida.testing import local_client
-from tests.support.whole import OPERATORS, Whole
+from tests.support.whole import Whole
 
 
 @dida.operator
@@ -90,7 +90,7 @@ def test_map_takes_a_concurrency(d):
 @pytest.mark.release
 @pytest.mark.system
 def test_a_running_run_is_found_behind_ten_thousand_newer_ones(tmp_path):
-    code = f"{OPERATORS}\nclass Outlasts(Sleeps):\n    timeout = 600\n"
+    code = "\nclass Outlasts(Sleeps):\n    timeout = 600\n"
     whole = Whole(tmp_path, code=code, scheduler=("--keep-runs", "20000"))
     url = f"localhost:{whole.port}"
 
