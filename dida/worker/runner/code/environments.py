@@ -72,6 +72,8 @@ class Environment:
         self._problem = ""
         """Why the last installation has failed."""
         self._failed_at = 0.0
+        self._ignores_failure = False
+        """True if the running installer began before `forget_failure`, so that its cause may be gone."""
 
     def exists(self) -> bool:
         """Return True if some process has built it."""
@@ -86,10 +88,10 @@ class Environment:
     def is_installing(self) -> bool:
         """Return True while its installer runs."""
         if self._installer is not None and (status := self._installer[0].poll()) is not None:
-            if status:
+            if status and not self._ignores_failure:
                 ended = f"{self.file}: the installer ended unexpectedly ({ending(status)})"
                 self._fail(self._last_line() if status == 1 and self._last_line() else ended)
-            elif name := self.installer():
+            elif not status and (name := self.installer()):
                 _log.info("{file} was installed by {name}", file=self.file, name=name)
             self._stop_installer()
         return self._installer is not None
@@ -113,8 +115,8 @@ class Environment:
         raise BadRequest(self._problem)
 
     def forget_failure(self) -> None:
-        """Let the next `prepare` try again at once."""
-        self.is_installing()
+        """Let the next `prepare` try again at once, or as soon as a running installer has failed."""
+        self._ignores_failure = self.is_installing()
         self._problem = ""
 
     def warnings(self) -> list[str]:
@@ -162,7 +164,7 @@ class Environment:
         _log.warn("{why}", why=why)
 
     def _start_installer(self) -> None:
-        self._problem = ""
+        self._problem, self._ignores_failure = "", False
         status = TemporaryFile()  # noqa: SIM115 - `_stop_installer` closes it
         try:
             with TemporaryFile() as job:
