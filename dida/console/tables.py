@@ -269,7 +269,7 @@ def _call_cells(runs: Sequence[Mapping[str, Any]], room: int | None) -> dict[str
 
 def _reason(run: Mapping[str, Any]) -> str:
     if run.get("phase") == "cancelled" and run.get("failed_compensations"):
-        return str(run["reason"].partition("; ")[2])
+        return f"a compensation failed: {' '.join(run['failed_compensations'])}"
     if run.get("phase") != "failed":
         return ""
     return ("expected: " if run.get("expected") else "") + exception_first(run.get("reason", ""))

@@ -118,8 +118,8 @@ def test_a_cancelled_flow_says_whether_its_compensations_have_succeeded(url, d, 
     flow = d.submit("paid", str(tmp_path / "bank"))
     until("it waits", lambda: flow.status().waiting_for == "signal go")
     flow.cancel()
-    flow.outcome()
-    assert "a compensation failed: refund" in cli(url, "runs", "--phase", "cancelled").stdout
+    (refund,) = flow.outcome().members["failed_compensations"]
+    assert f"a compensation failed: {refund}" in cli(url, "runs", "--phase", "cancelled").stdout
     assert "FileNotFoundError" in cli(url, "failures", "--operator", "refund").stdout
     assert "have succeeded" not in cli(url, "retry", flow.id).stderr
     (tmp_path / "bank").touch()
