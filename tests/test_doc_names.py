@@ -38,8 +38,8 @@ def test_the_commands_and_their_flags_exist():
     assert [(page, line, words) for page, line in lines if (words := unknown_words(line))] == []
 
 
-@pytest.mark.parametrize("page", sorted(DOCS.glob("reference/*.md")), ids=lambda path: path.stem)
-def test_the_settings_in_the_reference_are_valid(page, tmp_path):
+@pytest.mark.parametrize("page", PAGES, ids=lambda path: path.stem)
+def test_the_settings_are_valid(page, tmp_path):
     for block in all_blocks(page):
         if block.language == "toml":
             (tmp_path / "dida.toml").write_text(block.text)

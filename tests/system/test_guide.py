@@ -8,9 +8,6 @@ import signal
 import pytest
 
 import dida
-from dida.client.declared import Declared
-from dida.machine.project.config import Project, load
-from dida.supervisor.node_options import node_options
 from dida.testing import local_client
 from tests.support.apps import write
 from tests.support.readers import Reader, all_blocks
@@ -55,16 +52,6 @@ def test_the_pages_of_the_first_project(pages, tmp_path):
             page = tmp_path / f"{name}.md"
             page.write_text((GUIDE / page.name).read_text().replace(start.text, "\n"))
             follow(reader, page)
-
-
-@pytest.mark.parametrize("page", sorted(GUIDE.glob("*.md")), ids=lambda path: path.stem)
-def test_the_settings_are_valid(page, tmp_path):
-    for block in all_blocks(page):
-        if block.language == "toml":
-            write(tmp_path, {"dida.toml": block.text})
-            project = load(tmp_path / "dida.toml", Project)
-            node_options(project, "dida.toml")
-            Declared(project)
 
 
 BANK = {
