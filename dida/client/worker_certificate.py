@@ -6,8 +6,10 @@ has changed, so one that is cut off cannot hide a revocation. Within a generatio
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -81,6 +83,7 @@ class WorkerCertificate:
 
     def obtain(self) -> None:
         """Update the folder from the first server that serves. Raises Unavailable, FolderFull, or a refusal."""
+        self._restore_files()
         listed = [address for _, address in self.settings.on_servers("pcs")] if self._view else []
         first = self._rounds % max(1, len(listed))
         self._rounds += 1
@@ -103,6 +106,19 @@ class WorkerCertificate:
         if all(each.code == UNKNOWN_VERB for each in problems):
             raise UserError("dida worker needs a cluster with a release after 0.4.0: check DIDA_URL, or upgrade it")
         raise Unavailable(f"no server answers: {'; '.join(map(plain, problems))}")
+
+    def _restore_files(self) -> None:
+        """Write again what a cleaner of temporary files has taken."""
+        with self._writing:
+            if self._stopped.is_set():
+                return
+            with suppress(OSError):  # if it is missing and cannot be made, the next update says why
+                self._folder.mkdir(0o700, exist_ok=True)
+                if self._folder.lstat().st_uid != os.geteuid():
+                    raise UserError(f"{self._folder} now belongs to another user: start the worker again")
+            for name, text in self._written.items():
+                with suppress(FolderFull):  # that must not keep the worker from hearing of revocations
+                    self._write(name, text)
 
     def _update_from(self, address: Address) -> None:
         kept = self._connections.pop(address, None)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
+
+from dida.supervisor.foreground import running
 
 pytestmark = pytest.mark.system
 
@@ -84,3 +88,23 @@ def test_a_grandchild_keeps_the_files_that_its_parent_opened(tmp_path, holder):
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as it:
         assert it.stdout.read() == b"0 20 True\n"
+
+
+def test_the_folder_of_a_dida_worker_is_locked_and_has_no_name_that_earlier_releases_remove(tmp_path, monkeypatch):
+    """systemd's cleaner also skips a locked folder."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with running._temporary_directory() as folder:
+        assert not Path(folder).name.startswith("dida-worker-")
+        other = os.open(folder, os.O_RDONLY)
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.close(other)
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_unlocked_folder_of_an_older_dida_worker_stays(tmp_path):
+    older = tmp_path / "dida-worker-abcdefgh"
+    older.mkdir()
+    process, _ = start(tmp_path)
+    process.communicate("\n", timeout=20)
+    assert older.exists()

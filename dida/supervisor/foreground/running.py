@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 from twisted.logger import Logger, globalLogBeginner
@@ -24,6 +23,7 @@ from dida.supervisor.foreground.output import Output
 from dida.supervisor.foreground.probes import Probes
 from dida.supervisor.foreground.process import WorkerProcess
 from dida.supervisor.foreground.settings import WorkerSettings
+from dida.worker.runner.code.temporary import locked_folder, remove
 
 PROBE_PORT = 8081
 
@@ -59,11 +59,16 @@ def run(
         _restart(environment | {"DIDA_URL": os.environ["DIDA_URL"]})
 
 
-def _temporary_directory() -> TemporaryDirectory[str]:
+@contextmanager
+def _temporary_directory() -> Iterator[str]:
     try:
-        return TemporaryDirectory(prefix="dida-worker-", ignore_cleanup_errors=True)
+        folder = locked_folder()
     except OSError:
         raise UserError("there is no writable temporary directory: mount one at /tmp, or set TMPDIR") from None
+    try:
+        yield folder
+    finally:
+        remove(folder)  # a restart runs no exit handlers
 
 
 def _restart(environment: dict[str, str]) -> NoReturn:

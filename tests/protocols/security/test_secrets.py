@@ -1,5 +1,7 @@
 """`dida secrets`, secrets in files, and the rules for worker tokens, without processes."""
 
+import os
+import shutil
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -215,6 +217,26 @@ def test_a_renewal_restores_a_key_that_a_cleaner_of_temporary_files_has_taken(cl
     monkeypatch.setattr(worker_certificate, "time_of_day", lambda: utc().timestamp() + SETTINGS.lifetime / 2)
     cluster.worker.obtain()
     assert file.read_text() == key
+
+
+def test_a_worker_restores_its_whole_folder_after_a_cleaner_has_taken_it(cluster, tmp_path):
+    folder = tmp_path / "worker"
+    worker = worker_certificate.WorkerCertificate(folder, ["host1,host2"], SECRET.tokens["worker"])
+    worker.obtain()
+    before = {file.name: file.read_text() for file in folder.iterdir()}
+    shutil.rmtree(folder)
+    worker.obtain()
+    assert {file.name: file.read_text() for file in folder.iterdir()} == before
+    assert f"{worker.id}.key" in before and folder.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_worker_writes_no_key_into_a_folder_that_someone_else_has_put_in_its_place(cluster, tmp_path, monkeypatch):
+    shutil.rmtree(tmp_path)
+    tmp_path.mkdir()
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    with pytest.raises(UserError, match="belongs to another user"):
+        cluster.worker.obtain()
+    assert not list(tmp_path.iterdir())
 
 
 @pytest_twisted.ensureDeferred

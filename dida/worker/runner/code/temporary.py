@@ -1,6 +1,7 @@
 """The folder for temporary files of this process. What a killed process has left behind is removed by the next one.
 
-A process holds the lock of its folder as long as it lives, so a folder whose lock is free is nobody's.
+A process holds the lock of its folder as long as it lives, so a folder whose lock is free is nobody's. systemd's
+cleaner of temporary files respects the same lock.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from shutil import rmtree
 from tempfile import gettempdir, mkdtemp
 from threading import Thread
 
-PREFIX = "dida-worker-"
+PREFIX = "dida-locked-"
+"""Not `dida-worker-`, under which a `dida worker` of release 0.6 keeps its certificate without a lock."""
+_UNLOCKED = "dida-new-"
 _own: list[str] = []
 _locks: list[int] = []
 
@@ -22,17 +25,22 @@ _locks: list[int] = []
 def own_folder() -> str:
     """Return the folder of this process, which is removed when the process ends. Raises OSError."""
     if not _own or not os.path.isdir(_own[-1]):  # a cleaner of temporary files may have taken it
-        Thread(target=_remove_what_is_left, args=(gettempdir(),), daemon=True).start()
-        new = mkdtemp(prefix="dida-new-")
-        lock = os.open(new, os.O_RDONLY)  # until the process ends; not in a child that an operator forks
-        _locks.append(lock)
-        with suppress(OSError):  # some file systems have no locks
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        place = new.replace("dida-new-", PREFIX)
-        os.rename(new, place)
-        atexit.register(_remove_at_exit, place, os.getpid())
-        _own.append(place)
+        _own.append(locked_folder())
     return _own[-1]
+
+
+def locked_folder() -> str:
+    """Make a private folder, which is locked while this process lives and removed when it ends. Raises OSError."""
+    Thread(target=_remove_what_is_left, args=(gettempdir(),), daemon=True).start()
+    parent, name = os.path.split(new := mkdtemp(prefix=_UNLOCKED))
+    lock = os.open(new, os.O_RDONLY)  # until the process ends; not in a child that an operator forks
+    _locks.append(lock)
+    with suppress(OSError):  # some file systems have no locks
+        fcntl.flock(lock, fcntl.LOCK_EX)
+    place = os.path.join(parent, PREFIX + name.removeprefix(_UNLOCKED))
+    os.rename(new, place)
+    atexit.register(_remove_at_exit, place, os.getpid())
+    return place
 
 
 def _close_locks() -> None:
