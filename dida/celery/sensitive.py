@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import logging
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from itertools import islice
 from typing import Any
 
 from attrs import evolve
@@ -26,8 +26,6 @@ MAX_NAME = 200
 """The most characters of a name in `CallInfo.carries`. Arguments that resemble a signature may have a longer one."""
 
 in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
-
-_SIGNATURE = re.compile(rb'"task": ?("[^"\\]*(?:\\.[^"\\]*)*"), ?"args":')
 
 
 @contextmanager
@@ -66,15 +64,29 @@ def with_inherited_mark(message: TaskMessage) -> TaskMessage:
 def carried_operators(message: TaskMessage) -> tuple[str, ...]:
     """Return the operators of the signatures in a body of JSON, such as the rest of its chain."""
     body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
-    if b'"task":' not in body:  # this is several times faster than the pattern
+    if b'"task"' not in body and b'"task\\"' not in body:  # most messages need not be parsed
         return ()
-    operators = []
-    for quoted in dict.fromkeys(_SIGNATURE.findall(body)):
-        with suppress(ValueError):  # a body of another format may merely resemble JSON
-            operators.append(operator_name(json.loads(quoted))[:MAX_NAME])
-        if len(operators) == MAX_CARRIED:
-            break
-    return tuple(operators)
+    names = dict.fromkeys(_signature_names(body))
+    return tuple(operator_name(name)[:MAX_NAME] for name in islice(names, MAX_CARRIED))
+
+
+def _signature_names(text: str | bytes) -> list[str]:
+    """Return the tasks of the signatures in a JSON text, also of those that were encoded as a string first."""
+    names = []
+    unread: list[Any] = []
+    with suppress(ValueError, RecursionError):  # a body of another format may merely resemble JSON
+        unread.append(json.loads(text))
+    while unread:
+        value = unread.pop()
+        if isinstance(value, dict):
+            if isinstance(value.get("task"), str) and ("args" in value or "kwargs" in value):
+                names.append(value["task"])
+            unread += value.values()
+        elif isinstance(value, list):
+            unread += value
+        elif isinstance(value, str) and '"task"' in value:
+            names += _signature_names(value)
+    return names
 
 
 def stand_in(hidden: Mapping[str, str]) -> str:

@@ -79,6 +79,16 @@ def test_a_message_is_sensitive_wherever_it_has_the_signature_of_a_sensitive_tas
     assert catalog.is_sensitive(["first"], call)
 
 
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize("order", [sorted, reversed, lambda keys: sorted(keys, key=lambda key: (len(key), key))])
+def test_a_signature_is_found_whatever_the_order_of_its_keys(app, order, indent):
+    signature = app.signature("vault.open", (MARKER,))
+    stored = {key: signature[key] for key in order(list(signature))}
+    for argument in (stored, json.dumps(stored)):
+        body = json.dumps([[argument, {"task": "buy milk"}], {}, {}], indent=indent)
+        assert carried_operators(TaskMessage({}, {}, body, "application/json", "utf-8")) == ("vault.open",)
+
+
 @pytest.mark.parametrize("name", [b"v" * 300, rb"\ud800", rb"\x", b"\xff"])
 def test_arguments_that_resemble_a_signature_do_not_invalidate_the_request(name):
     message = TaskMessage({}, {}, b'{"task": "%b", "args": []}' % name, "application/data", "binary")
