@@ -28,6 +28,7 @@ MAX_ID = 200
 
 _URL = re.compile(r"(?:(?:http|tcp)://)?(\[[0-9a-f:.]+\]|[a-z0-9._-]+):([0-9]{1,9})/?", re.IGNORECASE)
 _LISTEN = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(?::([0-9]{1,5}))?", re.IGNORECASE)
+_PROXIED = re.compile(r"(http://[^/@:]+:[0-9]+|http://\[[^/@]+)((?:/[\w.~%@+-]+)+)/?", re.ASCII)
 _NUMBER = re.compile("[0-9]{1,10}")
 _TRANSIENT_ID = re.compile(r"worker\.[0-9a-f]{16}")
 
@@ -83,7 +84,10 @@ def split_urls(texts: Iterable[str], bare_names: bool = False) -> list[str]:
     """
     urls = []
     for text in texts:
-        for url in [each.strip() for each in text.split(",") if each.strip()] or [text]:
+        parts = [each.strip() for each in text.split(",") if each.strip()]
+        if any("@" in each and not _PROXIED.fullmatch(each) for each in parts):
+            parts = []  # it will be refused, and a part may begin or end within a password
+        for url in parts or [text]:
             match = _LISTEN.fullmatch(url)
             is_bare = match is not None and match[2] is None and not url.isdigit()
             urls.append(f"{url}:{SERVER_PORT}" if is_bare and (bare_names or "," in text) else url)
@@ -92,15 +96,22 @@ def split_urls(texts: Iterable[str], bare_names: bool = False) -> list[str]:
 
 def entry_address(text: str) -> Address:
     """Return the address in a URL that a client was given, which may have a sub-path."""
-    match = re.fullmatch(r"(http://[^/]+)((?:/[\w.~%@+-]+)+)/?", text.strip(), re.ASCII)
+    match = _PROXIED.fullmatch(text.strip())
     address = Address.parse(match[1] if match else text)
     return ProxiedAddress(address.host, address.port, match[2]) if match else address
+
+
+def without_password(url: str) -> str:
+    """Return a URL for display, without its user, password and query. DIDA's own URLs have none of them."""
+    return re.sub(r"\?.+", "?***", re.sub(r"(?s)^([\w.:+]+://)?.*@", r"\1***@", url))
 
 
 @lru_cache(maxsize=1024)
 def _parsed(text: str) -> Address:
     """Cached: the same few texts come again with each request of a chain."""
     match = _URL.fullmatch(text.strip())
+    if match is None and (safe := without_password(text)) != text:
+        raise UserError(f"invalid URL {safe!r}: it takes no password or query; write HOST:PORT, and set DIDA_TOKEN")
     if match is None:
         raise UserError(f"invalid URL {text!r}: expected http://HOST:PORT, as in http://localhost:5001")
     if not 0 < int(match[2]) < 65536:

@@ -14,6 +14,7 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import ResultSet
 from kombu.exceptions import OperationalError
 
+from dida.base.addresses import without_password
 from dida.celery.chords import MAX_GROUP_KEY, Chord
 from dida.celery.client import SCHEME, broker_of, destination_of
 from dida.celery.deferred_chords import defer_opening, defer_size
@@ -43,8 +44,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return ResultStore(destination_of(self.url, options, "result_backend"))
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL as it is, since it has no password."""
-        return str(self.url or SCHEME)
+        """Return the URL. One with a password is refused when it is used, but may be shown before that."""
+        url = str(self.url or SCHEME)
+        return url if include_password else without_password(url)
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, OperationalError)
