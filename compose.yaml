@@ -58,7 +58,7 @@ services:
     stop_grace_period: 1h
 
 configs:
-  # A server sees a change only after docker compose up --force-recreate.
+  # A server sees a change only after it is replaced with --force-recreate.
   settings:
     content: |
       # The servers' dida.toml, for settings such as blobs and [backup].
