@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 
 MASK = "***"
+MAX_SEARCHED = 4000
+"""The most characters in which `masked_to_fit` looks for the end of a secret."""
 
 _SECRET_PART = re.compile("passw|passphrase|secret|token|signature|credential|cookie|authorization|apikey")
 _SECRET_WORDS = frozenset({"api", "auth", "key", "keys", "pass", "pwd"})
@@ -36,6 +38,16 @@ def masked(text: str, keywords: bool = True) -> str:
             parts += [text[copied : found.end()], MASK]
             copied = _end_of_value(text, found.end())
     return "".join([*parts, text[copied:]])
+
+
+def masked_to_fit(text: str, limit: int) -> str:
+    """Mask a text that is about to be cut to `limit` characters, so that a long secret does not use up the room.
+
+    A text that fits, or whose beginning has no secret, is returned as it is.
+    """
+    if len(text) <= limit or masked(text[:limit]) == text[:limit]:
+        return text
+    return masked(text[:MAX_SEARCHED]) + ("…" if len(text) > MAX_SEARCHED else "")
 
 
 def _end_of_value(text: str, start: int) -> int:
