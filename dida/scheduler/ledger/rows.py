@@ -48,6 +48,8 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     """What similar failures are grouped by; empty if only the reason can tell."""
     expected: bool = False
     """True for an error that its operator has declared as expected."""
+    sensitive: bool = False
+    """True if it may quote the error of a sensitive call."""
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -160,6 +162,8 @@ class Job(Row, eq=False):
     """The build that last advanced its flow (`dida.scheduler.ledger.builds`)."""
     tried_builds: tuple[str, ...] | None = None
     """The living builds that have failed to replay it since. A leader from before format 5 ignores these two."""
+    ignored: bool = False
+    """True if its last successful step has dropped its task, as Celery's `Ignore` does."""
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""
