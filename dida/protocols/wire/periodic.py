@@ -8,6 +8,8 @@ from dida.protocols.wire.durable import ChangeSchedule
 
 PERIODIC_FORMAT = 6
 """The format that every scheduler needs, both for these schedules and for Celery's kind of crontab."""
+TASK_KEY = "beat/"
+"""How the idempotency key of a periodic task's run begins."""
 _DECLARER = "beat_schedule of "
 _IN_IMAGE = " (dida worker)"
 
@@ -30,6 +32,21 @@ def application_of(declared_by: str | None) -> str:
     if not declared_by or not declared_by.startswith(_DECLARER):
         return ""
     return declared_by.removeprefix(_DECLARER).removesuffix(_IN_IMAGE)
+
+
+def input_for(name: str, position: str) -> str:
+    """Return the input of an entry's schedule.
+
+    The name of an unnamed entry's schedule depends on its times, which may differ between processes and releases of
+    the application. Such an entry also has a `position` among those of its task, by which it is recognized then.
+    """
+    return f"{name} {position}" if position else name
+
+
+def split_input(input: str) -> tuple[str, str]:
+    """Return the name and the position that were given to `input_for`."""
+    name, _, position = input.partition(" ")
+    return name, position
 
 
 def is_from_image(declared_by: str) -> bool:

@@ -5,19 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from dida.base import decoding
+from dida.base.adapters import PERIODIC_SENDER
 from dida.base.records import is_operator_name
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.options import ScheduleOptions, options_of, sent
-from dida.protocols.wire.periodic import PERIODIC_FORMAT
+from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_of
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.conditions import etag
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.queues import NEVER
-from dida.scheduler.ledger.rows import DEFAULT_QUEUE, ENDED, DeclaredSchedule, Job, LastOutcome, Schedule
+from dida.scheduler.ledger.rows import DEFAULT_QUEUE, DONE, ENDED, FAILED, DeclaredSchedule, Job, LastOutcome, Schedule
 
 MAX_SCHEDULES = 1000
 AT_ONCE = 100
@@ -39,18 +40,45 @@ class Schedules:
         self._problems: dict[str, str] = {}
         self._due = 0.0
         jobs.on_scheduled_end = self._record_outcome
+        jobs.on_sent = self._follow_task
         for schedule in self._all.values():  # leaders of older releases record none
             if (last := jobs.all.get(schedule.last_run)) and last.phase in ENDED:
                 self._record_outcome(last)
 
-    def _record_outcome(self, job: Job) -> None:
-        schedule = self._all.get(job.schedule)
-        outcome = LastOutcome(job.id, job.phase, job.not_before, job.start, job.ended)
-        if schedule is None or schedule.outcome == outcome:
+    def _follow_task(self, job: Job) -> None:
+        """Let a new periodic task take the place of the run that has sent it."""
+        sender = self._jobs.all.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
+        schedule = self._all.get(sender.schedule) if sender else None
+        if sender is None or schedule is None:
             return
-        if schedule.outcome is None or outcome.time >= schedule.outcome.time:
+        job.application = schedule.id
+        if schedule.last_run == sender.id:
+            schedule.last_run = job.id
+            self._table.put(schedule)
+
+    def _record_outcome(self, job: Job) -> None:
+        is_task = job.client_id.startswith(TASK_KEY) and bool(_sender_of(job))
+        schedule = self._all.get(job.application if is_task else job.schedule)
+        if schedule is None:
+            return
+        outcome = LastOutcome(job.id, job.phase, job.start if is_task else job.not_before, job.start, job.ended)
+        if schedule.outcome != outcome and self._replaces_outcome(schedule, job, outcome.time):
             schedule.outcome = outcome
             self._table.put(schedule)
+
+    def _replaces_outcome(self, schedule: Schedule, job: Job, time: float) -> bool:
+        """Return True if the end of a run, which stands for that time, becomes its schedule's last outcome."""
+        old = schedule.outcome
+        is_of_task = old is not None and not old.run.startswith(_run_id(schedule.id, old.time))
+        if job.phase == DONE and _is_sender(job):
+            # It counts only if it had nothing to send, and even then it says nothing about the task.
+            return schedule.last_run == job.id and not is_of_task
+        if old is None or old.run == job.id:
+            return True
+        other = self._jobs.all.get(old.run)
+        if other is not None and _sender_of(job) and _sender_of(other) == _sender_of(job):
+            return other.phase != FAILED  # of the runs for one time, a failure counts
+        return time >= old.time or (not job.schedule and not is_of_task and old.phase == DONE)
 
     def change(self, request: ChangeSchedule) -> None:
         """Apply a request. Raises BadRequest, and then nothing has changed."""
@@ -88,9 +116,17 @@ class Schedules:
             starts_paused = request.declared and self._jobs.environment.is_local
             return Schedule(spec.name, spec, None if starts_paused else first, manual=not request.declared)
         if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
-            old.next = first
+            is_periodic = request.declared and application_of(request.declared_by)
+            old.next = max(now, self._last_time(old, now) + spec.every) if is_periodic and spec.every else first
         old.spec, old.manual = spec, old.manual and not request.declared
         return old
+
+    def _last_time(self, schedule: Schedule, now: float) -> float:
+        """Return the time from which a periodic task's new interval counts. As in Celery, that is its last run."""
+        if schedule.next and schedule.spec.every:
+            return schedule.next - schedule.spec.every
+        last = self._jobs.all.get(schedule.last_run) or schedule.outcome
+        return last.start if last else now
 
     def tick(self, now: float) -> float:
         """Start the runs that are due. Return the seconds until more may be."""
@@ -121,7 +157,7 @@ class Schedules:
         return schedule.next or NEVER
 
     def _start(self, spec: ChangeSchedule, time: float) -> str:
-        id = computed(f"{spec.name} {time} ", "", (), "") + self._jobs.environment.id_suffix
+        id = _run_id(spec.name, time) + self._jobs.environment.id_suffix
         if id not in self._jobs.all:
             self._jobs.check_room()
             job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
@@ -179,6 +215,21 @@ class Schedules:
             "skipped": schedule.skipped,
             "problem": problem,
         }
+
+
+def _run_id(schedule: str, time: float) -> str:
+    return computed(f"{schedule} {time} ", "", (), "")
+
+
+def _is_sender(job: Job) -> bool:
+    return bool(job.schedule) and job.operators[0].startswith(PERIODIC_SENDER)
+
+
+def _sender_of(job: Job) -> str:
+    """Return the id of the run that has sent a job. The sender of a periodic task stands for itself."""
+    if _is_sender(job):
+        return job.id
+    return job.call.sent_by if job.call else ""
 
 
 def stored_settings(request: ChangeSchedule) -> ChangeSchedule:

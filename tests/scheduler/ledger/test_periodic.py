@@ -15,7 +15,8 @@ from tests.support.ledgers import StoredLedger
 
 def code(application="shop", **hours):
     specs = (
-        ChangeSchedule("set", name, operators=(PERIODIC_SENDER + "x",), every=3600.0 * n) for name, n in hours.items()
+        ChangeSchedule("set", name, operators=(PERIODIC_SENDER + "x",), every=3600.0 * n, overlap="allow")
+        for name, n in hours.items()
     )
     return Periodic(application, tuple(specs), is_enabled=bool(hours))
 
@@ -33,7 +34,7 @@ class Leader(StoredLedger):
         self.workers = workers
         self.advance()
         self.advance(seconds)
-        return {name: each.spec.every / 3600 for name, each in self.ledger.table[Schedule].items()}
+        return {name: (each.spec.every or 0) / 3600 for name, each in self.ledger.table[Schedule].items()}
 
 
 def test_a_projects_code_applies_at_once_and_a_pause_lasts():
@@ -92,3 +93,91 @@ def test_nothing_is_stored_while_an_older_scheduler_might_lead():
     assert "upgrade" in leader.ledger.declarations.problems()[0]
     with pytest.raises(BadRequest, match="upgrade"):
         leader.answer(ChangeSchedule("set", "b", operators=("x",), cron="celery 0 3 1 * 1"))
+
+
+def times_of(leader, name="a"):
+    return leader.ledger.table[Schedule][name]
+
+
+@pytest.mark.parametrize("images", [False, True])
+def test_workers_that_draw_their_own_times_share_one_schedule(images):
+    leader = Leader(images)
+    first = leader.live(30, v=code(a=1), w=code(a=2))
+    assert first in ({"a": 1}, {"a": 2})
+    assert leader.live(60, x=code(a=0.5), v=code(a=1), w=code(a=2)) == first
+    leader.fail_over()
+    assert leader.live(60, x=code(a=0.5), w=code(a=2), v=code(a=1)) == first
+    assert not leader.ledger.declarations.problems()
+    assert leader.live(30, y=code(a=3), z=code(a=4)) in ({"a": 3}, {"a": 4})
+
+
+def test_workers_that_come_and_go_with_new_times_do_not_put_an_entry_off():
+    leader = Leader(images=True)
+    for n in range(1, 5):
+        found = leader.live(10, steady=code(a=9), **{f"w{n}": code(a=n)})
+    assert "a" in found
+
+
+def unnamed(*entries):
+    """Each entry is the checksum of its times, and its hours."""
+    specs = (
+        ChangeSchedule("set", name, f"{name} task#{n}", (PERIODIC_SENDER + "x",), every=3600.0 * hours)
+        for n, (name, hours) in enumerate(entries)
+    )
+    return Periodic("shop", tuple(specs), is_enabled=True)
+
+
+def test_an_unnamed_entry_keeps_its_schedule_although_its_name_follows_its_times():
+    leader = Leader(images=False)
+    assert leader.live(0, v=unnamed(("a", 1)), w=unnamed(("b", 2))) == {"a": 1}
+    assert leader.live(0, w=unnamed(("b", 2))) == {"a": 2}
+    assert leader.live(60, v=unnamed(("c", 3)), w=unnamed(("b", 2))) == {"a": 2}
+    assert not leader.ledger.declarations.problems()
+
+
+def test_unnamed_entries_keep_their_schedules_through_an_upgrade_and_a_change_of_order():
+    leader = Leader(images=False)
+    leader.live(0, old=code(a=1, b=2))
+    assert leader.live(60, old=code(a=1, b=2), new=unnamed(("a", 1), ("b", 2))) == {"a": 1, "b": 2}
+    assert times_of(leader).spec.input == ""  # the older worker would not know the new input
+    leader.live(0, new=unnamed(("a", 1), ("b", 2)))
+    assert leader.live(0, new=unnamed(("b", 2), ("a", 1))) == {"a": 1, "b": 2}
+    assert leader.live(0, new=unnamed(("a", 1), ("c", 3))) == {"a": 1, "c": 3}
+
+
+def test_a_changed_interval_counts_from_the_last_run():
+    leader = Leader(images=False)
+    leader.live(3600, w=code(a=1))
+    last = leader.wall
+    leader.live(1800, w=code(a=1))
+    leader.live(0, w=code(a=2))
+    assert times_of(leader).next == last + 7200
+    leader.live(0, w=code(a=0.2))  # it is overdue, and runs once
+    assert [job.not_before for job in leader.jobs.all.values()] == [last, last + 1800]
+    assert times_of(leader).next == last + 1800 + 720
+
+
+def test_an_interval_that_replaces_a_crontab_counts_from_the_last_run():
+    leader = Leader(images=False)
+    hourly = ChangeSchedule("set", "a", operators=(PERIODIC_SENDER + "x",), cron="celery 0 * * * *")
+    leader.live(3600, w=Periodic("shop", (hourly,), True))
+    (job,) = leader.jobs.all.values()
+    leader.advance(60)
+    leader.live(0, w=code(a=2))
+    assert times_of(leader).next == job.start + 7200
+
+
+def test_an_entry_that_cannot_fire_is_a_problem():
+    leader = Leader(images=True)
+    leader.live(29, v=code(a=1), w=code(b=1))
+    assert not leader.ledger.declarations.problems()  # it may be a rollout
+    leader.advance(1)
+    assert [each.split()[3] for each in leader.ledger.declarations.problems()] == ["a", "b"]
+    leader.live(30, v=code(a=1))
+    assert not leader.ledger.declarations.problems()
+    leader.live(3600, other=code("blog"))
+    leader.advance(1)
+    assert "no worker has the application shop" in leader.ledger.declarations.problems()[0]
+    leader.answer(ChangeSchedule("pause", "a"))
+    leader.advance(1)
+    assert not leader.ledger.declarations.problems()
