@@ -25,7 +25,7 @@ def attach_options(task: TaskMessage, queues: int) -> Mapping[str, Any]:
     options: Mapping[str, Any]
     if task.headers.get("retries") and task.id in (noted.get("id"), _running_id()):
         options = noted.get("options", {})
-    elif current_series() is not None:  # Celery is continuing a canvas
+    elif (series := current_series()) is not None and series.is_canvas:
         options = {}
     else:
         options = current_options()

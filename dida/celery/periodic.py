@@ -1,26 +1,27 @@
 """Takes the place of `celery beat`.
 
-The schedule of an entry runs a small operator, which sends the task with Celery's own code. Routers, serializers,
-signals and lazy arguments thus work as under beat, and no schedule stores a task's arguments.
+The schedule of an entry runs a small operator, which sends the task through Celery's own scheduler. Routers,
+serializers, signals, lazy arguments and whatever wraps `apply_entry` thus work as under beat, and no schedule stores a
+task's arguments.
 """
 
 from __future__ import annotations
 
 import re
-from copy import copy
 from datetime import datetime, timedelta
 from typing import Any
 
 from celery import signals
-from celery.beat import Scheduler
+from celery.beat import ScheduleEntry, SchedulingError
 from celery.schedules import crontab
 
 from dida.base.adapters import PERIODIC_SENDER
+from dida.celery.beat_failures import failure_to_send
 from dida.celery.sending import sent_once
-from dida.celery.timetable import entries_of, schedule_for, schedule_name
+from dida.celery.timetable import Entry, entries_of, schedule_for, scheduler_class
 from dida.functions.context import Context
-from dida.functions.definition import Definition
-from dida.protocols.wire.periodic import Periodic
+from dida.functions.definition import Definition, is_sensitive
+from dida.protocols.wire.periodic import TASK_KEY, Periodic, split_input
 
 
 def application_name(setting: str) -> str:
@@ -28,12 +29,39 @@ def application_name(setting: str) -> str:
     return setting.partition(":")[0]
 
 
+def _scheduler_for(app: Any) -> Any:
+    """Return a subclass of the application's scheduler that needs no file, and sends one entry."""
+
+    class Scheduler(scheduler_class(app)):  # type: ignore[misc]
+        """`apply_entry` only logs what `apply_async` returns or raises, so this class keeps both."""
+
+        schedule: Any = None
+        result: Any = None
+        error: Exception | None = None
+        hides_errors = False
+
+        def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+            self.error = None
+            try:
+                self.result = super().apply_async(*args, **kwargs)
+            except Exception as problem:
+                self.error = problem
+                if self.hides_errors:
+                    raise SchedulingError("Couldn't apply a scheduled task that is sensitive") from None
+                raise
+            return self.result
+
+    return Scheduler
+
+
 class PeriodicSender:
     """The periodic tasks of one application, and the operator that sends them. Creating it raises UserError."""
 
     def __init__(self, app: Any, application: str) -> None:
         self._app = app
-        self._entries = {schedule_name(application, entry): entry for entry in entries_of(app)}
+        self._scheduler_class = _scheduler_for(app)
+        self._entries = {entry.schedule: entry for entry in entries_of(app, application)}
+        self._unnamed = {entry.position: entry for entry in self._entries.values() if entry.position}
 
         def send_periodic_task(ctx: Context, schedule: str) -> str:
             """Send the task of an entry of beat_schedule, and return its id."""
@@ -42,31 +70,54 @@ class PeriodicSender:
         self.operator = Definition(send_periodic_task, {"retries": 10, "timeout": 600})
         self.operator.name = PERIODIC_SENDER + re.sub(r"\W", "_", application)
         vars(send_periodic_task)["__dida__"] = self.operator
-        schedules = (schedule_for(entry, name, self.operator.name) for name, entry in sorted(self._entries.items()))
+        schedules = (schedule_for(entry, self.operator.name) for _, entry in sorted(self._entries.items()))
         self.periodic = Periodic(application, tuple(schedules), is_enabled=True)
 
-    def send(self, schedule: str, key: str, due: datetime | None) -> str:
-        """Send a schedule's task, at most once for each key. Return its id, or why the settings skip this time.
+    def send(self, input: str, key: str, due: datetime | None) -> str:
+        """Send the task of the schedule with that input, at most once for each key. Return its id, or why it has none.
 
-        Raises LookupError if this version of the code lacks the entry.
+        Raises LookupError if this version of the code lacks the entry, and otherwise SchedulingError.
         """
-        if schedule not in self._entries:
+        schedule, position = split_input(input)
+        entry = self._entries.get(schedule) or self._unnamed.get(position)
+        if entry is None:
             raise LookupError(
                 f"the task of {schedule} was not sent, because beat_schedule lacks that entry on this worker:"
                 " unless you have just removed it, give all workers the same code"
             )
-        entry = copy(self._entries[schedule])
-        if due and self._is_too_late(entry, due):
+        if due and self._is_too_late(entry.original, due):
             return "not sent: beat_cron_starting_deadline has passed"
-        entry.options = dict(entry.options)
-        if "headers" in entry.options:  # sending adds to them
-            entry.options["headers"] = dict(entry.options["headers"] or {})
-        expires = entry.options.get("expires", getattr(self._app.tasks.get(entry.task), "expires", None))
+        scheduler = self._scheduler_class(self._app, lazy=True)
+        scheduler.schedule = {each.original.name: each.original for each in self._entries.values()}
+        scheduler.hides_errors = self._may_be_sensitive(entry.original)
+        due_entry = self._due_entry(entry, due, scheduler.hides_errors)
+        with sent_once(TASK_KEY + key, is_canvas=False) as series, self._app.connection_for_write() as connection:
+            try:
+                scheduler.apply_entry(due_entry, producer=scheduler.Producer(connection, auto_declare=False))
+            except Exception as problem:  # noqa: BLE001 - a wrapper has raised it, and it is reported below
+                scheduler.error = problem
+        if scheduler.error is not None:
+            raise failure_to_send(entry.label, scheduler.error, scheduler.hides_errors)
+        task_id = getattr(scheduler.result, "id", None)
+        return str(task_id or ("sent" if series.sent else "not sent: the application has left this time out"))
+
+    def _may_be_sensitive(self, entry: Any) -> bool:
+        """Return True if an entry's task is sensitive or unknown here, or if its arguments name a sensitive task."""
+        sensitive = [name for name, task in self._app.tasks.items() if is_sensitive(task)]
+        call = repr((entry.task, entry.args, entry.kwargs)) if sensitive else ""
+        return entry.task not in self._app.tasks or any(name in call for name in sensitive)
+
+    def _due_entry(self, entry: Entry, due: datetime | None, hides_arguments: bool) -> Any:
+        """Return a copy for one time, since sending changes the options, and several threads may send at once."""
+        original = entry.original
+        options = dict(original.options)
+        if "headers" in options:
+            options["headers"] = dict(options["headers"] or {})
+        expires = options.get("expires", getattr(self._app.tasks.get(original.task), "expires", None))
         if due and isinstance(expires, int | float):  # the wait for a worker counts, as it would in a broker
-            entry.options["expires"] = due + timedelta(seconds=expires)
-        with sent_once(f"beat/{key}"):
-            result = Scheduler(self._app, lazy=True).apply_async(entry, advance=False)
-        return str(getattr(result, "id", ""))
+            options["expires"] = due + timedelta(seconds=expires)
+        name = entry.label if hides_arguments else original.name
+        return ScheduleEntry(**dict(original, name=name, kwargs=dict(original.kwargs), options=options))
 
     def _is_too_late(self, entry: Any, due: datetime) -> bool:
         deadline = self._app.conf.beat_cron_starting_deadline
@@ -77,9 +128,9 @@ class PeriodicSender:
     def warnings(self) -> list[str]:
         """Return what the entries and the receivers of beat's signal ask for in vain."""
         found = [
-            f"Celery: an entry of beat_schedule sends {entry.task}, which this application lacks"
+            f"Celery: an entry of beat_schedule sends {entry.original.task}, which this application lacks"
             for entry in self._entries.values()
-            if entry.task not in self._app.tasks
+            if entry.original.task not in self._app.tasks
         ]
         modules = (getattr(each, "__module__", "") for each in signals.beat_init._live_receivers(None))
         if any(not module.startswith(("dida.", "celery.", "sentry_sdk.")) for module in modules):

@@ -12,6 +12,7 @@ from uuid import UUID
 import celery.app.base
 import celery.canvas
 from celery._state import get_current_task
+from kombu.exceptions import OperationalError
 from kombu.utils.uuid import uuid as random_uuid
 
 from dida.celery.message import TaskMessage
@@ -21,10 +22,16 @@ holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("
 """Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
 
 
+class Unroutable(OperationalError):  # type: ignore[misc]
+    """A message leads to no queue. Unlike an outage, this does not pass."""
+
+
 class Series:
     """The idempotency keys, task ids and group ids of one `sent_once` block, which all follow from its key."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, is_canvas: bool) -> None:
+        self.is_canvas = is_canvas
+        """True if Celery is continuing a canvas, and False for a periodic task."""
         self.sent = 0
         """The number of messages that the block has stored."""
         self.sender = _sender()
@@ -52,12 +59,12 @@ def current_series() -> Series | None:
 
 
 @contextmanager
-def sent_once(key: str) -> Iterator[Series]:
+def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
     """Drop the tasks that the block sends, as far as a block with the same key has sent them before."""
     for module in (celery.app.base, celery.canvas):  # Celery has no setting for the source of its ids
         if module.uuid is random_uuid:
             module.uuid = _uuid
-    series = Series(key)
+    series = Series(key, is_canvas)
     token = _series.set(series)
     try:
         yield series

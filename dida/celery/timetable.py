@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from datetime import UTC
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from celery.beat import PersistentScheduler, ScheduleEntry, Scheduler
@@ -16,68 +16,106 @@ from celery.schedules import crontab, schedule
 from dida.errors import BadRequest, UserError, plain
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.periodic import input_for
 from dida.protocols.wire.settings import build
 
 KEEP_BEAT = "or remove beat = true from [app] and keep running celery beat"
 MAX_ENTRIES = 200
 """Their schedules share a line with the names of a worker's operators."""
 MAX_NAME = 100
-_SCHEDULERS = ("celery.beat.PersistentScheduler", "celery.beat.Scheduler")
 
 
-def entries_of(app: Any) -> list[Any]:
-    """Return the entries that `celery beat` would have. Raises UserError."""
+class Entry(NamedTuple):
+    """An entry of `beat_schedule`."""
+
+    original: Any
+    """Celery's `ScheduleEntry`."""
+    label: str
+    """Its name in messages. Celery names an unnamed entry after its arguments, which may be secret."""
+    schedule: str
+    """The name of its schedule."""
+    position: str = ""
+    """See `input_for`."""
+
+
+def scheduler_class(app: Any) -> Any:
+    """Return the class that `celery beat` would use. Raises UserError unless it is one of Celery's own."""
     kind = app.conf.beat_scheduler
-    if kind not in (PersistentScheduler, Scheduler) and str(kind).replace(":", ".") not in _SCHEDULERS:
-        raise UserError(f"the beat_scheduler {kind} may have entries of its own: remove that setting, {KEEP_BEAT}")
+    for each in (PersistentScheduler, Scheduler):
+        if kind is each or str(kind).replace(":", ".") == f"celery.beat.{each.__name__}":
+            return each
+    raise UserError(f"the beat_scheduler {kind} may have entries of its own: remove that setting, {KEEP_BEAT}")
+
+
+def entries_of(app: Any, application: str) -> list[Entry]:
+    """Return the entries that `celery beat` would have. Raises UserError."""
     scheduler = Scheduler(app, lazy=True)
     settings = app.conf.beat_schedule or {}
     scheduler.install_default_entries(settings)
     entries = dict(scheduler.schedule)
     for key, members in settings.items():
         try:
-            entries[key] = ScheduleEntry(**{**members, "name": key, "app": app})
-        except (AttributeError, TypeError) as problem:
+            entries[key] = ScheduleEntry(**dict(members, name=key, app=app))
+        except (AttributeError, TypeError, ValueError) as problem:
             raise UserError(f"the entry {key!r} of beat_schedule is invalid: {problem}") from None
     if len(entries) > MAX_ENTRIES:
         raise UserError(f"beat_schedule has more than {MAX_ENTRIES} entries: remove some, {KEEP_BEAT}")
-    _name_unnamed(entries.values())
-    return list(entries.values())
+    return _named(entries.values(), application)
 
 
-def _name_unnamed(entries: Iterable[Any]) -> None:
-    """Celery names such an entry after its arguments, which may be secret, or may look different in each process."""
-    seen: Counter[str] = Counter()
+def _named(entries: Collection[Any], application: str) -> list[Entry]:
+    """The arguments of an unnamed entry may look different in each process, so its task and times identify it."""
+    unnamed = Counter(entry.task for entry in entries if _is_unnamed(entry))
+    by_task: Counter[str] = Counter()
+    by_times: Counter[str] = Counter()
+    found = []
     for entry in entries:
-        if str(entry.name).startswith(f"{entry.task}("):
-            stem = f"{entry.task}(...) {entry.schedule!r}"
-            seen[stem] += 1
-            entry.name = f"{stem} #{seen[stem]}"
+        if not _is_unnamed(entry):
+            exact = f"{application}:{entry.name}"
+            found.append(Entry(entry, entry.name, _schedule_name(exact, exact)))
+            continue
+        stem = f"{entry.task}(...) {entry.schedule!r}"
+        by_times[stem] += 1
+        by_task[entry.task] += 1
+        label = f"{stem} #{by_times[stem]}"
+        task = f"{application}:{entry.task}"
+        position = f"{task} #{by_task[entry.task]} of {unnamed[entry.task]}"
+        found.append(Entry(entry, label, _schedule_name(task, f"{application}:{label}"), position))
+    return found
 
 
-def schedule_name(application: str, entry: Any) -> str:
-    """Return the name of an entry's schedule. If its key cannot be kept as it is, a checksum keeps it distinct."""
-    exact = f"{application}:{entry.name}"
-    is_unnamed = str(entry.name).startswith(f"{entry.task}(")
-    name = re.sub(r"[^\w.:-]+", "-", f"{application}:{entry.task}" if is_unnamed else exact)
+def _is_unnamed(entry: Any) -> bool:
+    return str(entry.name).startswith(f"{entry.task}(")
+
+
+def _schedule_name(readable: str, exact: str) -> str:
+    """If an entry's key cannot be kept as it is, a checksum keeps the name distinct."""
+    name = re.sub(r"[^\w.:-]+", "-", readable)
     if name == exact and len(name) <= MAX_NAME:
         return name
     return f"{name[: MAX_NAME - 9].rstrip('-')}-{crc32(exact.encode(errors='replace')):08x}"
 
 
-def schedule_for(entry: Any, name: str, operator: str) -> ChangeSchedule:
-    """Return the schedule that runs the operator at an entry's times, with its own name as input. Raises UserError."""
+def schedule_for(entry: Entry, operator: str) -> ChangeSchedule:
+    """Return the schedule that runs the operator at an entry's times. Raises UserError."""
     try:
-        if not entry.task or not isinstance(entry.task, str):
+        if not entry.original.task or not isinstance(entry.original.task, str):
             raise BadRequest("it does not name a task")
-        times = _times(entry.schedule)
+        times = _times(entry.original.schedule)
+        input = input_for(entry.schedule, entry.position)
         spec = build(
-            ChangeSchedule, action="set", name=name, input=name, operators=[operator], overlap="allow", **times
+            ChangeSchedule,
+            action="set",
+            name=entry.schedule,
+            input=input,
+            operators=[operator],
+            overlap="allow",
+            **times,
         )
         calendar.following(spec, 0.0)
     except BadRequest as problem:
         raise UserError(
-            f"the entry {entry.name!r} of beat_schedule cannot become a schedule ({plain(problem)}):"
+            f"the entry {entry.label!r} of beat_schedule cannot become a schedule ({plain(problem)}):"
             f" change it, {KEEP_BEAT}"
         ) from None
     return spec

@@ -1,0 +1,64 @@
+"""Decides whether a periodic task that could not be sent gets another attempt.
+
+Beat never tries again, and libraries such as celery-once raise an exception in order to leave a time out. So only an
+outage of DIDA or of the outbox's database is retried.
+"""
+
+from __future__ import annotations
+
+from celery.beat import SchedulingError
+from kombu.exceptions import OperationalError
+
+from dida.base.adapters import declared_databases
+from dida.celery.sending import Unroutable
+from dida.errors import DidaError, NonRetryable, TimedOut, Unavailable, UnknownOutcome
+from dida.sql.errors import Failure, classify
+
+_DATABASE_ERRORS = {"DatabaseError", "InterfaceError"}
+"""The base classes that every driver has (PEP 249)."""
+_DATABASE_OUTAGES = (Failure.DISCONNECTED, Failure.READ_ONLY, Failure.CONFLICT)
+
+
+class TimeDropped(SchedulingError, NonRetryable):  # type: ignore[misc]
+    """The task is not sent for this time of its schedule."""
+
+
+def failure_to_send(label: str, problem: BaseException, hides_message: bool) -> Exception:
+    """Return the exception with which the attempt to send an entry's task ends."""
+    if isinstance(problem, SchedulingError) and problem.__context__:  # its text has Celery's name for the entry
+        problem = problem.__context__
+    description = type(problem).__name__
+    if str(problem) and not hides_message:
+        description += f": {problem}"
+    kind = SchedulingError if _is_outage(problem) else TimeDropped
+    failure: Exception = kind(f"the periodic task {label} was not sent: {description}")
+    failure.__cause__ = None if hides_message else problem
+    return failure
+
+
+def _is_outage(problem: BaseException) -> bool:
+    """The causes decide, because kombu and the ORMs wrap all errors alike."""
+    chain = _chain(problem)
+    if any(isinstance(each, Unavailable | TimedOut | UnknownOutcome) for each in chain):
+        return True
+    if any(isinstance(each, DidaError | Unroutable) for each in chain):
+        return False
+    if any(isinstance(each, OperationalError) for each in chain):
+        return True
+    errors = [each for each in chain if _DATABASE_ERRORS & {kind.__name__ for kind in type(each).__mro__}]
+    return bool(errors and declared_databases()) and classify(_vendor(errors[-1]), errors[-1]) in _DATABASE_OUTAGES
+
+
+def _chain(problem: BaseException) -> list[BaseException]:
+    """Return an exception and its causes, from the outermost to the innermost."""
+    chain = [problem]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    return chain
+
+
+def _vendor(error: BaseException) -> str:
+    driver = type(error).__module__.lower()
+    if "sqlite" in driver:
+        return "sqlite"
+    return "mysql" if any(name in driver for name in ("mysql", "mariadb", "asyncmy")) else "postgresql"
