@@ -1,11 +1,10 @@
 """Aliases that keep programs written for earlier releases working. DIDA's own code never imports an old path.
 
-To move a module, add one line to `moved.txt`. A name that leaves a module which still exists is aliased in that module.
+To move a module, add one line to `dida.moved`. A name that leaves a module which still exists is aliased there.
 """
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from functools import cache, partial
@@ -14,19 +13,20 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any, TypeVar
 
+from dida.moved import TABLE
+
 _Class = TypeVar("_Class", bound=type)
 
 
 @cache
 def moved() -> dict[str, str]:
-    """Return the rest of each line in `moved.txt`, by the former module."""
-    with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as file:
-        lines = (line.partition(":") for line in file if not line.startswith("#"))
-        return {f"dida.{name}": words for name, _, words in lines}
+    """Return the rest of each line in `dida.moved`, by the former module."""
+    lines = (line.partition(":") for line in TABLE.splitlines())
+    return {f"dida.{name}": words for name, _, words in lines}
 
 
 class MovedModules:
-    """An import hook that serves the paths in `moved.txt`. Their names are the very objects of the new modules."""
+    """An import hook that serves the paths in `dida.moved`. Their names are the very objects of the new modules."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if not name.startswith("dida.") or name not in moved():

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
@@ -55,3 +56,16 @@ def test_a_cause_leaves_out_didas_frames_under_either_name(own):
 def test_a_former_module_runs_as_a_program():
     done = subprocess.run([sys.executable, "-m", "dida.simulate", "--help"], capture_output=True, text=True)
     assert (done.returncode, "--seeds" in done.stdout) == (0, True), done.stderr
+
+
+def test_dida_is_imported_from_an_archive_that_has_only_its_modules(tmp_path):
+    """PyInstaller and its like collect no data files."""
+    with ZipFile(tmp_path / "program.zip", "w") as archive:
+        for path in (ROOT / "dida").rglob("*.py"):
+            archive.write(path, path.relative_to(ROOT))
+    program = (
+        "import sys; sys.path.insert(0, 'program.zip'); import dida; from dida.records import Record;"
+        "assert 'program.zip' in dida.__file__ and Record is dida.Record and dida.connect and dida.operator"
+    )
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

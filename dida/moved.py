@@ -1,5 +1,10 @@
-# The import paths of earlier releases, which dida.compat serves. Each line has a former module of dida, the modules
-# that hold its names now in the order in which they are searched, and then any OldName=NewName.
+"""The import paths of earlier releases, which `dida.compat` serves.
+
+Each line has a former module of dida, the modules that hold its names now in the order in which they are searched, and
+then any OldName=NewName. The table is a module, because PyInstaller and its like leave data files out of a program.
+"""
+
+TABLE = """\
 adapters: base.adapters
 addresses: base.addresses
 backup: supervisor.backup
@@ -677,3 +682,4 @@ worker.temporary: worker.runner.code.temporary
 worker.threads: worker.runner.threads
 worker.timing: worker.core.timing
 worker.unpacked: worker.runner.code.unpacked
+"""  # noqa: E501
