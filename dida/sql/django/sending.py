@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class _HeldRow:
-    """A commit hook that does nothing. Django keeps it for exactly as long as the transaction holds the row."""
+    """A commit hook that does nothing. Django drops it when the row is rolled back, or when `atomic` commits it."""
 
     def __init__(self, *ids: str) -> None:
         self.ids = ids
@@ -52,7 +52,17 @@ def insert(db: Database, envelope: Envelope, session: Any, task_id: str) -> None
 def holds_row(alias: str, id: str) -> bool:
     """Return True if this thread's transaction has inserted the row with this run id or task id."""
     own = [each for each in connections.all(initialized_only=True) if each.alias == alias]
-    return any(type(hook) is _HeldRow and id in hook.ids for each in own for _, hook, _ in each.run_on_commit)
+    return any(type(hook) is _HeldRow and id in hook.ids for each in own for hook in _uncommitted_hooks(each))
+
+
+def _uncommitted_hooks(connection: Any) -> list[object]:
+    """After a manual `commit()`, Django keeps the hooks until autocommit is on again.
+
+    Only a hook that was added under a savepoint which is still open is then certain to be newer than that commit.
+    """
+    has_committed = connection.run_commit_hooks_on_set_autocommit_on
+    still_open = set(connection.savepoint_ids) - {None}
+    return [hook for savepoints, hook, _ in connection.run_on_commit if not has_committed or savepoints & still_open]
 
 
 def _is_testcase(block: Any) -> bool:

@@ -166,7 +166,8 @@ class SQLAlchemy(ApplicationDatabase):
                 yield session, connection
                 blocking.commit()
             except exc.DBAPIError as error:
-                if self.failure(error) is Failure.READ_ONLY and connection.has_raised(error):
+                # SQLAlchemy would keep a connection to a server that answers but refuses everything, as Galera does.
+                if self.failure(error) in (Failure.READ_ONLY, Failure.DISCONNECTED) and connection.has_raised(error):
                     connection.discard()
                 raise
 
@@ -214,9 +215,9 @@ class SQLAlchemy(ApplicationDatabase):
     def send(self, envelope: Envelope, session: Any = None, task_id: str = "") -> str:
         session = self._callers_session(session)
         with self._naming_missing_tables():
-            run = insert(session, self._bind_of(session), envelope)
+            run, row = insert(session, self._bind_of(session), envelope)
         if test_client() is None:  # a test's relay also takes uncommitted rows
-            _held_rows.add(session, envelope.run_id, task_id)
+            _held_rows.add(session, row, envelope.run_id, task_id)
         return run
 
     def holds(self, id: str) -> bool:

@@ -8,7 +8,7 @@ from threading import local
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, MetaData, event
+from sqlalchemy import Connection, Engine, MetaData, RootTransaction, event
 from sqlalchemy.orm import Session, SessionTransaction, registry
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
@@ -25,15 +25,52 @@ WRITE = _TABLE.update()
 """A statement for which a routing session chooses the engine that it writes to."""
 
 
+class SentRow:
+    """Follows a row until its connection commits, which may be long before its session does."""
+
+    def __init__(self) -> None:
+        self.sender = _current_task_id()
+        """The id of the asyncio task that has sent the row. Any other task may wait for its run."""
+        self.transaction: RootTransaction | None = None
+        """The transaction of the connection that has inserted the row. It is None until then."""
+
+    @property
+    def is_uncommitted(self) -> bool:
+        """True if the row still waits for a flush or for a commit."""
+        if self.transaction is None:
+            return True
+        return self.transaction.is_active and _is_in_transaction(self.transaction.connection)
+
+
+def _is_in_transaction(connection: Connection) -> bool:
+    """Ask the driver if it can tell, because SQLAlchemy knows neither of its own autocommit nor of its commits."""
+    if connection.invalidated:
+        return False
+    driver: Any = connection.connection.driver_connection
+    if hasattr(driver, "in_transaction"):  # SQLite
+        return bool(driver.in_transaction)
+    if hasattr(getattr(driver, "info", None), "transaction_status"):  # psycopg and psycopg2, where 0 means idle
+        return bool(driver.info.transaction_status)
+    if hasattr(driver, "get_autocommit"):  # most drivers for MySQL
+        return not driver.get_autocommit()
+    return not (connection._is_autocommit_isolation() or getattr(driver, "autocommit", None) is True)
+
+
 class _OutboxRow:
     """A row that the session inserts at its next flush."""
 
-    def __init__(self, columns: dict[str, Any]) -> None:
+    def __init__(self, columns: dict[str, Any], sent: SentRow) -> None:
+        self.sent = sent
         for name, value in columns.items():
             setattr(self, name, value)
 
 
 registry().map_imperatively(_OutboxRow, _TABLE)
+
+
+@event.listens_for(_OutboxRow, "after_insert")
+def _on_flushed(mapper: object, connection: Connection, row: _OutboxRow) -> None:
+    row.sent.transaction = connection.get_transaction()
 
 
 class _AwaitableId(str):
@@ -50,43 +87,46 @@ class HeldRows(local):
     """The ids of the rows that this thread's open transactions have inserted."""
 
     def __init__(self) -> None:
-        self._rows: WeakKeyDictionary[SessionTransaction, dict[str, int]] = WeakKeyDictionary()
-        """Each id has that of the asyncio task which has sent it. Any other task may wait for the row's run."""
+        self._rows: WeakKeyDictionary[SessionTransaction, dict[str, SentRow]] = WeakKeyDictionary()
 
-    def add(self, session: Session, *ids: str) -> None:
+    def add(self, session: Session, row: SentRow, *ids: str) -> None:
         """Note a row that the session has just got."""
         if (transaction := session.get_transaction()) is not None:
-            self._rows.setdefault(transaction, {}).update(dict.fromkeys(ids, _current_task_id()))
+            self._rows.setdefault(transaction, {}).update(dict.fromkeys(ids, row))
 
     def __contains__(self, id: str) -> bool:
         task = _current_task_id()
-        return any(transaction.is_active and ids.get(id) == task for transaction, ids in self._rows.items())
+        found = (rows[id] for transaction, rows in self._rows.items() if transaction.is_active and id in rows)
+        return any(row.sender == task and row.is_uncommitted for row in found)
 
 
 def _current_task_id() -> int:
     return id(asyncio.current_task()) if asyncio._get_running_loop() else 0
 
 
-def insert(session: Session, bind: Engine | Connection, envelope: Envelope) -> str:
-    """Insert a row in the session's transaction, and return the id of its run.
+def insert(session: Session, bind: Engine | Connection, envelope: Envelope) -> tuple[str, SentRow]:
+    """Insert a row in the session's transaction, and return the id of its run and the row.
 
     An async session gets the row as a pending object, because callers such as Celery's `delay()` cannot await.
     """
     run = envelope.run_id
+    row = SentRow()
     is_pending = bind.dialect.is_async and not in_greenlet()
     if is_pending:
         run = _AwaitableId(run)
         run.session = session
     if is_debugging():
         hand_to_debugger(envelope)
-        return run
+        return run, row
     if is_pending:
-        session.add(_OutboxRow(row_for(envelope)))
+        session.add(_OutboxRow(row_for(envelope), row))
     else:
-        session.connection({"bind": bind}).execute(_TABLE.insert(), row_for(envelope))
+        connection = session.connection({"bind": bind})
+        connection.execute(_TABLE.insert(), row_for(envelope))
+        row.transaction = connection.get_transaction()
     if test_client() is not None:
         _TestRow(session, envelope).listen()
-    return run
+    return run, row
 
 
 class _TestRow:
