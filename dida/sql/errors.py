@@ -42,8 +42,10 @@ _MYSQL = {
     1205: Failure.CONFLICT,  # lock wait timeout
     1213: Failure.CONFLICT,  # deadlock
     1040: Failure.DISCONNECTED,  # too many connections
+    1047: Failure.DISCONNECTED,  # a Galera node is not ready, or has lost its cluster
     1053: Failure.DISCONNECTED,  # the server is stopping
     1927: Failure.DISCONNECTED,  # the connection was killed
+    2026: Failure.DISCONNECTED,  # a TLS error, which is how MariaDB's client reports a lost TLS connection
     4031: Failure.DISCONNECTED,  # idle timeout
     **dict.fromkeys((0, 2002, 2003, 2005, 2006, 2013, 2055), Failure.DISCONNECTED),  # reported by the client
     1290: Failure.READ_ONLY,  # an option, such as --read-only, prevents the statement
@@ -73,8 +75,8 @@ def classify(vendor: str, error: BaseException) -> Failure:
     if vendor == "sqlite":
         return _by_prefix(_SQLITE, str(error))
     if vendor == "mysql":
-        code = error.args[0] if error.args else None
-        return _MYSQL.get(code, Failure.OTHER) if isinstance(code, int) else Failure.OTHER
+        code = _mysql_code(error)
+        return Failure.OTHER if code is None else _MYSQL.get(code, Failure.OTHER)
     if state := _sqlstate(error):
         return _by_prefix(_POSTGRESQL, state)
     # Without a SQLSTATE, the error did not come from the server.
@@ -95,12 +97,18 @@ def is_lock_refusal(error: BaseException, statement: str) -> bool:
 
     MariaDB reports NOWAIT like its default lock timeout, so only the statement tells the two apart.
     """
-    return _sqlstate(error) == "55P03" or (error.args[:1] == (1205,) and bool(_NO_WAITING.search(statement)))
+    return _sqlstate(error) == "55P03" or (_mysql_code(error) == 1205 and bool(_NO_WAITING.search(statement)))
 
 
 def has_passed_through(error: BaseException, owner: object) -> bool:
     """Return True if a method of `owner` is in an error's traceback. No ORM's error names its connection."""
     return any(frame.f_locals.get("self") is owner for frame, _ in walk_tb(error.__traceback__))
+
+
+def _mysql_code(error: BaseException) -> int | None:
+    """MariaDB's own driver has the code in `errno`, where 0 means that there is none. The others have it in `args`."""
+    code = getattr(error, "errno", None) or next(iter(error.args), None)
+    return code if isinstance(code, int) else None
 
 
 def _sqlstate(error: BaseException) -> str | None:

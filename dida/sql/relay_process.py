@@ -11,11 +11,12 @@ import gc
 import os
 import select
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 from threading import Event, Thread
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from dida.client.conversation import Conversation
 from dida.client.lowlevel import ask_leader
@@ -98,14 +99,15 @@ def keep_relaying(relay: Relay, name: str, progress: Event) -> NoReturn:
     """Run the relay's rounds, log its problems, and set `progress` unless the database has failed."""
     _suppress_tracing()
     logged = ""
-    while True:
-        pause = relay.run_round()
-        if not relay.is_database_failing:
-            progress.set()
-        if relay.problem != logged:
-            logged = relay.problem
-            sys.stderr.write(f"the outbox relay of {name}: {logged or 'it works again'}\n")
-        sleep(pause)
+    with _hidden_from_sentry():
+        while True:
+            pause = relay.run_round()
+            if not relay.is_database_failing:
+                progress.set()
+            if relay.problem != logged:
+                logged = relay.problem
+                sys.stderr.write(f"the outbox relay of {name}: {logged or 'it works again'}\n")
+            sleep(pause)
 
 
 def _suppress_tracing() -> None:
@@ -116,6 +118,24 @@ def _suppress_tracing() -> None:
 
     # The standard instrumentations obey this key. The default sampler drops the spans of all others.
     context.attach(context.set_value("suppress_instrumentation", True, context_of(UNSAMPLED_PARENT)))
+
+
+@contextmanager
+def _hidden_from_sentry() -> Iterator[None]:
+    """Give this thread a Sentry client that records nothing. An exception that leaves the block is still reported.
+
+    An unsampled parent span would not do, because the application's `traces_sampler` overrides it.
+    """
+    sentry: Any = sys.modules.get("sentry_sdk")
+    silent = getattr(sys.modules.get("sentry_sdk.client"), "NonRecordingClient", None)
+    if silent is None:  # before release 2, Sentry sends no span that is outside a transaction
+        yield
+        return
+    client = silent()
+    client.is_active = lambda: True  # a scope passes over an inactive client, and takes the global one
+    with sentry.new_scope() as scope:
+        scope.client = client
+        yield
 
 
 def _send_heartbeats(pipes: Pipes, relays: dict[Thread, Event]) -> None:

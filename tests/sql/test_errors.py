@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.sql.errors import Failure, classify, describe
+from dida.sql.errors import Failure, classify, describe, is_lock_refusal
 
 
 class InterfaceError(Exception):
@@ -12,6 +12,13 @@ class InterfaceError(Exception):
 def psycopg_error(state):
     error = Exception("refused")
     error.sqlstate = state
+    return error
+
+
+def mariadb_error(code):
+    """MariaDB's own driver has only the message in `args`."""
+    error = Exception("refused")
+    error.errno = code
     return error
 
 
@@ -26,6 +33,13 @@ def pg8000_error(state):
         ("mysql", Exception(1290, "running with the --read-only option"), Failure.READ_ONLY),
         ("mysql", Exception(1792, "in a READ ONLY transaction"), Failure.READ_ONLY),
         ("mysql", Exception(1836, "running in read-only mode"), Failure.READ_ONLY),
+        ("mysql", Exception(2026, "TLS/SSL error: unexpected eof while reading"), Failure.DISCONNECTED),
+        ("mysql", Exception(1047, "WSREP has not yet prepared node for application use"), Failure.DISCONNECTED),
+        ("mysql", Exception(0, ""), Failure.DISCONNECTED),
+        ("mysql", mariadb_error(2013), Failure.DISCONNECTED),
+        ("mysql", mariadb_error(1062), Failure.DUPLICATE),
+        ("mysql", mariadb_error(1213), Failure.CONFLICT),
+        ("mysql", mariadb_error(0), Failure.OTHER),
         ("postgresql", pg8000_error("25006"), Failure.READ_ONLY),
         ("postgresql", pg8000_error("23505"), Failure.DUPLICATE),
         ("postgresql", pg8000_error("40001"), Failure.CONFLICT),
@@ -44,3 +58,9 @@ def test_an_error_has_its_kind(vendor, error, kind):
 
 def test_the_description_of_a_pg8000_error_has_only_its_message():
     assert describe(pg8000_error("23505")) == "Exception: refused"
+
+
+@pytest.mark.parametrize("error", [Exception(1205, "Lock wait timeout exceeded"), mariadb_error(1205)])
+def test_a_lock_timeout_is_a_refusal_only_if_the_statement_asks_for_it(error):
+    assert is_lock_refusal(error, "SELECT 1 FOR UPDATE NOWAIT")
+    assert not is_lock_refusal(error, "SELECT 1 FOR UPDATE")
