@@ -9,6 +9,8 @@ from contextvars import ContextVar
 MAX_WARNINGS = 10
 """The most warnings that are kept for one step or flow."""
 MAX_LENGTH = 500
+NO_RECEIPT = "has no receipt, because"
+"""Part of the warnings about `@db.transaction` helpers. They are logged, and must not fail a test that calls one."""
 
 collector: ContextVar[Callable[[str], None] | None] = ContextVar("warnings", default=None)
 """Takes the warnings of the step or flow that runs in this context."""

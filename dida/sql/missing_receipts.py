@@ -9,14 +9,14 @@ import logging
 from threading import current_thread, main_thread
 
 from dida.functions.link import running_steps
-from dida.functions.warnings import collector
+from dida.functions.warnings import NO_RECEIPT, collector
 
 AS_HELPER = (
-    "{} has no receipt, because it is not the step's own function, so its SQL may commit twice:"
+    f"{{}} {NO_RECEIPT} it is not the step's own function, so its SQL may commit twice:"
     " put @db.transaction on the task itself"
 )
 IN_THREAD = (
-    "{} has no receipt, because its thread lacks the step's context, so its SQL may commit twice:"
+    f"{{}} {NO_RECEIPT} its thread lacks the step's context, so its SQL may commit twice:"
     " put @db.transaction on the task itself, and let a wrapper's thread call it through contextvars.copy_context().run"
 )
 CALLED_AGAIN = "{} was called again after its step's commit, and that call has no receipt: call it once"

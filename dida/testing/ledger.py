@@ -18,6 +18,7 @@ from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.large import fetch, save
 from dida.functions.flows.replay import Replay
 from dida.functions.flows.sessions import Sessions
+from dida.functions.warnings import NO_RECEIPT
 from dida.protocols.wire.chains import Defaults, Ended, Execute, Failed
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.grammar import unstructure
@@ -354,7 +355,8 @@ class LocalScheduler:
                 self._sessions.keep(turn, replay, reply := save(replay, turn, reply) if replay.unsaved else reply)
             for level, text in self._printed[replay].take_lines():
                 self.log(turn.root, turn.run, turn.flow, 0, level, text)
-            self.warnings += (text for text in reply.warnings if text not in self.ledger.job(turn.run).warnings)
+            known = self.ledger.job(turn.run).warnings
+            self.warnings += (text for text in reply.warnings if text not in known and NO_RECEIPT not in text)
             self._catalog.add(replay.targets)
         self._close_evicted()
         return None if reply is None else unstructure(reply)
@@ -449,7 +451,8 @@ class _ForRun(Surroundings):
 
     def report(self, message: Request) -> None:
         if isinstance(message, Ended):
-            self._scheduler.warnings += (text for step in message.chain for text in step.warnings)
+            texts = (text for step in message.chain for text in step.warnings)
+            self._scheduler.warnings += (text for text in texts if NO_RECEIPT not in text)
         elif isinstance(message, Failed) and message.traceback and not message.postponement:
             sys.stderr.write(f"{message.traceback}\n")  # as in a worker's log; pytest shows it if the test fails
         self._scheduler.report(message)

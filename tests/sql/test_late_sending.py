@@ -54,3 +54,16 @@ def test_other_ways_of_sending_are_silent(db, echo, dida_client):  # noqa: F811
             db.submit(forward)  # the test's relay runs it from a hook
     dida_client.runs()
     assert sorted(echo.calls) == [1, 2, 3]
+
+
+def test_a_test_with_the_client_gets_a_log_record_instead(db, dida_client, caplog):
+    with warnings.catch_warnings(action="error"), transaction.atomic():
+        transaction.on_commit(lambda: db.submit(length, "a"))
+    assert f"{__file__}:" in caplog.text and "length is sent from an on_commit hook" in caplog.text
+
+
+def test_so_does_any_test_of_djangos(db, caplog, monkeypatch):
+    monkeypatch.setattr("django.core.mail.outbox", [], raising=False)  # as setup_test_environment() does
+    with warnings.catch_warnings(action="error"), transaction.atomic():
+        transaction.on_commit(lambda: db.submit(length, "a"))
+    assert "length is sent from an on_commit hook" in caplog.text

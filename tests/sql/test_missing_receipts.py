@@ -69,7 +69,7 @@ def test_a_helper_is_covered_inside_an_sql_step_but_not_beside_it(db, book):
     assert "book has no receipt" in warnings_of(wraps(credit)(lambda: book() or credit()))[0]
 
 
-def test_a_method_that_a_base_class_calls_warns(db, dida_client):
+def test_a_method_that_a_base_class_calls_warns(db, dida_client, caplog):
     with Celery(set_as_current=False) as app:
         app.conf.broker_transport = "dida.celery:Transport"
 
@@ -84,8 +84,19 @@ def test_a_method_that_a_base_class_calls_warns(db, dida_client):
             def process(self):
                 pass
 
-        with pytest.warns(dida.DidaWarning, match="process has no receipt"):
-            dida_client.call(app.register_task(Credit()))
+        dida_client.call(app.register_task(Credit()))
+        assert "process has no receipt" in caplog.text
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("call", [lambda helper: helper(), in_thread], ids=["directly", "in a thread"])
+def test_a_test_that_calls_a_helper_gets_a_log_record_and_no_python_warning(book, dida_client, caplog, call):
+    @dida.operator
+    def credit() -> None:
+        call(book)
+
+    dida_client.call(credit)
+    assert "book has no receipt" in caplog.text
 
 
 def test_a_call_outside_any_step_is_silent(book, caplog):

@@ -5,6 +5,7 @@ A hook such as `partial(task.delay)` has no frame of its own, so the place of ea
 
 from __future__ import annotations
 
+import logging
 import sys
 import warnings
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from dida.client.shared import test_client
 from dida.functions.warnings import DidaWarning
 
 MAX_HOOKS = 1000
@@ -63,8 +65,17 @@ def warn_if_in_commit_hook(alias: str, task: str) -> None:
             site = _sites.get(connection, {}).get(id(hook)) or _site_outside_django(frame)
             if connection.alias == alias and not site.module.startswith("dida.") and site not in _warned:
                 _warned.add(site)
-                warnings.warn_explicit(UNPROTECTED.format(task), DidaWarning, site.file, site.line, site.module)
+                _warn(UNPROTECTED.format(task), site)
             return
+
+
+def _warn(text: str, site: _Site) -> None:
+    """A test gets a log record, since its suite may turn warnings into errors, and the code does work."""
+    is_django_test = hasattr(sys.modules.get("django.core.mail"), "outbox")  # every test runner of Django's sets it
+    if is_django_test or test_client() is not None:
+        logging.getLogger(__name__).warning("%s:%d: %s", site.file, site.line, text)
+    else:
+        warnings.warn_explicit(text, DidaWarning, site.file, site.line, site.module)
 
 
 def _site_outside_django(frame: FrameType) -> _Site:
