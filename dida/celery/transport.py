@@ -5,19 +5,21 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
+from itertools import islice
+from traceback import walk_stack
 from typing import Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
 from celery.utils.log import get_logger
 from kombu.common import Broadcast
-from kombu.entity import Queue
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.serialization import loads
 from kombu.transport import virtual
 from msgspec.structs import replace
 
 from dida import __version__
+from dida.base.addresses import without_password
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.beat_guard import notice_beat
 from dida.celery.broadcast import Replies
@@ -119,10 +121,7 @@ class Channel(virtual.Channel):
         if options.get("auto_delete") and any(queue == app.thread_oid for app in _applications()):
             raise Unsupported('DIDA does not carry the replies of the rpc:// backend: set result_backend = "dida://"')
         declared = super().queue_declare(queue, **options)
-        # Sending a task calls Queue.declare(), which discards the length, so it must not cost a request.
-        # Its arguments are the same as those of Queue.queue_declare(), which returns the length.
-        caller = sys._getframe(1).f_back
-        if caller is not None and caller.f_code is Queue._create_queue.__code__:
+        if not passive and _is_inside_declare():
             return declared
         try:
             with connected(self.destination, f"look at the queue {queue}") as client:
@@ -186,6 +185,15 @@ class Channel(virtual.Channel):
                     raise
         if series:
             series.sent += 1
+
+
+def _is_inside_declare() -> bool:
+    """Return True within `Queue.declare()`. Sending calls that and discards the length, so it must not cost a request.
+
+    The channel gets the same arguments as from `Queue.queue_declare()`, which returns the length.
+    """
+    callers = islice(walk_stack(sys._getframe(2)), 6)
+    return any(frame.f_code.co_qualname == "Queue.declare" for frame, _ in callers)
 
 
 def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -261,8 +269,8 @@ class Transport(virtual.Transport):
 
     @staticmethod
     def as_uri(uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """Return the URL as it is, since it has no password."""
-        return uri
+        """Return the URL as it was written, but without a password unless that is asked for."""
+        return uri if include_password else without_password(uri)
 
 
 def _applications() -> list[Any]:
