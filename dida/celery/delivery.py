@@ -265,6 +265,8 @@ class Delivery:
     # --- the end of the step ----------------------------------------------------------------------
 
     def _conclude(self, value: Any, problem: BaseException | None) -> str:
+        if isinstance(problem, Ignore) and os.getpid() == self._ending.pid:
+            self._ending.decide(Outcome("ignored"))  # a hook may have raised it, and lists show this decision
         if self._ending.refusal:
             self._give_way()
         message = self._message
@@ -312,8 +314,10 @@ class Delivery:
         raise failed
 
     def _is_expected(self, problem: BaseException) -> bool:
-        """Return True if the task has raised an error in its `throws`. A lost process or a hard timeout is none."""
+        """Return True if the task has expired, or raised an error in its `throws`. A loss or hard timeout is none."""
         outcome = self._ending.outcome
+        if outcome is not None and outcome.kind == "expired":
+            return True
         if not self._worker.defaults.celery_throws_are_expected or outcome is None or outcome.kind != "raised":
             return False
         if self._ending.is_inherited and outcome.values.get("expected"):  # the copy may have lost its class
@@ -327,6 +331,7 @@ class Delivery:
         failed = StepFailed(described.reason, kind=described.failure_kind)
         failed.final = True
         failed.expected = expected
+        failed.skipped_body = self._ending.is_inherited or not self._ending.has_entered
         failed.error = described.kind, described.text
         failed.trace = bounded(trace.rstrip(), MAX_TRACE)
         raise failed from problem

@@ -1,4 +1,4 @@
-"""Keeps the arguments and results of sensitive tasks out of Celery's log lines, and marks what else holds them."""
+"""Keeps the arguments, results and errors of sensitive tasks out of Celery's logs, and marks what else holds them."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from dida.base.masking import masked
 from dida.celery.message import TaskMessage, operator_name
 from dida.celery.sending import current_series
 from dida.functions.context import Context, link_of_context
+from dida.functions.hidden_logs import hiding_errors
 from dida.protocols.wire.runs import MAX_CARRIED
 from dida.protocols.wire.sensitive import HIDDEN
 
 HEADER = "dida_sensitive"
 """Marks a message that a sensitive task's canvas has sent, and that may have its result as an argument."""
 LOGGERS = ("celery.app.trace", "celery.worker.strategy")
+ERROR_LOGGERS = ("celery.app.trace", "celery.worker.request", "celery.backends.base", "celery.backends.dida")
+"""Those to which Celery and its backends give a task's exception."""
 MAX_NAME = 200
 """The most characters of a name in `CallInfo.carries`. Arguments that resemble a signature may have a longer one."""
 
@@ -37,7 +40,8 @@ def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None
     is_marked = link_of_context(context).is_sensitive or message.headers.get(HEADER)
     token = in_sensitive_task.set(bool(is_marked or (definition and definition.sensitive)))
     try:
-        yield
+        with hiding_errors(ERROR_LOGGERS, in_sensitive_task.get()):
+            yield
     finally:
         in_sensitive_task.reset(token)
 

@@ -91,7 +91,8 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
         found += filter(can_be_retried, page.runs)
     if archived:
         warn(f"archived runs, such as {archived[0]}, are too old to retry and are left out: start them again")
-    return found[:limit]
+    retried_with_flow = {id for run in found[:limit] for id in run.get("failed_compensations", ())}
+    return [run for run in found[:limit] if run.run not in retried_with_flow]
 
 
 def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:

@@ -47,6 +47,8 @@ class RunInfo(_Members):
     cause: str | None
     expected: bool | None
     """True if it has failed with an expected error."""
+    ignored: bool | None
+    """True if it is done because its Celery task has raised `Ignore`."""
     application: str | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None

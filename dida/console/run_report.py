@@ -57,6 +57,7 @@ class Outcome:
     warnings: tuple[str, ...] = ()
     tags: dict[str, str] | None = None
     expected: bool = False
+    ignored: bool = False
     archived: bool = False
     cut: bool = False
     sensitive: bool = False
@@ -78,7 +79,7 @@ def run_report(
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
-    label += " (expected)" * outcome.expected
+    label += " (expected)" * outcome.expected + " (ignored)" * outcome.ignored
     lines = [f"run      {short_id(outcome.run)}  {outcome.stage or label}{f', {outcome.ms:.1f} ms' if ended else ''}"]
     lines += _paragraph(
         "arguments" if outcome.arguments else "input", _shown(outcome, outcome.arguments or outcome.input), width

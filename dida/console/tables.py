@@ -243,6 +243,8 @@ def runs_table(
 
 
 def _run_state(run: Mapping[str, Any]) -> str:
+    if run.get("ignored"):
+        return "ignored"
     if run.get("durable") or run.get("stage") or run.get("phase") == "cancelled":
         return str(run.get("stage") or run["phase"])
     return str(run["state"]).replace("going on", "running")

@@ -22,6 +22,7 @@ from dida.functions.context import BaseContext, link_of_context
 from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
 from dida.functions.flows.definition import FlowDefinition
+from dida.functions.hidden_logs import hiding_errors
 from dida.functions.large import has_store, loaded
 from dida.functions.output import output_of
 from dida.functions.retry import requested_wait
@@ -90,6 +91,7 @@ class _TaskSignature:
     def call(self, values: Mapping[str, TaskCall], context: BaseContext) -> Any:
         call, running = values["call"], _running.get()
         running.result = self.result_of(call, context)
+        running.is_sensitive = link_of_context(context).is_sensitive
         args = [self._library.TaskContext(task_result=running.result)] * self._task.takes_context + call.args
         run = self._run_async if inspect.iscoroutinefunction(self._task.func) else self._run
         return run(running, args, call.kwargs)
@@ -140,6 +142,7 @@ class _Running:
     value: Any = None
     is_postponed: bool = False
     """True if it has raised `dida.Retry`, and so has not finished."""
+    is_sensitive: bool = False
 
 
 _running: ContextVar[_Running] = ContextVar("task")
@@ -183,7 +186,7 @@ class _Signals:
         try:
             raise error
         except Exception:  # noqa: BLE001
-            _finished(_Running(self._signature.result_of(call, context)), error)
+            _finished(_Running(self._signature.result_of(call, context), is_sensitive=link.is_sensitive), error)
 
 
 def _is_reported_later(context: BaseContext) -> bool:
@@ -208,6 +211,7 @@ def _finished(running: _Running, problem: BaseException | None) -> None:
     else:
         update(result, status=library.Status.FAILED, errors=[task_error(library, problem)])
     update(result, finished_at=timezone.now())
-    library.signals.task_finished.send_robust(Backend, task_result=result)
+    with hiding_errors(("django.tasks", "django_tasks"), running.is_sensitive):
+        library.signals.task_finished.send_robust(Backend, task_result=result)
     if problem is not None:
         note_class(problem)  # after the signal, to keep the note out of Django's log

@@ -57,6 +57,9 @@ class AwaitedSignal:
 class _RunLabels:
     arguments: str | None
     sensitive: bool | None
+    sensitive_error: bool | None
+    ignored: bool | None
+    own_failure: bool | None
     sent_by: str | None
     tags: dict[str, str] | None
     archived: bool | None

@@ -10,13 +10,13 @@ from dida.base.permissions import Permission
 from dida.client.conversation import Ask, Call
 from dida.protocols.gate import Caller
 from dida.protocols.wire.messages import Reply
-from dida.protocols.wire.sensitive import for_viewer, without_arguments
+from dida.protocols.wire.sensitive import for_viewer, with_errors_hidden, without_arguments
 
 T = TypeVar("T")
 
 
-def filtered(call: Call[T], caller: Caller, with_arguments: bool = False) -> Call[T]:
-    """Return a call that learns only what its caller may. Even a runner's pages never get a run's arguments."""
+def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_errors: bool = False) -> Call[T]:
+    """Return a call that learns only what its caller may. Even a runner's pages get no arguments or error messages."""
     try:
         effect = next(call)
         while True:
@@ -25,7 +25,9 @@ def filtered(call: Call[T], caller: Caller, with_arguments: bool = False) -> Cal
             except BaseException as problem:  # noqa: BLE001 - the call handles it, or raises it again
                 effect = call.throw(problem)
             else:
-                effect = call.send(_shown(result, caller, with_arguments) if isinstance(effect, Ask) else result)
+                if isinstance(effect, Ask):
+                    result = _shown(result if with_errors else with_errors_hidden(result), caller, with_arguments)
+                effect = call.send(result)
     except StopIteration as end:
         value: T = end.value
         return value

@@ -529,7 +529,8 @@ class _Api(Resource):
             is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),
             stored_input,
         )
-        return await self._drive(filtered(route.answer(asked), caller, with_arguments=route.answer is pass_line))
+        with_arguments, with_errors = route.answer is pass_line, request.method == b"POST"
+        return await self._drive(filtered(route.answer(asked), caller, with_arguments, with_errors))
 
     async def _store_input(self, talk: Conversation, upload: Upload) -> tuple[Any, str]:
         """Return a large body without its input, and what stands for that."""

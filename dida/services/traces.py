@@ -64,7 +64,7 @@ def _export(provider: Any, tracer: Any, run: RunView) -> None:
     about: dict[str, Any] = {"dida.run": run.id, "dida.application": run.application}
     whole = tracer.start_span(run.application or "run", context_of(parent), attributes=about, start_time=_ns(start))
 
-    failure, failed = run.failure, run.failed_step
+    failure, failed = run.shown_failure, run.failed_step
     steps = list(run.steps[: failed.position if failed else None])
     if failed:
         steps.append(Step(failed.operator, failed.worker, "", 0.0, attempt=failed.attempt))

@@ -53,3 +53,13 @@ def test_texts_are_masked_and_values_are_not(dida_client):
         assert "hunter2" not in shown
     assert "hunter2" in json.dumps(runs)
     assert "hunter2" in event_as_json(event, "w1")
+
+
+def test_a_list_masks_a_long_call_before_it_cuts_it(dida_client):
+    @dida.operator
+    def work(job: str) -> None:
+        pass
+
+    run = dida_client.submit(work, json.dumps({"token": "x" * 200, "report": "sales"}))
+    run.value()
+    assert """work('{"token": ***, "report": "sales"}')""" in "".join(runs_table(dida_client.runs().runs, None))

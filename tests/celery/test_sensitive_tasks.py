@@ -112,3 +112,18 @@ def test_a_retry_later_in_its_chain_logs_no_values(d, app, log_in, logged):
 
     assert MARKER in d.options(durable=True).run(MARKER, [log_in, twice]).outcome().output
     assert "succeeded" in logged() and MARKER not in logged()
+
+
+@pytest.mark.parametrize("options", [{}, {"throws": (KeyError,)}, {"autoretry_for": (KeyError,), "max_retries": 1}])
+def test_only_the_stored_exception_has_the_message_of_its_error(d, app, caplog, logged, options):
+    app.conf.result_backend = "dida://"
+
+    @app.task(name="vault.refuse", shared=False, lazy=False, default_retry_delay=1, **options)
+    def refuse(word):
+        raise KeyError(word)
+
+    definition_of_task(refuse).sensitive = True
+    with pytest.raises(KeyError, match=MARKER):
+        refuse.delay(MARKER).get()
+    assert "KeyError" in logged() and ("throws" in options or "in refuse" in caplog.text)
+    assert MARKER not in logged() + caplog.text + str(d.runs())

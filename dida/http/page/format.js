@@ -50,4 +50,4 @@ export function exceptionFirst(reason = "") {
 }
 
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => (run.expected ? "expected: " : "") + exceptionFirst(run.reason) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";
+export const cause = (run) => (run.ignored && "ignored") || (run.expected ? "expected: " : "") + exceptionFirst(run.reason) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

@@ -13,7 +13,7 @@ const MAX_REPLY = 1000; // characters that are shown
 export const canCancel = (run) => run.state === "going on";
 /** `in_backoff` would miss the waits that a step has asked for, as with Celery's `self.retry()`. */
 const awaitsAttempt = (run) => run.phase === "waiting" && !run.flow && /^attempt \d/.test(run.waiting_for);
-export const canRetry = (run) => run.phase === "parked" || awaitsAttempt(run) || (run.state === "failed" && !run.parent && !run.archived && !run.compensated && !run.retry_problem);
+export const canRetry = (run) => run.phase === "parked" || awaitsAttempt(run) || (run.state === "failed" && (!run.parent || run.own_failure) && !run.archived && !run.compensated && !run.retry_problem);
 
 /** Apply a verb to each run. Returns the refusals. */
 async function applyToAll(runs, verb, body) {

@@ -52,7 +52,7 @@ function explanation(run) {
   return [
     run.reason && message("reason", "", h("pre", { role: "alert", tabIndex: 0 }, emphasized(withoutColours(run.reason))),
       run.phase === "parked" && h("p", {}, "The flow is parked. Fix or roll back its code, then retry it."),
-      run.state === "failed" && run.parent && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
+      run.state === "failed" && run.parent && !run.own_failure && h("p", {}, "This is a call of a flow. To run it again, retry ", link(path`runs/${run.parent}`, "the flow"), "."),
       run.retry_problem && !run.archived && h("p", {}, "It cannot be retried, because ", h("bdi", {}, run.retry_problem), "."),
       run.failed_compensations && h("p", {}, "Retry runs the failed compensations again: ", run.failed_compensations.map((id) => [runLink(id), " "]))),
     run.archived && message("archived", "warning", h("p", {}, "This run is archived, so it is too old to retry.", run.cut && " Long values are cut.")),
@@ -67,7 +67,7 @@ function summary(run) {
   const args = run.arguments ?? messageArguments(run.input);
   const given = args ? { arguments: value(shownOf(run, args)) } : { input: run.input ? value(shownOf(run, run.input)) : "–" };
   return h("div", { className: "sheet", "data-key": "summary" }, facts("facts", {
-    state: [state(phaseOf(run)), run.expected && tag("expected")],
+    state: [state(phaseOf(run)), run.expected && tag("expected"), run.ignored && tag("ignored")],
     flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
     submitted: run.start > 0 && time(run.start),
     elapsed: open && run.start > 0 && age(run.start),

@@ -187,6 +187,8 @@ class Turn(Request, frozen=True):
     """Both as in `Execute`."""
     queue: str = ""
     """The flow's queue. A leader before format 6 leaves it out."""
+    hides_errors: bool = False
+    """True if the flow is sensitive or may quote a sensitive call's error, so that logs must omit its own message."""
 
 
 class AtomicStep(Struct, frozen=True, array_like=True, gc=False):

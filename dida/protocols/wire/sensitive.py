@@ -3,6 +3,9 @@
 Lists, trees and the archive never have such a run's arguments or results. The replies that runners need do have them,
 and are marked with the member `sensitive`. The node that knows who is asking passes those through `for_viewer`: a
 leader cannot do it alone, because it sees only the standby or the gateway that has forwarded a request.
+
+The message of such a run's error counts as its result. A flow that is not sensitive may quote it, and its replies
+then have the member `sensitive_error`.
 """
 
 from __future__ import annotations
@@ -14,11 +17,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida.errors import FORBIDDEN
+from dida.protocols.wire.hidden_errors import HIDDEN as HIDDEN
+from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Error, Ok, Reply
-from dida.protocols.wire.runs import DONE, CallInfo
+from dida.protocols.wire.runs import DONE, FAILED, CallInfo
 
-HIDDEN = "(hidden)"
-"""Takes the place of a value."""
 NEEDS_RUNNER = "the result of a sensitive task needs the permission runner"
 OLDER_NODES = "sensitive arguments and results are not hidden by {0}: upgrade every scheduler, worker and gateway"
 
@@ -50,14 +53,38 @@ def without_arguments(outcome: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def without_values(outcome: Mapping[str, Any]) -> dict[str, Any]:
-    """Do the same, and leave its outputs and the values of its records out too."""
+    """Do the same, and leave out its outputs, the values of its records and the messages of its errors too."""
+    outcome = without_messages(outcome)
     kept = {name: value for name, value in without_arguments(outcome).items() if name != "values"}
     kept["steps"] = [{**step, "output": HIDDEN} for step in outcome["steps"]]
     return kept | ({"output": HIDDEN} if "output" in outcome else {})
 
 
+def has_hidden_errors(outcome: Mapping[str, Any]) -> bool:
+    """Return True for the object of a reply to `result` whose errors only a runner may read."""
+    return "steps" in outcome and bool(outcome.get("sensitive") or outcome.get("sensitive_error"))
+
+
+def without_messages(run: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's members with only the types and frames of its errors."""
+    hidden = {name: hide_reason(run[name]) for name in ("reason", "last_error") if name in run}
+    if "traceback" in run:
+        hidden["traceback"] = hide_traceback(run["traceback"])
+    return {**run, **hidden}
+
+
+def with_errors_hidden(reply: Reply) -> Reply:
+    """Return any reply without the messages of errors that only a runner may read."""
+    if not has_hidden_errors(reply.object):
+        return reply
+    if isinstance(reply, Ok) and reply.words[0] == FAILED:
+        return Ok((FAILED, hide_reason(reply.words[1])), without_messages(reply.object))
+    return replace(reply, object=without_messages(reply.object))
+
+
 def for_viewer(reply: Reply) -> Reply:
     """Return what a client without the permission `runner` gets. No program may take HIDDEN for a result."""
+    reply = with_errors_hidden(reply)
     members = reply.object
     if members.get("sensitive") is not True:
         return reply

@@ -33,10 +33,10 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
         if kept.phase != FAILED or not ended.has(kept):
             continue
         run = ended.view_of(kept)
-        if run.durable and run.durable.parent and not request.lists_calls:
+        if run.is_part_of_flow and not request.lists_calls:
             continue
-        if request.key in (None, run.client_id) and matches(run, request) and run.cause and run.failure:
-            found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, run.failure.reason))
+        if request.key in (None, run.client_id) and matches(run, request) and run.cause and (it := run.shown_failure):
+            found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, it.reason))
             expected[run.cause] += run.is_expected
     if request.cause:
         whole_cause(request.cause, [cause.id for cause in found])

@@ -11,6 +11,7 @@ from dida.base.masking import masked
 from dida.base.timestamps import merged
 from dida.errors import DidaError, Unavailable
 from dida.protocols.wire.chains import LATE_REPORT_WINDOW, Adopt, CancelStep
+from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.journal import MAX_CALLS, Hole, outcome_of
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import options_of
@@ -124,7 +125,8 @@ class PlainRuns:
         if run.updated:
             self._perform(Release(run.id))
         if self.debug:
-            self._perform(Log("info", f"run {run.id}: {run.state} {run.reason or _shown(run, run.steps[-1].output)}"))
+            reason = hide_reason(run.reason) if run.call is not None and run.call.sensitive else run.reason
+            self._perform(Log("info", f"run {run.id}: {run.state} {reason or _shown(run, run.steps[-1].output)}"))
         self._perform(RunEnded(run))
 
     def cancel(self, run: RunRecord, seconds: float) -> Work[Ok]:

@@ -14,6 +14,7 @@ from dida.protocols.wire.live import (
     COMMITTED,
     DECISION,
     DELIVERED,
+    IGNORED,
     IN_DOUBT,
     OTHER_ARGUMENTS,
     ROLLED_BACK,
@@ -188,6 +189,8 @@ class Attempts:
         """Note which attempt's outcome is about to be recorded. It may have emitted nothing."""
         if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
             self._supersede(job)
+        decision = self._records.get(job.id, {}).get(DECISION)
+        job.ignored = decision is not None and decision.value.startswith(IGNORED)
         self.forget(job)
 
     def start_over(self, job: Job) -> None:

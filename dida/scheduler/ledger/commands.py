@@ -73,7 +73,11 @@ class Commands:
             trace = f"{bounded(cause, 4 * MAX_TRACE)}\n\n{CAUSED}\n\n{trace}"
         reason = f"{job.operator} {end.value}{IDLE_RETRY * job.idle_retry}"
         expected = call is not None and self._jobs.has_expected_error(call) and _passes_on(end, call)
-        return Failure(reason, worker, "", trace, end.error, kind=end.failure_kind, expected=expected)
+        sensitivity, events = self._jobs.sensitivity, self._flows.histories[job.id].events
+        is_hidden = (call is not None and sensitivity.hides_error(call)) or sensitivity.quotes_error(end.trace, events)
+        return Failure(
+            reason, worker, "", trace, end.error, kind=end.failure_kind, expected=expected, sensitive=is_hidden
+        )
 
     def _progress(self, job: Job) -> None:
         if job.idle_retry:

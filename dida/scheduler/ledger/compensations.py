@@ -10,7 +10,7 @@ from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.options import SingleRunOptions, options_of, sent
 from dida.protocols.wire.run_ids import undo_id
 from dida.scheduler.ledger.lifecycle import Lifecycle
-from dida.scheduler.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, Job, PendingCompensation
+from dida.scheduler.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, FAILED, Job, PendingCompensation
 
 
 class Compensations:
@@ -49,6 +49,7 @@ class Compensations:
             rows.append(PendingCompensation(id, *job.undo, job.queue, options=options, call=job.undo_call))
         heir = self._jobs.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for row in rows:
+            self._jobs.sensitivity.pass_on(job, row)
             self.register(heir, job.id, row)
         if job.unwanted:
             self.start_all(heir, job.id)
@@ -88,6 +89,8 @@ class Compensations:
         queue = row.queue if row.queue in self._jobs.backlogs else DEFAULT_QUEUE
         options = row.options or CallOptions()
         job = Job(row.id, row.input, (row.operator,), call=row.call, undoing=True, serial=True, owner=owner.id)
+        if source := self._jobs.all.get(origin):  # release 0.6 has stored the row without the mark
+            self._jobs.sensitivity.pass_on(source, job)
         job.set_options(options, owner)
         job.queue, delay = queue, options_of(options)["delay"]
         job.not_before = max(self._jobs.environment.wall() + delay if delay else 0.0, after and after + 0.001)
@@ -120,6 +123,13 @@ class Compensations:
         if job.undoing and job.failure and job.phase in ENDED:
             for each in self._families.lineage(self._jobs.all.get(job.parent)):
                 self.failed.setdefault(each.id, {})[job] = None
+
+    def is_own_failure(self, job: Job) -> bool:
+        """Return True for a failed compensation that no failure of its outermost flow stands for."""
+        if not (job.undoing and job.phase == FAILED):
+            return False
+        root = self._jobs.all.get(self._families.root(job))
+        return root is None or (root.outcome if root.phase == COMPENSATING else root.phase) != FAILED
 
     def clear_failure(self, job: Job) -> None:
         """Stop listing a run as a failed compensation."""

@@ -53,6 +53,8 @@ class Session(Struct, gc=False):
     """The open calls that it has replayed, by number. After a retry, their runs have ended."""
     outputs: list[Output] = []
     """Those that wait until the replay has matched the history."""
+    has_hidden_error: bool = False
+    """True once the flow has received an error whose message is hidden."""
 
 
 class Flows:

@@ -15,7 +15,7 @@ from dida.functions.warnings import MAX_WARNINGS
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import BY_CONTENT
-from dida.protocols.wire.sensitive import as_sensitive
+from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger import settlement
 from dida.scheduler.ledger.answers import Answers
 from dida.scheduler.ledger.attempts import Attempts
@@ -85,7 +85,9 @@ class Jobs:
         self.scheduled: Counter[str] = Counter()
         """The open runs of each schedule."""
         self.on_scheduled_end: Callable[[Job], None] = lambda job: None
-        """Called with a schedule's run when it ends."""
+        """Called when a run ends that may belong to a schedule."""
+        self.on_sent: Callable[[Job], None] = lambda job: None
+        """Called with a new run that another run has sent, before it is stored."""
         self.parked: set[Job] = set()
         self.unsaved: Counter[Job] = Counter()
         """Jobs whose end is not committed yet."""
@@ -153,7 +155,9 @@ class Jobs:
 
     def has_expected_error(self, job: Job) -> bool:
         """Return True if a job's failure is an expected error, and no failed compensation needs attention."""
-        return job.failure is not None and job.failure.expected and not self.compensations.failed.get(job.id)
+        if job.failure is None or not job.failure.expected:
+            return False
+        return not (self.compensations.failed.get(job.id) or self.compensations.is_own_failure(job))
 
     def check_room(self) -> None:
         """Raise Unavailable if no new run is accepted."""
@@ -171,18 +175,27 @@ class Jobs:
         job.start = job.start or round(self.environment.wall(), 3)
         if job.client_id:
             self.retention.runs[job.client_id] = job.id
+        if job.call is not None and job.call.sent_by:
+            self.on_sent(job)
         self.sensitivity.mark(job)
         self.enter(job, QUEUED)
         self.activate(job)
 
+    def _add_derived(self, source: Job, job: Job) -> None:
+        """Queue a call, a compensation or an epilogue, with what it inherits from the run that it comes from."""
+        job.traceparent = source.traceparent
+        self.sensitivity.pass_on(source, job)
+        self.add(job)
+
     def add_child(self, parent: Job, child: Job) -> None:
         """Queue a call or a compensation, which uses the same code as its parent."""
-        child.parent, child.code, child.traceparent = parent.id, parent.code, parent.traceparent
+        child.parent, child.code = parent.id, parent.code
         child.application = child.application or parent.application
         child.id_scheme = parent.id_scheme
-        self.add(child)
+        self._add_derived(parent, child)
         if child.undoing and (history := self.flows.histories.get(parent.id)):
-            history.append(Marker("compensation", child.id, child.operator, input=digest(child.input)))
+            input = HIDDEN if self.sensitivity.covers(child) else digest(child.input)
+            history.append(Marker("compensation", child.id, child.operator, input=input))
 
     def activate(self, job: Job, inherited: bool = True) -> None:
         """Count a new, loaded or retried run as open, and queue or continue it according to its phase."""
@@ -481,9 +494,7 @@ class Jobs:
         epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
         if epilogue is not None and not would_loop(epilogue, self.families.lineage(job)):
             job.epilogue = epilogue.id
-            if self.sensitivity.covers(job):
-                epilogue.call = as_sensitive(epilogue.call)
-            self.add(epilogue)
+            self._add_derived(job, epilogue)
 
     def finish(self, job: Job, phase: str) -> None:
         """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""
@@ -495,7 +506,7 @@ class Jobs:
         self.deactivate(job)
         self.enter(job, phase)
         self._retain(job)
-        if job.schedule:
+        if job.schedule or job.application:
             self.on_scheduled_end(job)
         if not job.parent:
             return

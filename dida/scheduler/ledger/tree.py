@@ -40,7 +40,7 @@ def waiting_for(jobs: Jobs, job: Job) -> str:
     """Return in words what an open flow is waiting for."""
     if job.phase == PARKED and job.failure:
         awaited = "a retry" if job.tried_builds is None else "another build or a retry"
-        return f"{awaited}: {job.failure.reason}"
+        return f"{awaited}: {jobs.sensitivity.shown_reason(job)}"
     if job.phase == COMPENSATING:
         child = next(iter(jobs.families.children[job.id]))
         return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
@@ -51,6 +51,7 @@ def waiting_for(jobs: Jobs, job: Job) -> str:
     text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
     id, rejected = next(reversed(history.signals.items()), ("", ""))
     if text and rejected and isinstance(rejected, str):
+        rejected = HIDDEN if jobs.sensitivity.covers(job) else rejected
         return f"{text} (the last {'request' if id.startswith('?') else 'signal'} was rejected: {rejected})"
     is_waiting = history.seen == len(history.events) or job.id in jobs.families.children
     return text if is_waiting else f"{worker_with(jobs.labels.of_queue(job))} to run {job.operator}"
@@ -160,15 +161,18 @@ def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase
     else:
         shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
         shown["request"] = it.request
+    is_sensitive = jobs.sensitivity.covers_call(flow, it.name if "input" in shown else "", shown.get("run", ""))
     if end and phase == FAILED:
-        shown["reason"] = f"{end.name}: {end.value[:200]}" if end.kind == "error" else "timed out"
+        is_hidden = is_sensitive or (isinstance(end, Event) and jobs.sensitivity.is_hidden_error(end))
+        message = HIDDEN if is_hidden else end.value[:200]
+        shown["reason"] = f"{end.name}: {message}" if end.kind == "error" else "timed out"
     elif end and end.kind == "result":
         shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
-    if jobs.sensitivity.covers_call(flow, it.name if "input" in shown else "", shown.get("run", "")):
+    if is_sensitive:
         shown |= {name: HIDDEN for name in ("input", "output") if name in shown}
     if child := jobs.all.get(shown.get("run", "")):
         shown.update(start=child.start, began=child.began, end=child.ended, flow=child.id in jobs.flows.histories)
         shown["waiting_for"] = awaited_attempt(jobs, child)
         if child.failure and "reason" not in shown:
-            shown["reason"] = child.failure.reason[:200]
+            shown["reason"] = jobs.sensitivity.shown_reason(child)[:200]
     return {name: value for name, value in shown.items() if value or name == "name"}

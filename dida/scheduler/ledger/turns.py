@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp
 from dida.protocols.wire.flows import Command, Event, RunAhead, Turn, Turned, page
+from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.records import Step
 from dida.scheduler.ledger.atomic import Proposals
 from dida.scheduler.ledger.builds import advice_on_builds
@@ -87,6 +88,7 @@ class Turns:
             is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
             is_free = is_last and not any(each.kind == "call" for each in history.open.values())  # as after a retry
             ahead = self.proposals.permit(job, session) if is_free else None
+            session.has_hidden_error |= any(map(jobs.sensitivity.is_hidden_error, events))
             turn = self.turn(job, session.id, session.turns, events, input, code, ahead)
             self.in_flight[job.id] = session.worker, turn
             yield session.worker, turn
@@ -124,7 +126,7 @@ class Turns:
         jobs, is_first = self._jobs, not number
         file = job.call.files.get(job.operator, "") if job.call and is_first else ""
         progress = self._flows.histories[job.id].progress if is_first and jobs.environment.upgraded else None
-        scheduled = jobs.families.scheduled_at(job)
+        scheduled, current = jobs.families.scheduled_at(job), self._flows.sessions.get(job)
         return Turn(
             job.id,
             job.operator,
@@ -141,6 +143,7 @@ class Turns:
             jobs.environment.catalog.blobs,
             bool(jobs.environment.catalog.without_blobs),
             job.queue,
+            (current is not None and current.has_hidden_error) or jobs.sensitivity.covers(job),
             deadline=DEADLINE,
         )
 
@@ -292,6 +295,8 @@ class Turns:
 
     def _difference(self, job: Job, session: Session, command: Command | None) -> str:
         recorded = self._flows.histories[job.id].commands[session.commands]
+        if command is not None and command.kind == "raise" and session.has_hidden_error:
+            command = replace(command, value=hide_reason(command.value))
         return difference(recorded, command, partial(self._jobs.sensitivity.covers_call, job))
 
     def _diverged(self, job: Job, session: Session, how: str) -> None:

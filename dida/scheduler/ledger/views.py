@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dida.errors import DidaError, Unavailable
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import Tree
+from dida.protocols.wire.hidden_errors import FAILED_COMPENSATION
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns
@@ -70,7 +71,12 @@ class Views:
             and wanted.sent_by in (None, job.call and job.call.sent_by)
             and (wanted.operator is None or wanted.operator in job.operators)
             and (not wanted.tags or wanted.tags.items() <= job.option("tags").items())
-            and (not job.parent or phase in (WAITING, PARKED) or wanted.lists_calls)
+            and (
+                not job.parent
+                or phase in (WAITING, PARKED)
+                or wanted.lists_calls
+                or self._ledger.jobs.compensations.is_own_failure(job)
+            )
         )
 
     def of(self, job: Job) -> RunView:
@@ -103,6 +109,7 @@ class Views:
             began=job.began,
             tags=job.option("tags"),
             call=as_sensitive(job.call) if jobs.sensitivity.covers(job) else job.call or NO_CALL,
+            has_sensitive_error=failure is not None and failure.sensitive,
             last_error=wait.error if wait else "",
             step_context=self._step_context(job) if failure or wait else None,
             durable=Durable(
@@ -123,13 +130,15 @@ class Views:
                 compensated=phase in ENDED and job.compensated and not unpaid,
                 stage=self._stage(job, child),
                 in_backoff=jobs.postponed.is_in_backoff(job),
+                ignored=phase == DONE and job.ignored,
+                own_failure=phase == FAILED and jobs.compensations.is_own_failure(job),
             ),
         )
         if phase not in ENDED:
             return run
         parent = jobs.all.get(job.parent)
         caller = (parent.id, parent.began, min(len(parent.steps), len(parent.operators) - 1)) if parent else None
-        also = "".join(f"; a compensation failed: {each.failure.reason}" for each in unpaid[:3] if each.failure)
+        also = "".join(f"{FAILED_COMPENSATION}: {jobs.sensitivity.shown_reason(each)}" for each in unpaid[:3])
         return replace(
             run,
             state=DONE if phase == DONE else FAILED,

@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from dida.base.masking import MASK
 from dida.errors import NO_SUCH_RUN, DidaError
 from dida.protocols.wire.durable import Retry, Tree
 from dida.protocols.wire.history import ENDINGS, Entry
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import DONE, FAILED, TASK_ID, Cancel, ListRuns, Result
-from dida.protocols.wire.sensitive import HIDDEN, without_values
+from dida.protocols.wire.sensitive import HIDDEN, with_errors_hidden, without_values
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_arguments
 
@@ -30,7 +31,7 @@ RECENT = 600.0
 """Seconds after its end for which a run's timestamp is passed on. An old one may name storage nodes that are gone."""
 _NEVER = 2**63 - 1
 _TOP = ("top", "")
-"""The term of every run that is not a call of a flow."""
+"""The term of every run that lists do not leave to its flow."""
 EXPECTED = ("expected", "")
 """The term of every run that has failed with an expected error."""
 
@@ -129,7 +130,7 @@ def entry_of(
 
     `due` is the end of its delay, or None if a retry has made its time in the queue unknown.
     """
-    reply = result(run, detail=True)
+    reply = with_errors_hidden(result(run, detail=True))
     if run.call.sensitive:
         reply = Ok((run.state, HIDDEN if run.state == DONE else reply.words[1]), without_values(reply.object))
     parts: dict[str, object] = {"text": reply.words[1], "outcome": reply.object, "tree": tree}
@@ -148,7 +149,8 @@ def entry_of(
     parent = run.durable.parent if run.durable else ""
     written = dict.fromkeys(it.key for step in run.steps for it in step.records if it.how not in run.READS)
     pairs = [
-        ("parent", parent) if parent else _TOP,
+        ("parent", parent or None),
+        *([] if run.is_part_of_flow else [_TOP]),
         *([EXPECTED] if run.is_expected else []),
         ("application", run.application),
         ("sent_by", run.call.sent_by or None),
@@ -201,7 +203,8 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
         case Result():
             members = detail["outcome"] | {"archived": True} | ({"cut": True} if detail.get("cut") else {})
             shown = msgspec.json.decode(entry.summary)["input"]
-            if not members["input"].startswith(shown.removesuffix("…")):  # release 0.4 kept them only for lists
+            beginning = shown.removesuffix("…").partition(MASK)[0]
+            if not members["input"].startswith(beginning):  # release 0.4 kept them only for lists
                 members.setdefault("arguments", summary_as_arguments(shown))
             if now > entry.ended / 1000 + RECENT:
                 members["after"] = {}

@@ -8,14 +8,16 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct, to_builtins
 
 from dida import errors
+from dida.base.masking import masked_to_fit
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
+from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
-from dida.protocols.wire.sensitive import HIDDEN
+from dida.protocols.wire.sensitive import HIDDEN, without_messages
 from dida.scheduler.runs.arguments import arguments_in
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.pools import NO_FREE_PROCESS
@@ -65,6 +67,10 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """True while it waits in the ledger for one of its `retries`."""
     build: str = ""
     """The build that last advanced its flow."""
+    ignored: bool = False
+    """True if it is done because its task has raised Celery's `Ignore`."""
+    own_failure: bool = False
+    """True for a failed compensation that is listed and retried by itself, because its flow has not failed."""
 
 
 class StepContext(Struct, frozen=True, omit_defaults=True):
@@ -123,6 +129,8 @@ class RunView(Struct, frozen=True):
     step_context: StepContext | None = None
     ended: float = 0.0
     """When it ended, in seconds since 1970; 0 if it has not."""
+    has_sensitive_error: bool = False
+    """True if its error may quote that of a sensitive call."""
     READS: ClassVar[tuple[str, ...]] = ("read", "refused", "stale")
     """The accesses that leave a record as it is."""
 
@@ -173,12 +181,34 @@ class RunView(Struct, frozen=True):
         return None if self.failure is None or self.failure.position is None else self.chain[self.failure.position]
 
     @property
+    def is_part_of_flow(self) -> bool:
+        """True for a call or a compensation that lists leave to its flow."""
+        return self.durable is not None and bool(self.durable.parent) and not self.durable.own_failure
+
+    @property
+    def hides_errors(self) -> bool:
+        """True if only a runner may read the messages of its errors."""
+        return self.call.sensitive or self.has_sensitive_error
+
+    @property
+    def shown_failure(self) -> RunFailure | None:
+        """Its failure as anybody may read it."""
+        failure = self.failure
+        if failure is None or not self.hides_errors:
+            return failure
+        error = failure.error and (failure.error[0], HIDDEN)
+        return failure._replace(
+            reason=hide_reason(failure.reason), traceback=hide_traceback(failure.traceback), error=error
+        )
+
+    @property
     def cause(self) -> Cause | None:
         """What it has in common with similar failures. A cancelled run has no cause."""
-        if self.failure is None or self.phase != FAILED:
+        failure = self.shown_failure if self.phase == FAILED else None
+        if failure is None:
             return None
         step = self.failed_step
-        return cause_of(step.operator if step else "", self.failure.reason, self.failure.traceback, self.failure.kind)
+        return cause_of(step.operator if step else "", failure.reason, failure.traceback, failure.kind)
 
     @property
     def is_expected(self) -> bool:
@@ -224,6 +254,8 @@ def _optional(run: RunView) -> Mapping[str, object]:
     members: dict[str, object] = {member: value for member, value in optional if value}
     if run.call.sensitive:
         members["sensitive"] = True
+    elif run.has_sensitive_error:
+        members["sensitive_error"] = True
     return members | {"durable": True, **to_builtins(run.durable)} if run.durable else members
 
 
@@ -244,12 +276,12 @@ def summary(run: RunView) -> dict[str, object]:
         input = run.call.summary or run.input
         arguments = _task_arguments(run) or arguments_in(run.input, run.call.form)
     steps = run.chain[:MAX_OPERATORS_SHOWN]
-    return {
+    members = {
         "run": run.id,
         "state": run.state,
         "phase": run.phase,
-        "input": cut(input, MAX_SHOWN),
-        **({"arguments": cut(arguments, MAX_SHOWN)} if arguments else {}),
+        "input": cut(masked_to_fit(input, MAX_SHOWN), MAX_SHOWN),
+        **({"arguments": cut(masked_to_fit(arguments, MAX_SHOWN), MAX_SHOWN)} if arguments else {}),
         "operators": [cut(each.operator, MAX_SHOWN if each.position else MAX_NAME) for each in steps],
         "size": len(run.chain),
         "start": run.start,
@@ -257,6 +289,7 @@ def summary(run: RunView) -> dict[str, object]:
         **({"reason": cut(run.failure.reason, MAX_REASON)} if run.failure else {}),
         **_optional(run),
     }
+    return without_messages(members) if run.hides_errors else members
 
 
 def brief(run: RunView) -> dict[str, object]:

@@ -16,6 +16,7 @@ from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.records import versions_after
+from dida.protocols.wire.runs import CallInfo
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import (
     Ask,
@@ -107,7 +108,8 @@ class Attempts:
             yield from self._pause(failed)
             again = replace(self.request, meta=replace(self.request.meta, versions=versions))
             if failed.continuation:
-                again = replace(again, input=failed.continuation.input, call=None)
+                call = CallInfo(sensitive=True) if again.call and again.call.sensitive else None
+                again = replace(again, input=failed.continuation.input, call=call)
             self.request = again.with_step(attempt=again.assignment.attempt + 1)
             if failed.unsure:
                 self.request = self._worker.anew(self.request)
@@ -151,7 +153,8 @@ class Attempts:
         seconds = 0.0 if is_free else min(failed.backoff * 2.0 ** min(tries, 30), failed.max_backoff)
         may_retry = is_free or (tries < failed.retries and not failed.final)
         if budget.stopping or not (may_retry and self._has_time(seconds)):
-            failed.args = (f"{failed} (tried {tries + 1} times)",) if tries else failed.args
+            bodies = tries if failed.skipped_body else tries + 1
+            failed.args = (f"{failed} (tried {bodies} times)",) if bodies > 1 else failed.args
             raise failed
         budget.failures += not is_free
         return seconds

@@ -143,6 +143,8 @@ class StepFailed(Exception):
     """True if the operator wants no retry of this failure."""
     expected: bool = False
     """True if the operator has declared this error as expected."""
+    skipped_body: bool = False
+    """True if the attempt has only reported an ending, so that it does not count as a try."""
     unresumable: bool = False
     """True if the step cannot go on from its journal."""
     awaited: Mapping[str, Version | None] = {}

@@ -273,6 +273,7 @@ class Connection:
         failed.lack = outcome.lack
         failed.final = outcome.final
         failed.expected = outcome.expected
+        failed.skipped_body = outcome.skipped_body
         failed.error = outcome.error
         failed.trace = outcome.trace
         failed.retry_after = outcome.retry_after

@@ -71,6 +71,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
             problem.trace,
             kind=problem.kind,
             expected=problem.expected,
+            skipped_body=problem.skipped_body,
         )
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)

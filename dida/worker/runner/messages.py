@@ -216,6 +216,7 @@ class Failed(Struct, array_like=True, gc=False):
     continuation: Continuation | None = None
     kind: str = ""
     expected: bool = False
+    skipped_body: bool = False
 
 
 class Done(Message):
@@ -322,6 +323,10 @@ class Warm(Message):
     """Tells a parent process that its pool has started."""
 
 
+class Stopping(Message):
+    """Says that the worker has begun to shut down, while steps may still be running. It is answered by `Answered`."""
+
+
 class Replace(Message):
     """Tells a forked process of a pool that it is closed to be replaced, so its programs may go on."""
 
@@ -335,5 +340,7 @@ class Beat(Message):
 
 ToAttempt = Result | Settle | StopSoon | End
 FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
-ToRunner = Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Replace
+ToRunner = (
+    Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Stopping | Replace
+)
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited

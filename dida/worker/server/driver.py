@@ -19,6 +19,7 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
+from dida.protocols.wire.hidden_errors import hide_traceback
 from dida.protocols.wire.messages import Error, Reply
 from dida.worker.core.effects import (
     Ask,
@@ -217,7 +218,7 @@ class StepTask:
                     run=request.place[0],
                     operator=request.assignment.operator,
                     position=request.place[1],
-                    trace=problem.trace,
+                    trace=hide_traceback(problem.trace) if request.call and request.call.sensitive else problem.trace,
                 )
             if live is not None and self in driver.tasks:
                 with suppress(StepFailed):

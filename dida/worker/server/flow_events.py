@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida.errors import DidaError
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.wire.flows import Command, Turn
 from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok, Reply
 from dida.protocols.wire.runs import DONE, Result
 from dida.protocols.wire.work_events import Kind, WorkEvent
@@ -49,6 +52,8 @@ class FlowEvents:
         end = _end_in(members)
         if end is None:
             return
+        if turn.hides_errors:
+            end = replace(end, value=hide_reason(end.value), trace=hide_traceback(end.trace))
         started = self._started.pop((turn.run, turn.session), None)
         kind = _ENDS[end.kind]
         event = WorkEvent(

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.tracebacks import find_copies, without_class_note
 from dida.protocols.wire.work_events import Kind, WorkEvent
 from dida.worker.core.effects import Outcome, StepFailed, StepLost, StepSuperseded
@@ -72,6 +73,8 @@ class StepOutput(Printed):
             self._lines.end()
         self.has_failed = kind == "failed"
         if self._log.is_wanted and (self._started is not None or self.has_failed):
+            if self._request.call is not None and self._request.call.sensitive:
+                text, trace = hide_reason(text), hide_traceback(trace)
             seconds = None if self._started is None else round(monotonic() - self._started, 6)
             if trace and find_copies(list(self._recent or ()), trace):
                 self._emit(kind, text=text, seconds=seconds, logged_traceback=trace)

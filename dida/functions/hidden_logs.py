@@ -1,0 +1,47 @@
+"""Keeps the message of a sensitive task's error out of the lines that its framework logs."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, ExitStack
+from contextvars import ContextVar
+from traceback import format_exception
+
+from dida.protocols.wire.hidden_errors import HIDDEN, hide_traceback
+
+_is_hiding: ContextVar[bool] = ContextVar("is_hiding", default=False)
+_TYPE = re.compile(r"(?:Retry (?:in|at) [^A-Z]+: )?[\w.]+(?=\()")
+"""The beginning of an exception's `repr`, on its own or in the text of Celery's `Retry`."""
+
+
+def hiding_errors(loggers: Iterable[str], is_sensitive: bool) -> AbstractContextManager[object]:
+    """Return a block in which those loggers give only the types and frames of exceptions, if `is_sensitive`."""
+    block = ExitStack()
+    if is_sensitive:
+        for name in loggers:
+            logging.getLogger(name).addFilter(_hide_error)
+        block.callback(_is_hiding.reset, _is_hiding.set(True))
+    return block
+
+
+def _hide_error(record: logging.LogRecord) -> bool:
+    if not _is_hiding.get():
+        return True
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = hide_traceback("".join(format_exception(*record.exc_info)))
+        record.exc_info = None  # or a handler could format it again
+    if isinstance(record.args, tuple):
+        record.args = tuple(_type_only(each) if isinstance(each, BaseException) else each for each in record.args)
+    elif isinstance(record.args, dict):  # Celery's handlers get the same dictionary as `data`
+        if "exc" in record.args:
+            found = _TYPE.match(str(record.args["exc"]))
+            record.args["exc"] = f"{found[0]}: {HIDDEN}" if found else HIDDEN
+        if "traceback" in record.args:
+            record.args["traceback"] = hide_traceback(str(record.args["traceback"]))
+    return True
+
+
+def _type_only(problem: BaseException) -> str:
+    return f"{type(problem).__name__}: {HIDDEN}"
