@@ -220,7 +220,8 @@ def _run_of_result(client: Client, id: str) -> RunStatus | None:
     run = _status(client, name)
     if run is None and (joined := joined_run(client, id)):
         return _status(client, joined)
-    return run if run is not None and run.run == name else None  # DIDA takes abbreviations, which anybody could guess
+    # DIDA takes abbreviations, which anybody could guess. An outbox row's id may stand for the run that it has joined.
+    return run if run is not None and (run.run == name or is_outbox_run(name)) else None
 
 
 def _with_large_values(client: Client, run: RunStatus) -> RunStatus:
