@@ -58,3 +58,8 @@ def declared_databases() -> list[Any]:
     """Return the `dida.sql` databases of this process. An application that has none does not import that package."""
     registry = sys.modules.get("dida.sql.registry")
     return registry.databases() if registry else []
+
+
+def database_library_warnings() -> list[str]:
+    """Return the warnings about the versions of the libraries that those databases use."""
+    return import_module("dida.sql.private_names").warnings() if declared_databases() else []

@@ -9,6 +9,12 @@ docs/guide/celery.md is the guide.
 Read `transport` first.
 """
 
+from kombu.transport import TRANSPORT_ALIASES
+
+from dida.celery.client import TRANSPORT
 from dida.celery.transport import Transport
 
 __all__ = ["Transport"]
+
+# `celery report` looks for the transport by the URL's scheme alone, when it masks the settings.
+TRANSPORT_ALIASES.setdefault("dida", TRANSPORT)

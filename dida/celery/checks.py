@@ -152,6 +152,13 @@ def _has_rate_limit(task: Any) -> bool:
 
 def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:
     conf = app.conf
+    if conf.get("worker_pool_start_method") not in (None, "fork", "spawn"):
+        yield 'worker_pool_start_method has an unknown value, which is ignored: set it to "fork" or "spawn"'
+    if worker_of(app).is_forking and not worker_of(app).survives_fork:
+        yield (
+            'each process imports the application again, since worker_pool_start_method is "spawn":'
+            " remove fork from [app] in dida.toml, or remove that setting"
+        )
     if worker_of(app).pool_cls != "threads":
         return
     if worker_of(app).is_forking:

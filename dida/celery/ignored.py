@@ -22,6 +22,7 @@ SUPPORTED = (
     "broker_pool_limit",
     "broker_pool_acquire_timeout",
     "worker_pool",
+    "worker_pool_start_method",
     "worker_concurrency",
     "worker_max_tasks_per_child",
     "worker_max_memory_per_child",

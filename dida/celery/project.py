@@ -15,6 +15,7 @@ from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
 
 from dida.base.addresses import HERE, is_loopback
+from dida.base.private_names import library_warnings
 from dida.celery.checks import warnings_for
 from dida.celery.client import SCHEME
 from dida.celery.debugging import isolate
@@ -22,7 +23,8 @@ from dida.celery.definition import definition_of_task, epilogue_for
 from dida.celery.message import EPILOGUE
 from dida.celery.outbox import configured_outbox
 from dida.celery.periodic import PeriodicSender, application_name
-from dida.celery.settings import is_built_in, is_solo, pool_defaults, queue_names, rate_limit_of
+from dida.celery.private_names import NAMES
+from dida.celery.settings import is_built_in, is_solo, is_spawning, pool_defaults, queue_names, rate_limit_of
 from dida.celery.worker import Worker, workers
 from dida.functions.definition import Definition
 from dida.protocols.wire.declarations import is_queue_name
@@ -137,9 +139,10 @@ class Project(Integration):
         return pool_defaults(self.app)
 
     def suits_forking(self) -> bool:
-        """Return True for the prefork pool. People choose `solo` for code that does not survive a fork."""
-        return workers[self.app].pool_cls == "prefork" and not is_solo(self.app)
+        """Return True for the prefork pool. People choose `solo` or `spawn` for code that does not survive a fork."""
+        return workers[self.app].pool_cls == "prefork" and not (is_solo(self.app) or is_spawning(self.app))
 
     def warnings(self) -> list[str]:
-        """Return the settings that are unsupported, or work differently."""
-        return warnings_for(self.app, self._earlier_modules) + (self._sender.warnings() if self._sender else [])
+        """Return the versions and the settings that are unsupported, or work differently."""
+        found = library_warnings(NAMES) + warnings_for(self.app, self._earlier_modules)
+        return found + (self._sender.warnings() if self._sender else [])

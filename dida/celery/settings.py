@@ -27,7 +27,7 @@ def static_routes(app: Any) -> Iterator[Mapping[str, Any]]:
             for route in (*router.map.values(), *router.patterns.values()):
                 yield route if isinstance(route, Mapping) else {"queue": route}
     for entry in (app.conf.beat_schedule or {}).values():
-        yield entry.get("options") or {}
+        yield dict(entry).get("options") or {}
 
 
 def queue_names(app: Any) -> list[str]:
@@ -61,9 +61,24 @@ def is_solo(app: Any) -> bool:
     return "solo" in str(app.conf.worker_pool)
 
 
+def is_spawning(app: Any) -> bool:
+    """Return True if the application asks for a fresh interpreter in each process of its pool."""
+    return bool(app.conf.get("worker_pool_start_method") == "spawn")
+
+
+def has_automatic_concurrency(app: Any) -> bool:
+    """Return True if the pool has one process for each core of the CPU quota, which is DIDA's own default."""
+    return str(app.conf.worker_concurrency).strip().lower() == "auto"
+
+
 def pool_defaults(app: Any) -> PoolDefaults:
     """Return the settings of the prefork pool. Raises UserError."""
-    processes = 1 if is_solo(app) else _count(app, "worker_concurrency")
+    if is_solo(app):
+        processes = 1
+    elif has_automatic_concurrency(app):
+        processes = 0
+    else:
+        processes = _count(app, "worker_concurrency")
     memory = 1024 * _count(app, "worker_max_memory_per_child")
     return PoolDefaults(processes, _count(app, "worker_max_tasks_per_child"), memory)
 

@@ -14,7 +14,7 @@ import socket
 import sys
 from contextlib import suppress
 from functools import cached_property
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from typing import Any
 
 import billiard.process
@@ -26,7 +26,7 @@ from kombu.serialization import prepare_accept_content
 
 from dida.celery.bootsteps import Bootsteps
 from dida.celery.commands import run_command
-from dida.celery.settings import pool_defaults
+from dida.celery.settings import has_automatic_concurrency, is_solo, is_spawning, pool_defaults
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.defaults import Defaults
 from dida.worker.runner.code.lifecycle import Lifecycle
@@ -69,6 +69,9 @@ class Worker(Lifecycle):
         self.steps = self._bootsteps.included
         self.timer = self._bootsteps.timer
         self._next_heartbeat = 0.0
+        self._has_announced_stop = False
+        self._announcing = Lock()
+        """Keeps `worker_shutdown` from overtaking the receivers of `worker_shutting_down`."""
         self._stopping = Event()
         self._heart = Thread(target=self._send_heartbeats, name="heartbeat_sent", daemon=True)
 
@@ -80,7 +83,16 @@ class Worker(Lifecycle):
     @property
     def concurrency(self) -> int:
         """What Celery's worker would have. Applications size their pools of connections by it."""
-        return pool_defaults(self.app).processes or os.cpu_count() or 1
+        processes = pool_defaults(self.app).processes
+        if not processes and has_automatic_concurrency(self.app):
+            from dida.services.memory import cores  # other applications do not need it
+
+            return cores()
+        return processes or os.cpu_count() or 1
+
+    @property
+    def survives_fork(self) -> bool:
+        return not (self.pool_cls == "prefork" and is_spawning(self.app))
 
     @cached_property
     def accept(self) -> set[str] | None:
@@ -109,7 +121,7 @@ class Worker(Lifecycle):
         self.is_pooled = True
         for process in (billiard.process.current_process(), multiprocessing.current_process()):
             vars(process)["index"] = index
-            if self.is_forking:
+            if self.is_forking and self.survives_fork:
                 process.name = f"ForkPoolWorker-{index + 1}"
         self.app.loader.init_worker_process()
         signals.worker_process_init.send(sender=self.hostname)
@@ -136,24 +148,34 @@ class Worker(Lifecycle):
         billiard.process._children.clear()
 
     def on_ready(self) -> None:
+        if self._has_announced_stop:  # a readiness file must not come back
+            return
         self._bootsteps.start()
+        self._send_heartbeat_if_due()  # Celery's heart starts before its worker is ready
         signals.worker_ready.send(sender=self)
 
     def on_heartbeat(self) -> None:
         self._bootsteps.fire_timers()
-        if monotonic() >= self._next_heartbeat:
-            self._next_heartbeat = monotonic() + HEARTBEAT_INTERVAL - TIMER_PRECISION / 2
-            signals.heartbeat_sent.send(sender=self)
+        self._send_heartbeat_if_due()
 
     def on_command(self, name: str, arguments: str) -> str:
         return run_command(self, name, arguments)
 
     def on_stopping(self) -> None:
-        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        with self._announcing:
+            if not self._has_announced_stop:
+                self._has_announced_stop = True
+                signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+
+    def on_stopping_in_child(self) -> None:
+        """Under the pools `solo` and `threads`, Celery's tasks share the memory of the process that gets the signal."""
+        has_such_tasks = is_solo(self.app) if self.is_pooled else self.pool_cls == "threads"
+        if has_such_tasks:
+            self.on_stopping()
 
     def on_stopped(self) -> None:
-        self._bootsteps.stop()
         self.app.loader.shutdown_worker()
+        self._bootsteps.stop()
         signals.worker_shutdown.send(sender=self)
 
     def log_received(self, request: Any) -> None:
@@ -167,6 +189,11 @@ class Worker(Lifecycle):
                 "eta": request.eta,
             }
             _strategy_log.info(trace.LOG_RECEIVED, data, extra={"data": data})
+
+    def _send_heartbeat_if_due(self) -> None:
+        if monotonic() >= self._next_heartbeat:
+            self._next_heartbeat = monotonic() + HEARTBEAT_INTERVAL - TIMER_PRECISION / 2
+            signals.heartbeat_sent.send(sender=self)
 
     def _send_heartbeats(self) -> None:
         while not self._stopping.is_set():

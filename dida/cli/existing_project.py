@@ -27,7 +27,9 @@ _OPERATOR = re.compile(
     rb"^\s*(@dida\.(operator|flow|middleware)\b|(async )?def process_record\b|from dida import .*\b(operator|flow)\b)",
     re.MULTILINE,
 )
-_SOLO_POOL = re.compile(rb"""(?im)^[^#\n]*(worker|celeryd)_pool\b[^#\n]*["'][\w.]*\bsolo\b""")
+_UNFORKED_POOL = re.compile(
+    rb"""(?im)^[^#\n]*(worker|celeryd)_pool(\b[^#\n]*["'][\w.]*\bsolo|_start_method\b[^#\n]*["']spawn)\b"""
+)
 
 
 def is_existing_project(folder: Path) -> bool:
@@ -62,11 +64,11 @@ def app_of(folder: Path, celery: str = "") -> App:
     return App(modules=modules, django=settings, path=_path(folder, [root], default), env_file=env_file, celery=celery)
 
 
-def uses_solo_pool(folder: Path) -> bool:
-    """Return True if some file of a project gives Celery the `solo` pool, which never forks."""
+def avoids_forking(folder: Path) -> bool:
+    """Return True if some file of a project gives Celery the `solo` pool or the start method `spawn`."""
     for _, path in _modules_in(folder):
         with suppress(OSError):
-            if _SOLO_POOL.search(path.read_bytes()):
+            if _UNFORKED_POOL.search(path.read_bytes()):
                 return True
     return False
 

@@ -153,7 +153,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
     Beside a Dockerfile it also adds to .dockerignore.
     """
-    from dida.cli.existing_project import app_of, is_existing_project, uses_solo_pool, warn_of_foreign_settings
+    from dida.cli.existing_project import app_of, avoids_forking, is_existing_project, warn_of_foreign_settings
 
     if celery == "":
         raise UserError("--celery is empty: write MODULE:NAME, such as shop.celery:app")
@@ -166,7 +166,7 @@ def init(folder: Path, celery: str | None = None) -> None:
         setting, advice = problem
         source = {"celery": "--celery", "django": "DJANGO_SETTINGS_MODULE"}.get(setting, setting)
         raise UserError(f"invalid {source}: {advice}")
-    app = structs.replace(app, fork=bool(app.celery) and not uses_solo_pool(folder), defaults=LATEST)
+    app = structs.replace(app, fork=bool(app.celery) and not avoids_forking(folder), defaults=LATEST)
     if not samples:
         warn_of_foreign_settings(folder, app)
     data = _data_directory(folder)

@@ -19,8 +19,10 @@ from django.core.cache import close_caches
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from dida.base.private_names import library_warnings
 from dida.django import caches, databases
 from dida.django.installed import task_modules
+from dida.django.private_names import NAMES
 from dida.errors import UserError
 from dida.functions.definition import Definition, Target
 from dida.functions.middleware import Middleware
@@ -84,7 +86,10 @@ class Project(Integration):
         return task_modules()
 
     def warnings(self) -> list[str]:
-        """Return a warning if the project has tasks, and none of them is sent to DIDA."""
+        """Return the warnings about the libraries' versions, and about tasks that are not sent to DIDA."""
+        return library_warnings(NAMES) + self._backend_warnings()
+
+    def _backend_warnings(self) -> list[str]:
         try:
             from dida.django.backend import Backend
             from dida.django.registry import imported_tasks

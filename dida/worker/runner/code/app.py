@@ -13,7 +13,7 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
-from dida.base.adapters import Adapter, declared_databases
+from dida.base.adapters import Adapter, database_library_warnings, declared_databases
 from dida.base.records import is_class_name
 from dida.errors import UserError
 from dida.functions.definition import Definition, Target, failure_hook_of, is_pooled, is_sql_step, rate_of, registered
@@ -385,6 +385,7 @@ class AppCode:
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
+        found += [text for text in database_library_warnings() if text not in found]
         if not self._unimported:  # the modules of other labels may have them
             found += unmatched(self.app.sensitive, self._targets)
         if is_forking(self.app) and (lost := self._threads_lost_in_forks()):

@@ -20,6 +20,11 @@ class Lifecycle:
         """The seconds between two calls of `on_heartbeat`, or None if nothing listens."""
         return None
 
+    @property
+    def survives_fork(self) -> bool:
+        """False if the application wants a fresh interpreter in each child of the parent."""
+        return True
+
     def on_start(self) -> None:
         """Prepare a process that has imported the application."""
 
@@ -49,7 +54,10 @@ class Lifecycle:
         return None
 
     def on_stopping(self) -> None:
-        """Announce that the pool is about to end."""
+        """Announce that the worker has begun to shut down. Tasks may still be running, and later calls do nothing."""
+
+    def on_stopping_in_child(self) -> None:
+        """Take that news in a process that runs tasks, and is not the one that gets `on_ready`."""
 
     def on_stopped(self) -> None:
         """Announce that the pool has ended."""

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from dida.base import decoding
-from dida.base.adapters import declared_databases
+from dida.base.adapters import database_library_warnings, declared_databases
 from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
 from dida.protocols.wire.app import APP
@@ -166,7 +166,7 @@ def _inspect(
         hints=folder.hints(),
         has_databases=bool(declared_databases()),
         details=details,
-        warnings=tuple(warnings),
+        warnings=(*warnings, *database_library_warnings()),
     )
 
 

@@ -1,0 +1,48 @@
+"""The private names of SQLAlchemy, of Django's ORM and of their drivers that `dida.sql` uses."""
+
+from __future__ import annotations
+
+import sys
+
+from dida.base.private_names import PrivateName, library_warnings
+
+_LISTENERS = "calling the event listeners of an async engine"
+_LOOPS = "refusing a connection of another event loop"
+
+SQLALCHEMY = (
+    PrivateName("sqlalchemy.engine.base", "Connection._is_autocommit_isolation", "refusing an AUTOCOMMIT engine"),
+    PrivateName("sqlalchemy.engine.base", "Engine._has_events", _LISTENERS),
+    PrivateName("sqlalchemy.event.base", "_Dispatch._join", _LISTENERS),
+    PrivateName("sqlalchemy.sql.schema", "Table._use_schema_map", "keeping the outbox out of a tenant's schema"),
+    PrivateName("sqlalchemy.util.concurrency", "greenlet_spawn", "async sessions"),
+    PrivateName("sqlalchemy.util.concurrency", "in_greenlet", "async sessions"),
+    PrivateName("sqlalchemy.util", "await_only", "async sessions"),
+    PrivateName("asyncpg.connection", "Connection._loop", _LOOPS, is_assigned=True),
+    PrivateName("aiomysql.connection", "Connection._loop", _LOOPS, is_assigned=True),
+)
+DJANGO = (
+    PrivateName(
+        "django.db.transaction", "Atomic._from_testcase", "ignoring the transaction of a TestCase", is_assigned=True
+    ),
+    PrivateName(
+        "django.db.backends.postgresql.base",
+        "DatabaseWrapper._connection_pools",
+        "giving a forked process its own connections",
+        is_assigned=True,
+    ),
+    PrivateName(
+        "django.db.backends.base.base",
+        "BaseDatabaseWrapper.run_and_clear_commit_hooks",
+        "warning of tasks that are sent from on_commit",
+    ),
+)
+
+
+def warnings() -> list[str]:
+    """Return the warnings about the libraries of the databases that the application has declared."""
+    names: list[PrivateName] = []
+    if "dida.sql.sqlalchemy.database" in sys.modules:
+        names += SQLALCHEMY
+    if "dida.sql.django.database" in sys.modules:
+        names += DJANGO
+    return library_warnings(names)
