@@ -14,7 +14,7 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.scheduler.runs import epochs
 from dida.scheduler.runs.catalog import Places
-from dida.scheduler.runs.reservations import UNRESERVED
+from dida.scheduler.runs.reservations import UNRESERVED, has_reserved_workers
 from dida.scheduler.runs.run_record import FOREVER, Carried, RunRecord
 from dida.scheduler.runs.runs import Runs
 
@@ -85,6 +85,7 @@ def begin_again(runs: Runs, run: RunRecord, workers: Places, now: float) -> None
     workers = eligible(runs, run, workers)
     if run.build is not None:  # it is a durable step, so it has one operator
         workers = runs.catalog.preferring(run.build, runs.catalog.able(run.chain[first].operator, workers)) or workers
+    workers = _without_full_general(runs, run, run.chain[first].operator, workers)
     run.chain[first:], run.why = _route(runs, [step.operator for step in run.chain[first:]], workers, run.code, first)
     run.started = run.current_since = now
     if run.flexible:
@@ -94,6 +95,24 @@ def begin_again(runs: Runs, run: RunRecord, workers: Places, now: float) -> None
         runs.note_turn(run)
     else:
         epochs.start_new_epoch(runs, run)
+
+
+def _without_full_general(runs: Runs, run: RunRecord, operator: str, workers: Places) -> Places:
+    """Return the workers for a step of a reserved queue: those with a free thread, or else the reserved ones.
+
+    A step stays where it is sent, and on a general worker it would wait behind the slow runs of other queues. A step
+    that needs a process waits at the scheduler instead (`find_process`).
+    """
+    if not has_reserved_workers(run.label) or runs.catalog.of(run.code).is_pooled(operator):
+        return workers
+    able = runs.catalog.of(run.code).able(operator, workers)
+    free = {id: place for id, place in able.items() if _has_free_thread(runs, id)}
+    return free or {id: place for id, place in able.items() if id in runs.catalog.reservations.queues} or workers
+
+
+def _has_free_thread(runs: Runs, worker: str) -> bool:
+    load = runs.policy.loads.get(worker)
+    return load is not None and load.executing - runs.pools.taken_at(worker) < runs.catalog.threads.get(worker, 0)
 
 
 def withdraw(runs: Runs, run: RunRecord) -> None:
@@ -209,7 +228,7 @@ def reassign(
     old = run.chain[position]
     able = runs.catalog.of(run.code).able(old.operator, eligible(runs, run, workers))
     candidates = {worker: place for worker, place in able.items() if worker not in avoid} or able
-    candidates = runs.catalog.preferring(run.build, candidates)
+    candidates = _without_full_general(runs, run, old.operator, runs.catalog.preferring(run.build, candidates))
     if workers and not candidates:
         candidates = {old.worker: (old.host, old.port)}
     worker = runs.policy.on_assign(candidates)

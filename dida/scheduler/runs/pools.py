@@ -52,6 +52,10 @@ class Pools:
         """Return the number of free processes of each worker that has some. That of a run counts as free."""
         return dict(self._with_free(workers, self.workers.get(run, "") if run is not None else ""))
 
+    def taken_at(self, worker: str) -> int:
+        """Return the number of steps that have one of a worker's processes."""
+        return self._taken.get(worker, 0)
+
     def has_room(self, worker: str, workers: Places, run: RunRecord) -> bool:
         """Return True if that worker, among those, has a process for a run."""
         share = self._catalog.pool_shares(workers).get(worker, 0)

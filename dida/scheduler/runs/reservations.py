@@ -40,6 +40,11 @@ class Reservations:
         return worker not in self.queues or queue in self.queues[worker]
 
 
+def has_reserved_workers(label: str) -> bool:
+    """Return True if a step's label names a queue for which workers are reserved."""
+    return UNRESERVED in label and not label.endswith(UNRESERVED)
+
+
 def users_labels(label: str) -> str:
     """Return a step's label without its reservation."""
     return " ".join(each for each in label.split() if not each.startswith(UNRESERVED))

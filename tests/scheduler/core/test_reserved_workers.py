@@ -120,3 +120,23 @@ def test_the_ending_of_a_task_is_recorded_while_every_worker_is_reserved(leader)
     for _ in range(3):
         leader.start(leader.machine.requests.change(Cancel(leader.submit("a", call=CallInfo(epilogue="b")).id)))
     assert not [each for each in problems_of(leader.ledger, ()) if "no worker serves" in each]
+
+
+@pytest.mark.parametrize(("operator", "threads"), [("a", 4), ("a", 2), ("a", 8), ("b", 4)])
+def test_a_burst_does_not_spill_onto_a_full_worker(leader, operator, threads):
+    leader.runs.catalog.threads["w2"] = threads
+    for _ in range(4):
+        leader.submit(operator)
+    before = len(workers_of(leader))
+    burst = [leader.submit(operator, queue="checkout") for _ in range(12)]
+    for number in range(len(burst)):
+        assert set(workers_of(leader)[before:]) == {"w2"}
+        leader.end(leader.reply(leader.asked(Execute)[before + number]))
+    assert {job.phase for job in burst} == {"done"}
+
+
+def test_a_burst_uses_the_free_threads_of_a_worker_whose_pool_is_full(leader):
+    leader.submit("b")
+    for _ in range(8):
+        leader.submit("a", queue="checkout")
+    assert sorted(workers_of(leader)[1:]) == ["w1"] * 4 + ["w2"] * 4
