@@ -199,7 +199,7 @@ LEDGER_BUGS = tuple(
         ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
         ("queues do not take turns", ((Rotation, "take", _fewest_running_first),), TASKS),
-        ("a successor has a full bucket", _loaded(lambda backlog: backlog._starts.set("", 0.0)), BACKLOG),
+        ("a successor has a full bucket", _loaded(lambda backlog: backlog.starts.set("", 0.0)), BACKLOG),
         ("keys do not take turns", around(KeyTurns, "remove", _keeps_its_turn), TASKS),
         ("the rates of keys are ignored", ((KeyRates, "is_used_up", lambda *rest: False),), TASKS),
         ("the rates of operators are ignored", ((LabelledSteps, "rate_of", lambda *rest: None),), TASKS),

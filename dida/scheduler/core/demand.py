@@ -33,5 +33,4 @@ def has_waiting_work(runs: Runs, ledger: Ledger | None, workers: Collection[str]
         return False
     if ledger.turns.stalled or ledger.jobs.flows.runnable:
         return True
-    active = (backlog for backlog in ledger.jobs.backlogs.values() if not backlog.settings.paused)
-    return any(each.returning or each.resuming or any(each.queued.values()) for each in active)
+    return any(backlog.has_due_runs for backlog in ledger.jobs.backlogs.values())

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dida.base.adapters import PERIODIC_SENDER
 from dida.blobs.references import size_on_line, value_reference
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
+from dida.protocols.wire.exemptions import is_ending, is_exempt, is_sending
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.rows import CANCELLED, FAILED, Job, Postponed
@@ -70,12 +70,17 @@ def _failure(job: Job, input: str) -> Failure:
 
 def records_ending(job: Job) -> bool:
     """Return True for the run of a framework's epilogue."""
-    return job.call is not None and job.call.ending is not None
+    return is_ending(job.call)
+
+
+def sends_periodic_task(job: Job) -> bool:
+    """Return True for a schedule's run that sends a periodic task. One that was started by hand is an ordinary run."""
+    return bool(job.schedule) and is_sending(job.operators[0])
 
 
 def is_for_any_worker(job: Job) -> bool:
-    """Return True for a run that even a reserved worker takes: an ending, or the sending of a periodic task."""
-    return records_ending(job) or (bool(job.schedule) and job.operators[0].startswith(PERIODIC_SENDER))
+    """Return True for a run that any worker may take (`dida.protocols.wire.exemptions`)."""
+    return is_exempt(job.operators[0] if job.schedule else "", job.call)
 
 
 def is_epilogue(job: Job) -> bool:

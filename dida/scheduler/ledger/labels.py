@@ -16,8 +16,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
+from dida.protocols.wire.exemptions import MAX_SENDINGS
 from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.epilogues import is_for_any_worker
+from dida.scheduler.ledger.epilogues import is_for_any_worker, sends_periodic_task
 from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
 from dida.scheduler.runs.reservations import users_labels, worker_with
@@ -42,6 +43,8 @@ class Need(NamedTuple):
     """The run's queue, if it fails without that operator."""
     rate: Rate | None = None
     """That of its operator. It is part of the need, so that a run waits for both in one line."""
+    is_sending: bool = False
+    """True for one of the places in which periodic tasks are sent."""
 
     @property
     def place(self) -> Need:
@@ -85,9 +88,9 @@ class LabelledSteps:
         queue = self._queues.get(job.queue)
         on = queue.on if queue else ""
         reservations = self._environment.catalog.reservations
-        if not reservations.queues or is_for_any_worker(job):
-            return on
-        return f"{on} {reservations.label_for(job.queue)}".lstrip()
+        if not (on or reservations.queues) or is_for_any_worker(job):
+            return ""
+        return f"{on} {reservations.label_for(job.queue)}".strip()
 
     def threads_for(self, queue: str, room: int) -> int:
         """Return the threads of the workers that serve a queue. `room` is those of all workers."""
@@ -171,6 +174,8 @@ class LabelledSteps:
 
     def need_of(self, job: Job) -> Need | None:
         """Return the label, the pool and the rate that a run's current step needs, if any."""
+        if job.schedule and sends_periodic_task(job):
+            return Need("", False, is_sending=True)
         on, known = self.of_queue(job), self._environment.catalog
         if not (on or known.has_labels or known.has_pools or known.has_rates):
             return None
@@ -193,10 +198,10 @@ class LabelledSteps:
             return self._free_to_strand(queue or Queue(need.stranded_in))
         if need.operator:
             return sys.maxsize if self._is_found(need) else 0
+        if need.is_sending:
+            return MAX_SENDINGS - self._counts[need]
         if need.rate is not None:
-            if self._is_too_early(need):
-                return 0
-            return min(1, self.free(need.place)) if need.label or need.pool else 1
+            return int(not self._is_too_early(need) and self.has_place(need))
         threads = self._environment.labelled_threads(need.label)
         if not need.pool:
             return threads - self._counts[need]
@@ -206,6 +211,10 @@ class LabelledSteps:
             ends.popleft()
         quick = min(len(ends), threads - 1)  # other steps of the queue must still get a slot
         return max(self._environment.processes(need.label), quick) - self._counts[need]
+
+    def has_place(self, need: Need) -> bool:
+        """Return True if a step with that need has a process or a labelled thread, whatever its rate says."""
+        return not (need.label or need.pool) or self.free(need.place) > 0
 
     def _is_too_early(self, need: Need) -> bool:
         return need.rate is not None and need.rate.opens_at > self._environment.now()
@@ -279,6 +288,8 @@ class LabelledSteps:
             return worker
         if need.operator:
             return f"{worker} that has {need.operator}"
+        if need.is_sending:
+            return "the sending of other periodic tasks"
         if need.rate is not None and self._is_too_early(need):
             return f"the rate limit of {need.rate.name}"
         return f"a free {'process' if need.pool else 'thread'} of {worker}"

@@ -80,6 +80,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """True if they were all known to understand format 4."""
     format: int = 0
     """The newest format that they were all known to understand. Releases before 0.5 leave it out."""
+    rates_since: float = 0.0
+    """The time of day since which all leaders have stored the starts of slow rates. One that does not drops this."""
 
     @property
     def known_format(self) -> int:
@@ -182,6 +184,8 @@ class Leadership:
         urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
         term = max(old.term + 1, int(self._environment.wall() * 1000))
         self.leader = replace(old, url=self._url, life=self._life, term=term, urls=urls, beat=0, after={}, busy=0.0)
+        rates_since = old.rates_since or round(self._environment.wall(), 3)
+        self.leader = replace(self.leader, rates_since=rates_since)
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
         yield from self._commit({})
@@ -193,7 +197,7 @@ class Leadership:
             records = {key: text for key, text in (records | batch).items() if text is not None}
         if len(records) > ROWS_PER_SECOND:
             yield from self._commit({}, busy=len(records) / ROWS_PER_SECOND)
-        return Ledger(Table(records), self._environment, term, self._after, self._lost)
+        return Ledger(Table(records), self._environment, term, self._after, self._lost, rates_since)
 
     def _load(self) -> Work[dict[str, str]]:
         records: dict[str, str] = {}

@@ -52,6 +52,7 @@ from dida.scheduler.ledger.retries import Retries
 from dida.scheduler.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule, StoredResult
 from dida.scheduler.ledger.schedules import Schedules
 from dida.scheduler.ledger.signals import request_id, send_signal
+from dida.scheduler.ledger.stored_starts import StoredStarts
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.ledger.tree import tree
 from dida.scheduler.ledger.turns import Turns
@@ -79,11 +80,18 @@ class Ledger:
     """The rows of one term.
 
     `after` covers all that any accepted run or finished step has seen. Each batch depends on it and each step starts
-    from it, so no row needs a timestamp of its own. `lost` are the streams that it leaves out.
+    from it, so no row needs a timestamp of its own. `lost` are the streams that it leaves out. `rates_since` is
+    as in the leader row.
     """
 
     def __init__(
-        self, table: Table, environment: LedgerEnvironment, term: int, after: Timestamp, lost: set[str]
+        self,
+        table: Table,
+        environment: LedgerEnvironment,
+        term: int,
+        after: Timestamp,
+        lost: set[str],
+        rates_since: float = NEVER,
     ) -> None:
         self.table = table
         self.environment = environment
@@ -93,6 +101,7 @@ class Ledger:
         self.storage: Mapping[str, Any] = {}
         """What the storage said with the last commit."""
         self.jobs = Jobs(table, environment)
+        self._starts = StoredStarts(self.jobs, term, rates_since)
         self.retries = Retries(self.jobs)
         self.commands = Commands(self.jobs, self.retries)
         self.turns = Turns(self.jobs, self.commands, term, after, self.depend)
@@ -294,6 +303,7 @@ class Ledger:
             if len(backlogs) >= MAX_QUEUES:
                 raise BadRequest(f"there are {MAX_QUEUES} queues already: delete one, or use --queue-key")
             self.jobs.add_queue(Queue(it.name), -NEVER)
+            self._starts.attach(backlogs[it.name])
         backlog = self.jobs.backlog(it.name)
         if it.action == "purge":
             purged, has_more = self.jobs.cancellation.purge(backlog)

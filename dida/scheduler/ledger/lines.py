@@ -7,7 +7,7 @@ from heapq import heappop, heappush, heapreplace
 from itertools import chain, count
 from math import inf
 
-from dida.scheduler.ledger.epilogues import records_ending
+from dida.scheduler.ledger.epilogues import is_for_any_worker, sends_periodic_task
 from dida.scheduler.ledger.rows import Job
 
 Entry = tuple[float, int, int, Job]
@@ -16,13 +16,15 @@ Place = tuple[float, int, int]
 """Orders the first entries of different lines."""
 _Group = tuple[float, str]
 """The runs of one rank and one key."""
-BOOKKEEPING = -inf
-"""The rank of an epilogue that records a task's ending. It goes first, and starts even if its queue is paused."""
+SENDING, ENDING = -inf, -1e18
+"""The ranks of the runs that any worker may take. They go before every priority."""
 
 
 def rank_of(job: Job) -> float:
     """Return a run's rank. The lowest one starts first."""
-    return BOOKKEEPING if records_ending(job) else -job.priority
+    if is_for_any_worker(job):
+        return SENDING if sends_periodic_task(job) else ENDING
+    return -job.priority
 
 
 class KeyTurns:

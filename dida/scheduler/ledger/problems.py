@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import chain
 
 from dida.errors import Unavailable, plain
-from dida.scheduler.ledger.epilogues import is_for_any_worker
+from dida.scheduler.ledger.epilogues import sends_periodic_task
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
-from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_MISSING_WORKERS = 10
+LATE_SENDING = 30.0
+"""The seconds after which a periodic task that has not been sent is a problem."""
 
 
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
@@ -21,6 +21,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
     problems += ledger.declarations.problems()
     problems += _unserved_queues(ledger)
+    problems += _late_sendings(ledger)
     problems += ledger.outboxes.problems(ledger.environment.now())
     problems += _unsettled(ledger)
     try:
@@ -39,15 +40,20 @@ def _unsettled(ledger: Ledger) -> list[str]:
     return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
 
 
+def _late_sendings(ledger: Ledger) -> list[str]:
+    """Report the oldest one, whatever holds it up."""
+    now = ledger.environment.wall()
+    for backlog in ledger.jobs.backlogs.values():
+        for job in filter(sends_periodic_task, backlog.exempt):
+            if now - backlog.retried_at.get(job, job.start) > LATE_SENDING:
+                return [f"the periodic task {job.schedule} is due, and has not been sent: see dida show {job.id}"]
+    return []
+
+
 def _is_unserved(ledger: Ledger, queue: str) -> bool:
     """Return True if there are workers, and all of them are reserved for other queues."""
     room = ledger.environment.room()
     return bool(room) and not ledger.jobs.labels.threads_for(queue, room)
-
-
-def _bookkeeping(backlog: Backlog) -> int:
-    """Return the number of a queue's runs that even a reserved worker takes."""
-    return sum(map(is_for_any_worker, chain(backlog.queued, backlog.running)))
 
 
 def _unserved_queues(ledger: Ledger) -> list[str]:
@@ -57,14 +63,14 @@ def _unserved_queues(ledger: Ledger) -> list[str]:
     problems = [
         f"no worker serves the queue {name}, which has due runs: start one without --queues, or with --queues {name}"
         for name, backlog in sorted(ledger.jobs.backlogs.items())
-        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog) > _bookkeeping(backlog)
+        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog, backlog.exempt)
     ]
     return problems[:MAX_MISSING_WORKERS]
 
 
 def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     jobs = ledger.jobs
-    waiting = [job for backlog in jobs.active if not backlog.settings.paused for job in backlog.set_aside()]
+    waiting = [job for backlog in jobs.active for job in backlog.set_aside() if not backlog.is_paused_for(job)]
     for step in steps:
         job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
         if job is not None and job.phase == RUNNING:
@@ -73,7 +79,8 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     waiting += {(job.operator, job.queue): job for job in flows}.values()  # a rollback may have taken their code away
     problems = set()
     for job in waiting:
-        if (worker := jobs.labels.missing_worker(job)) and not _is_unserved(ledger, job.queue):
+        is_reported = job not in jobs.backlogs[job.queue].exempt and _is_unserved(ledger, job.queue)
+        if not is_reported and (worker := jobs.labels.missing_worker(job)):
             will_fail = not job.flow and not jobs.labels.awaited_operator(job) and jobs.labels.stranded(job)
             otherwise = "they will fail" if will_fail else "cancel them"
             problems.add(f"runs in queue {job.queue} are waiting for {worker}: start one, or {otherwise}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 from typing import Any
 
 from dida.scheduler.ledger.jobs import Jobs
@@ -33,9 +34,10 @@ class QueueLoad:
         """Return the queues that have open runs."""
         return [each for each in self._jobs.backlogs.values() if each.queued or each.started]
 
-    def due(self, backlog: Backlog) -> int:
+    def due(self, backlog: Backlog, excluded: Collection[Job] = ()) -> int:
         """Return the number of runs that are due and are not executing."""
-        return len(backlog.queued) - len(backlog.delayed) + len(self._held_up(backlog))
+        queued = len(backlog.queued) - len(backlog.delayed) - sum(bool(backlog.queued.get(job)) for job in excluded)
+        return queued + len(self._held_up(backlog).difference(excluded))
 
     def figures(self, backlog: Backlog) -> dict[str, Any]:
         """Return the counts and times that `queues` shows."""

@@ -10,10 +10,11 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
-from dida.scheduler.ledger.epilogues import is_for_any_worker, records_ending
+from dida.scheduler.ledger.bookings import Bookings
+from dida.scheduler.ledger.epilogues import is_for_any_worker, sends_periodic_task
 from dida.scheduler.ledger.key_rates import KeyRates
 from dida.scheduler.ledger.labels import LabelledSteps, Need
-from dida.scheduler.ledger.lines import BOOKKEEPING, ArrivalLine, Entry, FairLine, KeyTurns, Line, rank_of
+from dida.scheduler.ledger.lines import ENDING, SENDING, ArrivalLine, Entry, FairLine, KeyTurns, Line, rank_of
 from dida.scheduler.ledger.rates import Rate, Starts
 from dida.scheduler.ledger.rows import Job, Queue
 
@@ -45,7 +46,9 @@ class Backlog:
         self.retried_at: dict[Job, float] = {}
         """When each retried run was queued again, or was loaded by this leader."""
         self.running: set[Job] = set()
-        """Those that hold a slot."""
+        """Those that hold a slot, or send a periodic task without one."""
+        self.exempt: dict[Job, None] = {}
+        """The open runs that any worker may take (`dida.protocols.wire.exemptions`), oldest first."""
         self.started: set[Job] = set()
         """Those that hold their key. A run that waits for a rate or a worker does too, so that none overtakes it."""
         self.returning: dict[Job, None] = {}
@@ -56,6 +59,8 @@ class Backlog:
         """When it last got each kind of place (`dida.scheduler.ledger.rotation`)."""
         self.next_place: Need | None = None
         """The kind of place that the run needs which `next_to_start` has last returned."""
+        self._sending: set[Job] = set()
+        """Those of the running ones that hold no slot."""
         self._labels = labels
         self._active = active
         self._lines: dict[Need | None, Line] = {}
@@ -66,7 +71,10 @@ class Backlog:
         self._blocked: dict[tuple[bool, str], list[Entry]] = {}
         self._key_rates = KeyRates(settings, now)
         self._turns = KeyTurns() if settings.fair else None
-        self._starts = Starts(now)
+        self.starts = Starts(now)
+        self.key_starts = self._key_rates.starts
+        self._bookings = Bookings()
+        self._next_is_booked: Job | None = None
         self._threads = 0
         """Of the workers that serve this queue."""
         self._moves_left = 0
@@ -85,6 +93,7 @@ class Backlog:
     def delay(self, job: Job) -> None:
         """Queue a run that is not due yet."""
         self._drop_keys(job)  # a debounced run may have got them while it waited for a rate or a worker
+        self._bookings.forget(job)
         self.queued[job] = 0
         self.delayed.add(job)
 
@@ -97,11 +106,14 @@ class Backlog:
             self._turns.add(job)
         self.postponed.discard(job)
         ticket = self.queued[job] = next(self._tickets)
-        self._push((rank_of(job), job.number, ticket, job))
+        rank = rank_of(job)
+        if rank <= ENDING:
+            self.exempt[job] = None
+        self._push((rank, job.number, ticket, job))
 
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
-        for waiting in (self._lines, self._open, self._blocked, self._key_rates):
+        for waiting in (self._lines, self._open, self._blocked, self._key_rates, self._bookings):
             waiting.clear()
         self._cancelled = 0
         entries = sorted((rank_of(job), job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
@@ -118,17 +130,39 @@ class Backlog:
 
     def hold(self, job: Job) -> None:
         """Count a run as started."""
-        self.running.add(job)
-        self._active[self] = None
+        self._run(job)
         self._hold_keys(job)
 
     def regain(self, job: Job) -> bool:
         """Give a started run a slot, unless it has one. Return False if none is free."""
-        if job not in self.running and len(self.running) >= (self.settings.concurrency or NEVER):
+        is_full = job not in self.running and self._slots_taken >= (self.settings.concurrency or NEVER)
+        if is_full and not sends_periodic_task(job):
             return False
+        self._run(job)
+        return True
+
+    def _run(self, job: Job) -> None:
         self.running.add(job)
         self._active[self] = None
-        return True
+        if is_for_any_worker(job):
+            self.exempt[job] = None
+            if sends_periodic_task(job):
+                self._sending.add(job)
+
+    @property
+    def _slots_taken(self) -> int:
+        return len(self.running) - len(self._sending)
+
+    def is_paused_for(self, job: Job) -> bool:
+        """Return True if a pause of the queue holds a run back."""
+        return self.settings.paused and job not in self.exempt
+
+    @property
+    def has_due_runs(self) -> bool:
+        """True if a run waits that is due, and that no pause holds back."""
+        if self.settings.paused:
+            return any(self.queued.get(job) or job in self.resuming for job in self.exempt)
+        return bool(self.returning or self.resuming) or any(self.queued.values())
 
     def add_returning(self, job: Job) -> None:
         """Let a started run wait for a slot for its next step."""
@@ -144,6 +178,7 @@ class Backlog:
         """Note that a run neither holds a slot nor waits for one."""
         if self.queued.pop(job, 0):
             self._cancelled += 1
+            self._bookings.forget(job)
             if self._turns is not None:
                 self._turns.remove(job, has_started=False)
         self.delayed.discard(job)
@@ -151,12 +186,14 @@ class Backlog:
         self.returning.pop(job, None)
         self.resuming.pop(job, None)
         self.running.discard(job)
+        self._sending.discard(job)
 
     def remove(self, job: Job) -> None:
         """Forget a run that has ended."""
         self.release(job)
         self._drop_keys(job)
         self.retried_at.pop(job, None)
+        self.exempt.pop(job, None)
         if self._cancelled > 100 + len(self.queued):
             self.reorder()
 
@@ -213,23 +250,52 @@ class Backlog:
 
     def rates(self, job: Job) -> list[Rate]:
         """Return all rates that each attempt of a run counts against."""
-        return [*self.own_rates(job), self._rate] if self.settings.rate else self.own_rates(job)
+        if self.settings.rate and not sends_periodic_task(job):
+            return [*self.own_rates(job), self._rate]
+        return self.own_rates(job)
 
     @property
     def _rate(self) -> Rate:
-        return Rate(self._starts, "", self.settings.rate)
+        return Rate(self.starts, "", self.settings.rate)
 
     def set_rate(self, rate: float, now: float) -> None:
         """Change the queue's rate. If it rises, starts that are reserved ahead count at the new one."""
-        ahead = self._starts.last("") - now
+        ahead = self.starts.last("") - now
         if ahead > 0 and not 0 < rate <= self.settings.rate:
-            self._starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
+            self.starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
         self.settings.rate = rate
+        if rate:
+            self._rate.store_if_slow()
+
+    def _consider_booking(self, job: Job, now: float) -> None:
+        """Note that a run is first in line for one of its rates. Only an operator's is shared with other queues."""
+        if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
+            return
+        rates = self.rates(job)
+        has_waited = self._bookings.has_waited_enough(job, rates, now)
+        if has_waited and not (self.settings.paused or self._labels.missing_worker(job)):
+            self._bookings.book(job, rates)
+
+    def _consider_first(self, line: Line, now: float) -> None:
+        _, _, ticket, job = line.first()
+        if self.queued.get(job) == ticket:
+            self._consider_booking(job, now)
+
+    def _next_booked(self, room: int, now: float) -> Job | None:
+        """Return a run that can use its booking now."""
+        if not room or self.settings.paused or self._slots_taken >= (self.settings.concurrency or self._threads):
+            return None
+        for job in self._bookings.due(now):
+            need = self._labels.first_need(job)
+            if need and not need.operator and self._labels.has_place(need):
+                self.next_place = need
+                return job
+        return None
 
     def postpone(self, since: float, seconds: float) -> None:
         """Note that the runs which were started at `since` are dispatched so much later."""
-        self._starts.postpone(since, seconds)
-        self._key_rates.starts.postpone(since, seconds)
+        self.starts.postpone(since, seconds)
+        self.key_starts.postpone(since, seconds)
 
     # --- lines ----------------------------------------------------------------------------------
 
@@ -281,9 +347,13 @@ class Backlog:
         """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
         self._threads = self._labels.threads_for(self.settings.id, room)
         self._moves_left = MAX_MOVES
-        if self._key_rates.starts or self.settings.per_key_rate:
+        if self.key_starts or self.settings.per_key_rate:
             self._wake_keys(now)
+        if self._bookings.open:
+            self._bookings.expire(now)
         for need, line in self._lines.items():
+            if need is not None and need.rate is not None:
+                self._consider_first(line, now)
             if need is not None and self._labels.free(need) > 0:
                 self._open[need] = line
 
@@ -293,6 +363,9 @@ class Backlog:
 
     def next_to_start(self, room: int, now: float) -> Job | None:
         """Return the first run that can start now, and set aside those before it that cannot."""
+        self._next_is_booked = self._next_booked(room, now) if self._bookings.open else None
+        if self._next_is_booked:
+            return self._next_is_booked
         while self._moves_left and not self._wait_for_slot(room, now):
             line = self._first_line()
             _, _, ticket, job = self._open[line].first()
@@ -306,12 +379,15 @@ class Backlog:
                 self._pass_keys_on(job)
             elif self.settings.per_key_rate and self._key_rates.is_used_up(job, now):
                 self._hold_keys(job)
+                self._consider_booking(job, now)
                 self._key_rates.hold_back(self._pop(line))
             elif (need := self._labels.first_need(job)) and self._labels.free(need) <= 0:
                 self._hold_keys(job)
                 if need != line:
                     self._push(self._pop(line), need)
                 self._open.pop(need, None)
+                if need.rate is not None:
+                    self._consider_first(self._lines[need], now)
             else:
                 self._line_of_next = line
                 self.next_place = None if need is None or need.operator else need
@@ -321,7 +397,8 @@ class Backlog:
 
     def start(self, now: float) -> None:
         """Give a slot to the run that `next_to_start` has just returned."""
-        _, _, _, job = self._pop(self._line_of_next)
+        job = self._next_is_booked or self._pop(self._line_of_next)[3]  # a booked run leaves its entry behind
+        self._bookings.forget(job)
         del self.queued[job]
         if self._turns is not None:
             self._turns.remove(job, has_started=True)
@@ -337,17 +414,22 @@ class Backlog:
     def _wait_for_slot(self, room: int, now: float) -> float:
         """Return the seconds until the queue's own limits let the first run start; NEVER if time will not do."""
         settings = self.settings
-        if not (self._open and room) or settings.undeclared:
+        if not (self._open and room):
             return NEVER
-        if (settings.paused or not self._threads) and self._open[self._first_line()].first()[0] != BOOKKEEPING:
+        rank = self._open[self._first_line()].first()[0] if self.exempt else 0
+        if rank == SENDING:
+            return 0.0
+        if settings.undeclared or ((settings.paused or not self._threads) and rank != ENDING):
             return NEVER
-        if len(self.running) >= (settings.concurrency or self._threads or room):
+        if self._slots_taken + len(self._bookings.open) >= (settings.concurrency or self._threads or room):
             return NEVER
         return max(0.0, self._rate.opens_at - now) if settings.rate else 0.0
 
     def wait(self, room: int, now: float) -> float:
         """Return the seconds until a run may start; NEVER if time alone will not do."""
         seconds = min(self._wait_for_slot(room, now), self._key_rates.next_timer - now)
+        if self._bookings.open:
+            seconds = min(seconds, self._bookings.next_change(now) - now)
         for need in self._lines:
             if need is not None and need.rate is not None and need.rate.opens_at > now:
                 seconds = min(seconds, need.rate.opens_at - now)
@@ -356,11 +438,11 @@ class Backlog:
     def obstacle(self, job: Job, room: int, now: float) -> str:
         """Return what a queued run is waiting for."""
         settings, labels = self.settings, self._labels
-        if settings.paused and not records_ending(job):
+        if self.is_paused_for(job):
             return f"queue {settings.id}, which is paused"
         if settings.undeclared:
             return f"queue {settings.id}, which no worker has declared"
-        threads = room if is_for_any_worker(job) else labels.threads_for(settings.id, room)
+        threads = room if job in self.exempt else labels.threads_for(settings.id, room)
         if room and not threads:
             return f"a worker that serves queue {settings.id}"
         if self._key_rates.is_used_up(job, now):
@@ -371,6 +453,6 @@ class Backlog:
             return "a worker"
         if key := self._blocker(job):
             return "the run before it" if key[0] else f"key {job.queue_key} in queue {settings.id}"
-        if settings.rate and len(self.running) < (settings.concurrency or threads):
+        if settings.rate and self._slots_taken < (settings.concurrency or threads):
             return f"the rate limit of queue {settings.id}"
         return f"a free slot in queue {settings.id}"

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
+from dida.scheduler.ledger.epilogues import sends_periodic_task
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rows import Job
 
@@ -19,6 +20,14 @@ class Rotation:
 
     def __init__(self) -> None:
         self._turns = count(1)
+
+    def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
+        """Yield the runs that send periodic tasks now, which even the limit of all runs does not hold up."""
+        for backlog in [each for each in backlogs if each.exempt]:
+            backlog.wake(room, now)
+            while (job := backlog.next_to_start(room, now)) and sends_periodic_task(job):
+                backlog.start(now)
+                yield job
 
     def take(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
         """Yield the runs that start now. The caller must launch each before it asks for the next.
@@ -33,11 +42,13 @@ class Rotation:
         if len(ready) > 1:
             yield from self._take_in_turns(ready, room, now)
         elif ready:
-            backlog, job = ready[0]
+            only, job = ready[0]
+            if only is not backlog:  # a later queue may have booked one of its rates
+                job = only.next_to_start(room, now)
             while job:
-                self._start(backlog, now)
+                self._start(only, now)
                 yield job
-                job = backlog.next_to_start(room, now)
+                job = only.next_to_start(room, now)
 
     def _take_in_turns(self, ready: Iterable[tuple[Backlog, Job]], room: int, now: float) -> Iterator[Job]:
         waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)

@@ -359,13 +359,28 @@ class HeldSignal(Row, eq=False):
     event: Event
 
 
+class RateStart(Struct, frozen=True, omit_defaults=True, gc=False):
+    """The last start that has counted against a slow rate (`dida.scheduler.ledger.stored_starts`)."""
+
+    scope: str
+    name: str | None
+    """None stands for every name in the scope."""
+    time: float
+    ahead: float = 0.0
+    """The seconds by which that time lay in the future when it was stored."""
+
+
 class Key(Row, eq=False):
-    """An idempotency key whose run is no longer kept, or was started under another key."""
+    """An idempotency key whose run is no longer kept, or was started under another key.
+
+    With a `start` it has no run. A leader that does not know this member still deletes the row when it expires.
+    """
 
     run: str
     until: float
     request: str = ""
     """In the second case, the id that its own run would have had."""
+    start: RateStart | None = None
 
 
 class Queue(Row, eq=False):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.functions.link import Durability, LinkArguments
 from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.exemptions import is_sending
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
@@ -44,6 +45,8 @@ class Budget:
         """How often the step has lost its runner. From the first time on it gets a runner to itself."""
         self.ending = request.call.ending if request.call else None
         """See `StepLink.ending`."""
+        self.is_urgent = is_sending(request.assignment.operator)
+        """True if the step does not wait for the threads of other steps."""
         self.is_repeatable = True
         """False once the step has said that it must not begin again."""
         self.defaults = ""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from attrs import frozen
 from msgspec.structs import replace
 
-from dida.base.adapters import PERIODIC_SENDER
 from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.exemptions import is_exempt
 
 
 @frozen
@@ -26,10 +26,8 @@ class Reservation:
         return f"is reserved for {', '.join(self.queues)}"
 
     def refusal_of_step(self, request: Execute) -> str:
-        """Return the same for a step. Any worker may record how a run has ended, and send a periodic task."""
-        if request.call is not None and request.call.ending:
-            return ""
-        if request.assignment.operator.startswith(PERIODIC_SENDER):
+        """Return why the worker does not take a step; empty if it does."""
+        if is_exempt(request.assignment.operator, request.call):
             return ""
         return self.refusal(request.parent.queue if request.parent else "")
 

@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.shortage import Lacking
+from dida.protocols.wire.exemptions import SENDING_THREADS
 from dida.worker.core.budget import Budget
 
 _T = TypeVar("_T")
@@ -52,6 +53,11 @@ class Task:
     started: bool = False
     given_up: bool = False
     ended: bool = False
+
+    @property
+    def is_urgent(self) -> bool:
+        """True if it goes before the other calls, and may use a few threads beyond the limit."""
+        return self.budget is not None and self.budget.is_urgent
 
 
 class Threads:
@@ -115,7 +121,10 @@ class Threads:
         end within `left` seconds. To cancel the Deferred gives the call up. The rest: as in `Task`."""
         task = Task(call, limit, self._reactor.seconds() + left, budget, remote, extension)
         task.result = Deferred(lambda cancelled: self._give_up(task))
-        self._waiting.append(task)
+        if task.is_urgent:
+            self._waiting.insert(sum(each.is_urgent for each in self._waiting), task)
+        else:
+            self._waiting.append(task)
         self._dispatch()
         if not (task.started or task.ended):
             if budget is not None:
@@ -167,7 +176,9 @@ class Threads:
 
     def _start_waiting(self) -> None:
         room = self.size + min(self.stuck, self.spare)
-        while self._waiting and self._busy < room and not self._stopped:
+        while self._waiting and not self._stopped:
+            if self._busy >= room and not (self._waiting[0].is_urgent and self._busy < room + SENDING_THREADS):
+                return
             task = self._waiting.popleft()
             now = self._reactor.seconds()
             limit = task.limit if task.budget is not None and task.budget.flexible else min(task.limit, task.ends - now)

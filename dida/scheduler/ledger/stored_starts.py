@@ -1,0 +1,99 @@
+"""Carries the last starts of slow rates from one leader to the next.
+
+Each is a small row of its own, which is committed with the start and expires like an idempotency key. So a start costs
+the same however many keys a queue has, and is remembered even if its run is not kept.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from heapq import heapify, heappop, heappush
+from itertools import count
+
+from dida.scheduler.ledger.jobs import Jobs
+from dida.scheduler.ledger.queues import Backlog
+from dida.scheduler.ledger.rates import Starts
+from dida.scheduler.ledger.rows import Job, Key, RateStart
+
+MAX_STORED = 100_000
+"""The most rows. Beyond that, the keys of a queue share one, so a new leader takes its start for that of each key."""
+_OPERATORS = "operators"
+
+
+class StoredStarts:
+    """Loads and stores them. Leaders have stored them since the time of day `since`; older releases did not."""
+
+    def __init__(self, jobs: Jobs, term: int, since: float) -> None:
+        self._jobs = jobs
+        self._environment = jobs.environment
+        self._ids = (f"rate/{term}.{number}" for number in count())
+        self._rows: dict[tuple[str, str | None], Key] = {}
+        """The newest row that this leader has written for each scope and name."""
+        stored = [row for row in jobs.table[Key].values() if row.start]
+        self._expiries = [(row.until, row.id) for row in stored]
+        """A heap with all rows."""
+        heapify(self._expiries)
+        self._names: dict[str, tuple[str, str | None]] = {}
+        """The scope and name of each row in `_rows`, by its id."""
+        scopes = self._attach({_OPERATORS: jobs.labels.operator_starts})
+        for backlog in jobs.backlogs.values():
+            scopes |= self.attach(backlog)
+        now, wall = self._environment.now(), self._environment.wall()
+        for start in (row.start for row in stored):
+            if start and start.scope in scopes:  # the clock may have been set back
+                scopes[start.scope].inherit(start.name, now + min(start.time - wall, start.ahead))
+        for job in jobs.all.values():
+            if 0 < job.began < since:
+                self._inherit_from(job, now, wall)
+
+    def attach(self, backlog: Backlog) -> dict[str, Starts]:
+        """Store the starts of a queue and of its keys from now on. Return them by their scopes."""
+        name = backlog.settings.id
+        return self._attach({f"queue {name}": backlog.starts, f"keys {name}": backlog.key_starts})
+
+    def _attach(self, scopes: dict[str, Starts]) -> dict[str, Starts]:
+        for scope, starts in scopes.items():
+            starts.store = partial(self._store, scope)
+        return scopes
+
+    def _inherit_from(self, job: Job, now: float, wall: float) -> None:
+        """Read the starts of an older release from a run. A retry has begun before its failure was recorded."""
+        times = [(job.operators[0], job.began), *((step.operator, step.start) for step in job.steps)]
+        if job.attempts[0]:
+            wait = self._jobs.postponed.latest(job)
+            times.append((job.operator, wait.since if wait else job.ended))
+        backlog = self._jobs.backlogs.get(job.queue)
+        for operator, time in times:
+            start = now + min(time - wall, 0.0)
+            self._jobs.labels.operator_starts.inherit(operator, start)
+            if backlog and backlog.settings.rate:
+                backlog.starts.inherit("", start)
+            if backlog and backlog.settings.per_key_rate and job.queue_key:
+                backlog.key_starts.inherit(job.queue_key, start)
+
+    def _store(self, scope: str, name: str | None, time: float, interval: float) -> None:
+        wall = self._environment.wall()
+        self._forget_expired(wall)
+        if name and interval and len(self._expiries) >= MAX_STORED and scope != _OPERATORS:
+            name = None
+        ahead = time - self._environment.now()
+        start = RateStart(scope, name, wall + ahead, max(0.0, ahead))
+        row = self._rows.get((scope, name))
+        if row is not None and row.start is not None and name is None and row.start.time > start.time:
+            return
+        if row is not None and start.time + interval <= row.until and row.id in self._jobs.table[Key]:
+            row.start = start
+            self._jobs.table.put(row)
+        elif interval:
+            # A row's expiry is fixed. The second interval leaves room for a start that is delayed.
+            row = self._rows[scope, name] = Key(next(self._ids), "", start.time + 2 * interval, start=start)
+            self._names[row.id] = scope, name
+            heappush(self._expiries, (row.until, row.id))
+            self._jobs.retention.add_key(row)
+
+    def _forget_expired(self, wall: float) -> None:
+        while self._expiries and self._expiries[0][0] <= wall:
+            _, id = heappop(self._expiries)
+            name = self._names.pop(id, None)
+            if name in self._rows and self._rows[name].id == id:
+                del self._rows[name]
