@@ -15,6 +15,7 @@ from dida.blobs.references import Reference, expanded, pack
 from dida.django import api
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.backend import Backend
+from dida.django.calling import body_of
 from dida.django.registry import given_name, operator_name
 from dida.django.results import local_time, new_result, note_class, task_error, update, worker_ids
 from dida.errors import InvalidValue, UserError, shown
@@ -99,7 +100,7 @@ class _TaskSignature:
     def _run(self, running: _Running, args: list[Any], kwargs: dict[str, Any]) -> Any:
         _started(running.result)
         try:
-            running.value = self._checked(self._task.func(*args, **kwargs))
+            running.value = self._checked(body_of(running.result.task)(*args, **kwargs))
         except Stop as end:
             running.value = end.value
             raise
@@ -111,7 +112,7 @@ class _TaskSignature:
     async def _run_async(self, running: _Running, args: list[Any], kwargs: dict[str, Any]) -> Any:
         await sync_to_async(_started)(running.result)
         try:
-            running.value = self._checked(await self._task.func(*args, **kwargs))
+            running.value = self._checked(await body_of(running.result.task)(*args, **kwargs))
         except Stop as end:
             running.value = end.value
             raise
