@@ -29,7 +29,7 @@ from dida.celery.deferred_chords import attach_setups
 from dida.celery.message import EPILOGUE, TaskMessage, operator_name
 from dida.celery.options import attach_options
 from dida.celery.outbox import Beat, current_outbox, send_through
-from dida.celery.sending import current_series, holds_back
+from dida.celery.sending import Unroutable, current_series, holds_back
 from dida.celery.sensitive import HEADER, carried_operators, with_inherited_mark
 from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
@@ -158,7 +158,7 @@ class Channel(virtual.Channel):
             self._has_bindings = True
         queues = sorted(filter(None, self._lookup(exchange, routing_key)))
         if not queues:
-            raise OperationalError(
+            raise Unroutable(
                 f"the exchange {exchange!r} leads to no queue for the routing key {routing_key!r}:"
                 " bind one in task_queues (DIDA has no Broadcast queues)"
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import chain, islice
 
 from sortedcontainers import SortedSet
 
@@ -277,7 +277,8 @@ class Jobs:
             if backlog.is_idle:
                 del self.active[backlog]
         free = MAX_RUNNING - sum(len(backlog.running) for backlog in self.active)
-        for job in islice(self._rotation.take(self.active, room, now), max(0, free)):
+        others = islice(self._rotation.take(self.active, room, now), max(0, free))
+        for job in chain(self._rotation.take_sendings(self.active, room, now), others):
             free -= 1
             job.began = job.began or wall
             self.labels.pin(job)

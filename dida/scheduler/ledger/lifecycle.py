@@ -12,6 +12,7 @@ from dida.scheduler.ledger.effects import LedgerEnvironment
 from dida.scheduler.ledger.families import Families
 from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.queues import Backlog
+from dida.scheduler.ledger.retention import Retention
 from dida.scheduler.ledger.rows import Job
 from dida.scheduler.ledger.sensitivity import Sensitivity
 from dida.scheduler.ledger.streams import Streams
@@ -27,6 +28,7 @@ class Lifecycle(Protocol):
     backlogs: dict[str, Backlog]
     timers: SortedSet
     families: Families
+    retention: Retention
     sensitivity: Sensitivity
     labels: LabelledSteps
     streams: Streams
