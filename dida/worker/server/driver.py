@@ -19,7 +19,7 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
-from dida.protocols.wire.hidden_errors import hide_traceback
+from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Error, Reply
 from dida.worker.core.effects import (
     Ask,
@@ -93,7 +93,8 @@ class StepDriver:
             case Failed(awaited=awaited, postponement=postponement) if awaited or postponement or is_logged:
                 pass
             case Failed(run=run, reason=reason):
-                _log.warn("run {run}: {reason}", run=run, reason=reason)
+                is_sensitive = report.request.call is not None and report.request.call.sensitive
+                _log.warn("run {run}: {reason}", run=run, reason=hide_reason(reason) if is_sensitive else reason)
             case Returned(run=run, reason=reason, position=at):
                 _log.info("run {run}: {reason}: back to position {at}", run=run, reason=reason, at=at)
             case Superseded(run=run, position=at, by=by):
