@@ -110,6 +110,11 @@ class ForkedRunners(Runners):
         """True while a parent runs that has imported the code."""
         return self._parent is not None and self._parent.usable
 
+    @property
+    def ends_pool_first(self) -> bool:
+        """False, since the parent waits for its children."""
+        return False
+
     async def find(self, name: str, file: str, budget: Budget) -> ExecutionPolicy:
         budget.set_queued(True, self._reactor.seconds())
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,13 +20,13 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
 from dida.protocols.wire.app import import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
-from dida.worker.core.effects import StepFailed
+from dida.worker.core.effects import RunnerLost, StepFailed
 from dida.worker.hosts.process import KILL_MARGIN, RunnerProcess
 from dida.worker.hosts.slots import Slots
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource, file_variables
 from dida.worker.runner.failures import CodeLacking, lacking
-from dida.worker.runner.threads import Threads
+from dida.worker.runner.threads import Threads, within
 from dida.worker.server.step_log import LogOfSteps
 
 MIN_IMPORT_TIMEOUT = 20.0
@@ -33,6 +34,8 @@ IMPORT_MARGIN = 5
 """The seconds by which an import may take longer than an operator."""
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
+ANNOUNCEMENT_TIMEOUT = 1.0
+"""The seconds for which a worker without steps waits until its runners have announced its shutdown."""
 TICK = 0.5
 """The seconds between two looks at the runners."""
 
@@ -102,6 +105,8 @@ class RunnerGroup:
         self._failed_at = float("-inf")
         self._lack = ""
         """What the worker lacked to start the last runner."""
+        self._told: set[RunnerProcess] | None = None
+        """The runners that know of the worker's shutdown, once that has begun."""
         self._ticks = LoopingCall(self._tick)
         self._ticks.clock = self._reactor
 
@@ -120,6 +125,30 @@ class RunnerGroup:
         """Close all runners. Later work would start new ones."""
         for runner in self._all:
             runner.close()
+
+    def announce_stop(self) -> list[Deferred[Any]]:
+        """Tell the runners, and all later ones, that the worker is shutting down. Return their answers.
+
+        Only a framework with a pool of its own has anything to do then.
+        """
+        told = self._told = self._told or set()
+        answers = []
+        for runner in self._all:
+            if runner.manifest and runner.manifest.pool and not runner.was_closed and runner not in told:
+                told.add(runner)
+                answers.append(Deferred.fromCoroutine(self._tell(runner)))
+        return answers
+
+    async def _tell(self, runner: RunnerProcess) -> None:
+        asked = runner.ask(m.Stopping)
+        with suppress(RunnerLost):
+            await within(self._deadlines, asked, ANNOUNCEMENT_TIMEOUT)
+        asked.cancel()
+
+    def wait_for_end(self, ends: float) -> None:
+        """Block until the runners, which were closed, have ended, or until the time `ends`."""
+        for runner in self._all:
+            runner.wait_for_end(ends)
 
     def kill_steps(self, run: str) -> None:
         """Kill the processes that a run's steps have to themselves."""
@@ -208,6 +237,8 @@ class RunnerGroup:
         if not runner.ended:
             self.manifest = runner.manifest
             self.problem = ""
+            if self._told is not None:
+                self.announce_stop()
         else:
             self._all.remove(runner)
             if runner.manifest is None and not runner.was_closed:

@@ -218,12 +218,13 @@ class RunnerProcess(ChildProcess):
         """Block until it has ended, and kill it at the time `ends` or when it is overdue."""
         closed = self._reactor.seconds() if self._closed is None else self._closed
         self.time_to_end = min(self.time_to_end, ends - closed)
-        if self._wait_for_end(closed + self.time_to_end + KILL_MARGIN):
+        if self.wait_for_end(closed + self.time_to_end + KILL_MARGIN):
             self.kill()  # its programs
         else:
             self.kill_late()
 
-    def _wait_for_end(self, ends: float) -> bool:
+    def wait_for_end(self, ends: float) -> bool:
+        """Block until it has ended, or until the time `ends`. Return True in the first case."""
         has_ended = True
         with suppress(OSError):
             while pipe := self._pipes.get(m.CRASH_DUMP):

@@ -397,6 +397,14 @@ class Runners(RunnerGroup):
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
 
+    def announce_stop(self) -> list[Deferred[Any]]:
+        return [*super().announce_stop(), *self.pool.announce_stop()]
+
+    @property
+    def ends_pool_first(self) -> bool:
+        """True if the main process announces the end of the pool, and cannot wait for that by itself."""
+        return bool(self.manifest and self.manifest.pool)
+
     def kill_steps(self, run: str) -> None:
         self.pool.kill_steps(run)
 

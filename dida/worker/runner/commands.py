@@ -1,8 +1,9 @@
-"""Runs remote commands in the application's main process, in order and beside its other work."""
+"""Runs remote commands, and announces a shutdown, beside the other work of the application's process."""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from threading import Lock, Thread
 
 from dida.protocols.clock import monotonic
@@ -12,6 +13,21 @@ from dida.worker.runner.code.lifecycle import Lifecycle
 
 MAX_WAITING = 100
 TOO_MANY = f"was not run: {MAX_WAITING} commands are waiting behind a slow one"
+
+
+def announce_stop(channel: m.Channel, message: m.Stopping, announce: Callable[[], None]) -> None:
+    """Call `announce` beside the running steps, and answer the worker afterwards."""
+
+    def work() -> None:
+        try:
+            announce()
+        finally:
+            channel.send(m.Answered(message.id, None))
+
+    try:
+        Thread(target=work, name="stopping", daemon=True).start()
+    except RuntimeError:  # there are no more threads, and a step may be waiting for this
+        work()
 
 
 class CommandThread:

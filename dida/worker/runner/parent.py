@@ -3,7 +3,8 @@
 It executes no steps, and has neither a reactor nor a thread of ours, so a child inherits no lock that is held. Each
 child gets its own pipes to the worker. The parent only reports its exit status, and no child outlives the parent.
 
-The exception is the thread of a remote command. A child that is needed during a slow one starts a fresh interpreter.
+The exception is the thread of a remote command. A child that is needed during a slow one starts a fresh interpreter, as
+all do if the application does not survive a fork.
 """
 
 from __future__ import annotations
@@ -99,6 +100,9 @@ class Parent:
                 elif isinstance(message, m.Warm):
                     self._code.lifecycle.on_ready()
                     self._beat()
+                elif isinstance(message, m.Stopping):
+                    self._code.lifecycle.on_stopping()
+                    self._pipes.send(m.Answered(message.id, None))
 
     def shut_down(self, seconds: float) -> NoReturn:
         """Wait for the children, which the worker has closed too, and exit. The worker limits the time for this."""
@@ -163,7 +167,7 @@ class Parent:
         try:
             self._replace_descriptors(descriptors)
             Pipes().send(m.Forked(0, os.getpid()))
-            if not may_inherit:
+            if not (may_inherit and self._code.lifecycle.survives_fork):
                 self._start_afresh(request.role)
             _drop_inherited_state()
             self._code.lifecycle.after_fork()

@@ -36,9 +36,9 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m
 from dida.worker.runner.attempt import Attempt
 from dida.worker.runner.code.app import AppCode
-from dida.worker.runner.code.lifecycle import Lifecycle
+from dida.worker.runner.code.lifecycle import Lifecycle, is_forking
 from dida.worker.runner.code.source import Code
-from dida.worker.runner.commands import CommandThread
+from dida.worker.runner.commands import CommandThread, announce_stop
 from dida.worker.runner.deferreds import run_on_reactor
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.finding import check_origin, operator_in
@@ -73,7 +73,9 @@ class SharedRunner:
         self._loader = Loader(reactor, launch.timeout)
         self._threads = StepThreads()
         self._turns = Turns(reactor, self._loader)
-        self._commands = CommandThread(channel, code.lifecycle if isinstance(code, AppCode) else Lifecycle())
+        lifecycle = code.lifecycle if isinstance(code, AppCode) else Lifecycle()
+        self._commands = CommandThread(channel, lifecycle)
+        self._on_stopping = lifecycle.on_stopping_in_child if is_forking(launch.source.app) else lifecycle.on_stopping
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
@@ -102,6 +104,8 @@ class SharedRunner:
             self._answer(message.id, self._describe(message))
         elif isinstance(message, m.Command):
             self._commands.submit(message)
+        elif isinstance(message, m.Stopping):
+            announce_stop(self._channel, message, self._on_stopping)
         elif (known := self._attempts.get(message.id)) is not None:
             known.receive(message)
             if isinstance(message, m.End) and self._loop is not None:

@@ -23,7 +23,9 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m
 from dida.worker.runner.attempt import Attempt
 from dida.worker.runner.code.app import AppCode
+from dida.worker.runner.code.lifecycle import Lifecycle
 from dida.worker.runner.code.source import Code
+from dida.worker.runner.commands import announce_stop
 from dida.worker.runner.finding import find_target, operator_in
 from dida.worker.runner.imports import imports
 from dida.worker.runner.pipes import Pipes
@@ -57,6 +59,7 @@ class SingleRunner:
         self.has_got_sigterm = False
         """True if the worker should replace this process after the current attempt."""
         self.close_timeout = launch.close_timeout
+        self.lifecycle = Lifecycle()
         self._channel = channel
         self._launch = launch
         self._printed = printed
@@ -80,6 +83,8 @@ class SingleRunner:
             self._wake(None)
         elif isinstance(message, m.Replace):
             self.is_replaced = True
+        elif isinstance(message, m.Stopping):
+            announce_stop(self._channel, message, self.lifecycle.on_stopping_in_child)
         elif isinstance(message, m.Terminate):
             self.is_terminated = True
             if (attempt := self._attempt) is not None:
@@ -177,6 +182,8 @@ def _load(
     reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
     reader.start()
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role, inherited)
+    if isinstance(code, AppCode):
+        runner.lifecycle = code.lifecycle
     pipes.send(m.Loaded(0, Manifest(pool=code.pool_defaults if isinstance(code, AppCode) else None)))
     return runner, code
 

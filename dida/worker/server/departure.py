@@ -151,6 +151,17 @@ class Draining:
 
         return answer.addBoth(waits_no_more).addTimeout(request.deadline, self._reactor, not_yet)
 
+    def wait_for(self, announcement: Deferred[Any]) -> None:
+        """Do not end before an announcement of the shutdown has been made, unless the time is up."""
+
+        def made(result: Any) -> Any:
+            self._notifying -= 1
+            self.on_idle()
+            return result
+
+        self._notifying += 1
+        announcement.addBoth(made)
+
     def on_idle(self) -> None:
         """End if the worker is shutting down and nothing is left to do."""
         if self.begun and not self._notifying and self._idle():

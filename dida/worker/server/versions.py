@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from twisted.internet.defer import Deferred, DeferredList
+
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.wire.control import StartCommand
@@ -41,6 +43,7 @@ class Versions:
         self.concurrency = 0
         """The number of pool processes that the current code wants on a machine, or 0."""
         self._reactor = reactor
+        self._is_stopping = False
         self._operators = operators
         self._turns = Turns(reactor, operators.loader)
 
@@ -54,6 +57,11 @@ class Versions:
         if self.app is not None:
             self.app.start()
 
+    def announce_stop(self) -> Deferred[Any]:
+        """Tell the application that the worker has begun to shut down, since its steps may be waiting for that."""
+        self._is_stopping = True
+        return DeferredList([answer for each in self.all_runners for answer in each.announce_stop()])
+
     def stop(self, seconds: float = 0.0) -> None:
         """Let the runners close their resources, and end them. They get so many seconds, or else CLOSE_TIMEOUT."""
         self._turns.stop()
@@ -62,6 +70,11 @@ class Versions:
         if self.app is not None:
             self.app.stop()
         ends = self._reactor.seconds() + max(seconds, CLOSE_TIMEOUT)
+        pools = [each.pool for each in self.all_runners if isinstance(each, Runners) and each.ends_pool_first]
+        for pool in pools:
+            pool.close()
+        for pool in pools:
+            pool.wait_for_end(ends - CLOSE_TIMEOUT)  # the other runners keep that much time
         groups = [*self.relays.hosts, *self.all_runners]  # a parent waits for its relay
         for each in groups:
             each.close()
@@ -73,7 +86,10 @@ class Versions:
         if code:
             version = self.bundles.enter(code)
             try:
-                return await work(version.ready or await self.bundles.install(code, version, url, budget))
+                runners = version.ready or await self.bundles.install(code, version, url, budget)
+                if self._is_stopping:  # these runners may be newer than the announcement
+                    runners.announce_stop()
+                return await work(runners)
             finally:
                 self.bundles.leave(version)
         assert self.app is not None
@@ -81,6 +97,8 @@ class Versions:
         while True:
             generation = self.app.enter() or await self.app.wait()
             try:
+                if self._is_stopping:
+                    generation.runners.announce_stop()
                 return await work(generation.runners)
             except NotLoaded:  # the import may have met a file that was half written
                 if (reloads := reloads + 1) > MAX_RELOADS or not self.app.is_outdated(generation):
