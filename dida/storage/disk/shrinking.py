@@ -145,7 +145,8 @@ def _switch(data: Path, journal: _Journal, report: Report) -> None:
     sync_folder(target.parent)
     _clean_up(data)
     aside = f"; set aside in {data}: {' '.join(names)}" if names else ""
-    report(f"{journal.records:,} records are kept, from {journal.source}{aside}")
+    records = f"{journal.records:,} records are kept, as are all runs"
+    report(f"{records if journal.records else 'all runs are kept'}, from {journal.source}{aside}")
 
 
 def _resume(data: Path, report: Report) -> None:

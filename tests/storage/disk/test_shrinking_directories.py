@@ -44,3 +44,10 @@ def test_a_missing_staged_copy_is_reported(data):
     with pytest.raises(UserError, match="put it back"):
         shrink(data)
     assert not storage_folders(data)
+
+
+def test_a_system_without_records_is_not_told_that_nothing_is_kept(tmp_path):
+    lines = []
+    archive.create(tmp_path / "s2", "s2", 2, "original")
+    shrinking.prepare_founding(tmp_path, "original", lines.append)
+    assert [line.partition(";")[0] for line in lines] == ["all runs are kept, from s2"]
