@@ -9,7 +9,7 @@ from typing import Any
 
 from dida.base.addresses import Address
 from dida.client.sockets import Connections
-from dida.errors import DidaError, TimedOut, Unavailable, Unreachable, plain
+from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
 from dida.machine.pcs.client import NodeTable, stop_error
 from dida.machine.pcs.messages import (
     HURRIED,
@@ -24,9 +24,11 @@ from dida.machine.pcs.messages import (
 )
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
+from dida.protocols.wire import grammar
 from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout, import_timeout_on_worker
+from dida.protocols.wire.deployments import TryImport
 from dida.protocols.wire.grammar import structure
-from dida.protocols.wire.messages import Request, expect_ok
+from dida.protocols.wire.messages import Error, Ok, Request, expect_ok
 from dida.supervisor.draining import Awaited, DrainWatch
 from dida.supervisor.layout import Layout, Node
 from dida.supervisor.progress import showing_progress
@@ -44,6 +46,8 @@ BUSY_TIMEOUT = 45.0
 """Seconds for a PCS on a busy machine to reply, where giving up would fail a start or a restart."""
 LEDGER_TIMEOUT = 30.0
 """The most seconds for which a start waits until its scheduler has loaded the ledger."""
+DEPLOYMENT_TIMEOUT = 3.0
+"""Seconds for a new worker to hear that a deployment has taken the place of its own code."""
 TAKEOVER_TIMEOUT = 30.0
 """The most seconds for which a restart waits until a new scheduler has its workers and a leader."""
 
@@ -169,6 +173,34 @@ class Control:
         """A worker of an earlier release does not say, and is not waited for."""
         status = self.status_of(worker)
         return status is not None and bool(status.get("leader_term", term) >= term)
+
+    def try_import(self, worker: Node, labels: Sequence[str], app: App) -> bool:
+        """Have a running worker import the application anew, beside the code that it runs. Return True if it has.
+
+        The worker does it because its environment may differ from this command's. Raises BadRequest if the import
+        fails. The result is False if the worker has no working code to lose, is too old, or does not answer.
+        """
+        seconds = start_timeout(app)
+        line = grammar.encode(TryImport(tuple(labels), deadline=seconds)).decode().strip()
+        try:
+            with showing_progress(app, lambda: f"{worker.id} to try the import", self._reporter):
+                reply = self._connections.ask(self._pcs, Tell(worker.id, line, deadline=seconds), seconds + GRACE)
+        except DidaError:
+            return False
+        if isinstance(reply, Error) and reply.code == BAD_REQUEST:
+            raise BadRequest(*reply.words)
+        return isinstance(reply, Ok)
+
+    def require_import(self, node: Node) -> None:
+        """Raise Unavailable if a worker that was just started cannot import its application.
+
+        It is given a moment, since the problem no longer counts once a scheduler has told it of a deployment.
+        """
+        give_up = monotonic() + DEPLOYMENT_TIMEOUT
+        while problem := (self.status_of(node) or {}).get("app_problem"):
+            if monotonic() >= give_up:
+                raise Unavailable(f"{node.id} cannot import the application: {problem}")
+            sleep(0.1)
 
     def check_imports(self, nodes: Iterable[Node], app: App | None, strict: bool = True) -> list[str]:
         """Return workers' new warnings about their application. A failed import is one, since a fix reloads it.

@@ -15,7 +15,7 @@ from dida.base import decoding
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.client.declared import Declared
-from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
+from dida.errors import NO_SUCH_NODE, BadRequest, DidaError, Unavailable, UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import CONFIG, Project
@@ -23,9 +23,10 @@ from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState, read_state
 from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
+from dida.protocols.wire.app import App
 from dida.supervisor.control import Control
 from dida.supervisor.declaring import declare
-from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
+from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine, option_prefix
 from dida.supervisor.layout import in_cluster as cluster_layout
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.review import review
@@ -85,11 +86,14 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             layout, listen = on_one_machine(project, free, running), ""
         options = options_of(project, folder.parent, in_cluster, listen, "local" in state.flags)
         chosen = _chosen(what, layout, entries, project, state)
+        if project.app is not None:
+            _try_import(control, [node for node in chosen if node.id in entries], layout, options, project.app)
         if in_cluster:
             member.certify()
         elif project.tls:
             issue_certificates(files.tls, chosen)
-        replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter)
+        must_import = project.app is not None and not project.app.reload  # otherwise saving a fix reloads the code
+        replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter, must_import)
         for node in chosen:
             replacer.replace(node, guard)
         if what in ("all", "workers"):
@@ -149,6 +153,20 @@ def _chosen(
     return sorted(nodes, key=lambda node: (is_ready[node.id], ORDER.index(node.role)))
 
 
+def _try_import(control: Control, nodes: Sequence[Node], layout: Layout, options: Sequence[str], app: App) -> None:
+    """Raise Unavailable if a worker that works would be replaced by one that cannot import the application."""
+    passed: set[tuple[str, ...]] = set()
+    for node in (node for node in nodes if node.role == "worker"):
+        prefix = f"{option_prefix(layout.reserved.get(node.id, ''))}label="
+        labels = tuple(each.removeprefix(prefix) for each in options if each.startswith(prefix))  # they add modules
+        try:
+            if labels not in passed and control.try_import(node, labels, app):
+                passed.add(labels)
+        except BadRequest as problem:
+            advice = "no node was restarted, so the workers still run the old code: fix that, and restart again"
+            raise Unavailable(f"{node.id} cannot import the application: {problem.words[0]}; {advice}") from None
+
+
 @frozen
 class Replacer:
     """Replaces running nodes with those of a layout."""
@@ -160,6 +178,8 @@ class Replacer:
     _options: Sequence[str]
     _in_cluster: bool
     _reporter: Reporter
+    _must_import: bool = False
+    """If True, a worker that cannot import the application is an error, and not only a warning."""
 
     def replace(self, node: Node, guard: Guard = nullcontext) -> None:
         """Stop a node if it runs, start it, and wait until it is ready. Raises DidaError."""
@@ -193,6 +213,8 @@ class Replacer:
             control.await_ready([node], app=app)
             if node.role == "scheduler":
                 control.await_takeover(node)
+            if node.role == "worker" and self._must_import:
+                control.require_import(node)
             for text in control.check_imports([node], app):
                 self._reporter.warn(f"warning: {text}")
         except Unavailable as problem:

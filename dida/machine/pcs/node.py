@@ -45,6 +45,7 @@ from dida.protocols.wire.cluster import (
     ShowRoster,
     UnlistServer,
 )
+from dida.protocols.wire.deployments import TryImport
 from dida.protocols.wire.messages import (
     Crash,
     Debug,
@@ -69,9 +70,10 @@ if TYPE_CHECKING:
     from dida.machine.pcs.cluster import ClusterPort
 
 RELAYED = vocabulary(
-    *(Ping, Status, System, Slow, WorkerDebug, ListRecords, Read, Home, Versions, ListOperators, ListRuns, ListWorkers)
+    *(Ping, Status, System, Slow, WorkerDebug, ListRecords, Read, Home, Versions, ListOperators, ListRuns, ListWorkers),
+    TryImport,
 )
-"""The verbs that `tell` forwards: queries, the debug switch, the gossip delay."""
+"""The verbs that `tell` forwards: queries, the debug switch, the gossip delay, the trial of an import."""
 
 
 class PcsNode(NodeCommands):

@@ -14,7 +14,7 @@ from dida.base.versions import Version
 from dida.protocols.wire import messages
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory
 from dida.protocols.wire.control import REMOTE_CONTROL, WORKER_CONTROL
-from dida.protocols.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex
+from dida.protocols.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex, TryImport
 from dida.protocols.wire.durable import DURABLE
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.history import HISTORY
@@ -588,6 +588,7 @@ WORKER = (
     ReadWorkLog,
     Build,
     Inspect,
+    TryImport,
     *WORKER_CONTROL,
     WorkerDebug,
     SchedulerAt,

@@ -179,4 +179,12 @@ class Inspect(Request, frozen=True):
     url: str
 
 
+class TryImport(Request, frozen=True):
+    usage: ClassVar[str] = "try-import"
+    about: ClassVar[str] = "import the worker's application anew in a process of its own, as a restart would"
+    permission: ClassVar[Permission] = Permission.NODE
+    labels: tuple[str, ...] = ()
+    """Those that the worker will have after its restart."""
+
+
 DEPLOYMENT = (Upload, Install, Deploy, ListDeployments, Download)

@@ -40,11 +40,23 @@ from dida.protocols.wire.chains import (
 from dida.protocols.wire.cluster import ClusterSettings
 from dida.protocols.wire.control import AwaitCommand, OwnStats, StartCommand
 from dida.protocols.wire.declarations import Declaration
-from dida.protocols.wire.deployments import Build, Inspect
+from dida.protocols.wire.deployments import Build, Inspect, TryImport
 from dida.protocols.wire.flows import SEMANTICS, Turn
 from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_UPGRADE
 from dida.protocols.wire.logs import LogLine, ReadLogs, ReadWorkLog
-from dida.protocols.wire.messages import DRAIN, NODE, Ok, Reply, Request, SchedulerAt, Slow, Status, System, vocabulary
+from dida.protocols.wire.messages import (
+    DRAIN,
+    NODE,
+    No,
+    Ok,
+    Reply,
+    Request,
+    SchedulerAt,
+    Slow,
+    Status,
+    System,
+    vocabulary,
+)
 from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.runs import Drain, ListOperators
 from dida.protocols.wire.whole import Schedulers, whole
@@ -472,6 +484,9 @@ class WorkerNode(NodeCommands):
         if has_older_scheduler and reply.object.get("sensitive"):
             return replace(reply, object={**reply.object, "warnings": [NOT_HIDDEN, *reply.object.get("warnings", ())]})
         return reply
+
+    def cmd_try_import(self, request: TryImport) -> Answer:
+        return No() if self.versions.app is None else Deferred.fromCoroutine(self.versions.app.try_import(request))
 
     def follow_servers(self, settings: ClusterSettings) -> None:
         """Use the schedulers and the storage nodes of the listed servers."""

@@ -15,10 +15,12 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida.client.shipping import app_files
-from dida.errors import UserError
+from dida.errors import BadRequest, Unavailable, UserError
 from dida.machine.project.config import Project, load, located, resolved
-from dida.protocols.wire.app import APP, App
-from dida.protocols.wire.deployments import Manifest
+from dida.protocols.shortage import Lacking
+from dida.protocols.wire.app import APP, App, import_timeout_on_worker
+from dida.protocols.wire.deployments import Manifest, TryImport
+from dida.protocols.wire.messages import No, Ok, Reply
 from dida.worker.core.effects import StepFailed
 from dida.worker.hosts.forked import runners_for
 from dida.worker.hosts.group import NotLoaded, RunnerSettings
@@ -26,11 +28,15 @@ from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 from dida.worker.runner.code.source import CodeSource, search_path
 from dida.worker.runner.code.watch import Watch
 from dida.worker.runner.failures import lacking
+from dida.worker.runner.process.inspection import Check, check_code
+from dida.worker.runner.threads import Threads
 from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 
 RESCAN_EVERY = 5.0
 """Seconds between two looks at every file, for file systems that do not report changes."""
+TRIAL_MARGIN = 10.0
+"""Seconds of a request's deadline that a trial import leaves for starting and ending its process."""
 
 _log = Logger()
 
@@ -53,6 +59,22 @@ class Generation:
     used: float = 0.0
 
 
+def _configured(origin: AppOrigin) -> App:
+    """Return the application as its file describes it now. Raises UserError and OSError."""
+    if (app := load(Path(origin.config), Project).app) is None:
+        raise UserError(f"{origin.config} has no {APP} any more: restore it, or restart the workers")
+    return resolved(app, Path(origin.directory), origin.config)
+
+
+def _import_problem(origin: AppOrigin, labels: tuple[str, ...], own_timeout: float, within: float) -> str:
+    """Import the application in a process of its own, and return why that fails, if it does. This blocks."""
+    app = _configured(origin)
+    source = CodeSource(origin.directory, app, search_path=search_path(app), labels=labels)
+    seconds = min(import_timeout_on_worker(app, own_timeout), within)
+    found = check_code(source, Check(only_import=True), seconds, origin.directory)
+    return located(found, origin.config) if isinstance(found, str) else ""
+
+
 class OwnApp:
     """`moment` is as in `Operators`, and `worker` as in `CodeSource`."""
 
@@ -73,6 +95,8 @@ class OwnApp:
         self._ready = False
         self._shadowed = False
         self._old: list[Generation] = []
+        self._trials = Threads(self._reactor, 1)
+        """A trial import may take minutes, so it does not use the thread that steps wait for."""
         self._watch = self._new_watch()
         self._current = self._new_generation()
 
@@ -93,6 +117,7 @@ class OwnApp:
     def stop(self) -> None:
         """Stop watching the files."""
         self._watch.close()
+        self._trials.stop()
 
     @property
     def ready(self) -> bool:
@@ -112,6 +137,26 @@ class OwnApp:
         if self.manifest.warnings and not self._shadowed:
             return {"app_warnings": self.manifest.warnings}
         return {}
+
+    async def try_import(self, request: TryImport) -> Reply:
+        """Tell whether a new worker could import the files as they are now. Raises BadRequest if it could not.
+
+        The reply is `no` if a restart has nothing to lose, because this worker is not running its own code.
+        """
+        self._refresh()
+        if self._shadowed or self.problem or self._current.runners.manifest is None or not self._origin.config:
+            return No()
+        within = max(1.0, request.deadline - TRIAL_MARGIN)
+        trial = partial(_import_problem, self._origin, request.labels, self._settings.timeout, within)
+        try:
+            problem = await self._trials.run(trial, request.deadline, request.deadline)
+        except (UserError, OSError, Lacking) as obstacle:
+            raise Unavailable(f"the import cannot be tried: {obstacle}") from None
+        if not isinstance(problem, str):
+            raise Unavailable("the trial of the import has not ended")
+        if problem:
+            raise BadRequest(problem[:1000])
+        return Ok()
 
     @property
     def newest_edit(self) -> tuple[float, str]:
@@ -154,9 +199,7 @@ class OwnApp:
 
     def _read_config(self) -> None:
         try:
-            if (app := load(Path(self._origin.config), Project).app) is None:
-                raise UserError(f"{self._origin.config} has no {APP} any more: restore it, or restart the workers")
-            app = resolved(app, Path(self._origin.directory), self._origin.config)
+            app = _configured(self._origin)
         except (UserError, OSError) as problem:
             self._invalid = str(problem)
             _log.warn("{why}", why=self._invalid)
