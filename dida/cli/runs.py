@@ -432,7 +432,7 @@ def delete_runs(ids: tuple[str, ...], all_: bool, url: str | None, form: str, **
     if not (ids or all_ or any(filters.values())):
         raise click.UsageError("expected a filter, the ids of runs, or --all to delete every ended run")
     with system(url) as d:
-        deleted = d.delete_runs(*ids, all=all_, **filters)
+        deleted = d.delete_runs(*(run_named(d, id) for id in ids), all=all_, **filters)
         if not (ids or filters["state"] or filters["phase"]) and (
             left := d.runs(**filters | {"state": "running"}).runs
         ):
@@ -492,16 +492,40 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
 
 
 def run_named(d: Client, name: str) -> str:
-    """Return the id of the newest run that has this task id, or else the name itself."""
+    """Return the id of the newest run that has this number or task id, or else the name itself.
+
+    The search for a task id is for schedulers of release 0.6, which do not take one in place of a run's id.
+    """
+    from dida.protocols.wire.run_ids import is_run_id
     from dida.protocols.wire.runs import TASK_ID
 
-    if re.fullmatch(r"r\d+(-\S+)?", name):
-        return name
+    if is_run_id(name):
+        return name if "-" in name else _newest_numbered(d, name)
     try:
         found = d.runs(tags={TASK_ID: name}, limit=1).runs
     except BadRequest:  # no tag can have that value, or the scheduler is too old for tags
         return name
     return next((each.run for each in found if each.get("tags", {}).get(TASK_ID) == name), name)
+
+
+def _newest_numbered(d: Client, number: str) -> str:
+    """If several runs have that number, say so on standard error, and return the id of the one that it means."""
+    from dida.client.lowlevel import ask_leader
+    from dida.protocols.wire.records import short_id
+    from dida.protocols.wire.runs import Result
+
+    try:
+        found = ask_leader(d, Result(number, timeout=0.0, others=True))
+    except DidaError as problem:
+        if problem.code == UNAVAILABLE:
+            raise
+        return number  # there is none, or only one
+    if "others" not in found:
+        return number
+    others = ", ".join(map(short_id, found["others"])) + ", ..." * (found["matches"] > len(found["others"]) + 1)
+    meant = f"{number} means {short_id(found['run'])}, the newest of {found['matches']:,} runs that match"
+    warn(f"note: {meant}; give a longer id for one of the others: {others}")
+    return str(found["run"])
 
 
 def whole_id(d: Client, run: str) -> str:

@@ -38,6 +38,7 @@ from dida.protocols.wire.messages import (
     Ok,
 )
 from dida.protocols.wire.options import RunOptions, sent
+from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
     DONE,
     MAX_DEADLINE,
@@ -81,6 +82,10 @@ def check_outside_sql_step() -> None:
             "a client cannot start a run in an SQL step, which may roll back or run again:"
             " use db.submit, or a flow if you need the result"
         )
+
+
+def _may_be_unsent(run: str, problem: DidaError) -> bool:
+    return isinstance(problem, errors.NoSuchRun) and len(problem.words) == 1 and is_outbox_run(own_run(run))
 
 
 def _is_flow(operator: Operator) -> bool:
@@ -245,7 +250,9 @@ class RunCalls(BlobCalls):
                         raise DidaError(errors.NO_SUCH_RUN, run.id, text) from None
                     again = yield from self.start(replace(run.request, retry=True, wait=0.0, mark=True), is_resent=True)
                     run.id, dropped = again.id, again.repeated
-                elif isinstance(problem, errors.NoSuchRun) and len(problem.words) == 1 and is_outbox_run(run.id):
+                elif problem.code == errors.NO_SUCH_RUN and problem.object.get("joined", run.id) != run.id:
+                    run.id = problem.object["joined"]
+                elif _may_be_unsent(run.id, problem):
                     if relayed_by is None:
                         relayed_by = self._now() + RELAY_TIMEOUT
                     yield from self._await_relay(run.id, relayed_by, timeout)
@@ -271,7 +278,7 @@ class RunCalls(BlobCalls):
 
     def _await_relay(self, run: str, ends: float, timeout: float | None) -> Call[None]:
         """Pause before asking again for an outbox row's run that the scheduler does not know. Raises at `ends`."""
-        if any(database.holds(run) for database in declared_databases()):
+        if any(database.holds(own_run(run)) for database in declared_databases()):
             if timeout:
                 raise errors.TimedOut(f"run {run} has not begun: {HELD}", object={"unsent": True})
             raise errors.NoSuchRun(run, HELD)

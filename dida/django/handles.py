@@ -5,33 +5,17 @@ Such an id stands for the idempotency key of the task's request. The ledger know
 
 from __future__ import annotations
 
-import re
-
 from dida.client.sync import Client
-from dida.protocols.wire.run_ids import outbox_run_id
-from dida.protocols.wire.runs import OUTBOX_KEY
+from dida.protocols.wire.run_ids import handle_for, key_of_handle, own_run
 
-PREFIX = "k-"
-_HANDLE = re.compile(rf"{PREFIX}[0-9a-f]{{32}}")
-
-
-def handle_for(key: str) -> str:
-    """Return the id of the result for a key from `dida.sql.sender.new_key`."""
-    return PREFIX + key.removeprefix(OUTBOX_KEY)
-
-
-def own_run(id: str) -> str:
-    """Return the id that a result's run has unless its task has joined another run."""
-    key = _key_of(id)
-    return outbox_run_id(key) if key else id
+__all__ = ["handle_for", "joined_run", "own_run"]
 
 
 def joined_run(client: Client, id: str) -> str | None:
-    """Return the id of the run that a result's task has joined, if the system still knows it. Raises DidaError."""
-    key = _key_of(id)
+    """Return the id of the run that a result's task has joined, as a scheduler of release 0.6 finds it.
+
+    Raises DidaError.
+    """
+    key = key_of_handle(id)
     runs = client.runs(key=key).runs if key else []
     return str(runs[0]["run"]) if runs else None
-
-
-def _key_of(id: str) -> str | None:
-    return OUTBOX_KEY + id.removeprefix(PREFIX) if _HANDLE.fullmatch(id) else None

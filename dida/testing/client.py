@@ -133,7 +133,7 @@ class LocalSystem(Driver):
         """Skip time until a run has ended, or time cannot end it."""
         with self.lock.held():
             self.outbox.relay(is_waiting=True)
-            self.durable.wait(run)
+            self.durable.wait(self.durable.machine.run_id(run))
 
     def is_held_by_caller(self) -> bool:
         """A step runs while its thread has the lock."""
@@ -165,7 +165,7 @@ class LocalSystem(Driver):
                 self._vary_ids()  # the operator's file may have declared a database
                 return scheduler.answer(lambda: machine.submit(request))
             case Result():
-                if (run := self._find(request.run)).state == GOING_ON:
+                if (run := self._find(request.run, request)).state == GOING_ON:
                     raise still_running(run, request.detail, scheduler.now())
                 return result(run, request.detail)
             case ReadStream() | AskFlow():
@@ -229,7 +229,7 @@ class LocalSystem(Driver):
             return found if found.words or found.object["items"] or found.object["ended"] else None
 
         if (found := reply() or reply()) is None:  # the first one may only have delivered the request
-            scheduler.wait(once.run, lambda: reply() is not None)
+            scheduler.wait(scheduler.machine.run_id(once.run), lambda: reply() is not None)
         if found := found or reply():
             return found
         run = self._find(once.run)
@@ -252,7 +252,7 @@ class LocalSystem(Driver):
             self.durable.wait(run, is_there)
         return Ok((), self.durable.ledger.results.page(request))
 
-    def _find(self, name: str) -> RunView:
-        if (run := self.durable.runs.shown(name)) is None:
+    def _find(self, name: str, request: Request | None = None) -> RunView:
+        if (run := self.durable.runs.shown(self.durable.machine.run_id(name, request))) is None:
             raise NoSuchRun(name)
         return run

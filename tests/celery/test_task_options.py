@@ -89,6 +89,34 @@ def test_unique_keeps_the_first_call_and_debounce_the_last(d, index):
     assert index.calls == ["a", "B"]
 
 
+@pytest.mark.parametrize("options", [{}, {"debounce": 1}])
+@pytest.mark.parametrize("stop", ["revoke", "cancel"])
+def test_the_id_of_a_task_that_has_joined_stands_for_that_run(d, index, options, stop):
+    with dida.task_options(unique="u", **options):
+        first, second = (index.apply_async([text], countdown=1) for text in "ab")
+    (run,) = runs_of(d, first)
+    assert [d.find(each.id).status().run for each in (first, second)] == [run.id] * 2
+    if stop == "revoke":
+        second.revoke()
+    else:
+        assert d.find(second.id).cancel()
+    d.advance(5)
+    assert (index.calls, run.status().phase) == ([], "cancelled")
+
+
+@pytest.mark.filterwarnings("ignore::dida.functions.warnings.DidaWarning")
+def test_a_unique_task_that_sends_itself_gets_a_warning(d, task):
+    @task(name="page", ignore_result=True)
+    def page(number):
+        with dida.task_options(unique="pages"):
+            page.delay(number + 1)
+
+    with dida.task_options(unique="pages"):
+        (run,) = runs_of(d, page.delay(1))
+    (warning,) = run.status()["warnings"]
+    assert "debounce" in warning
+
+
 def test_unique_is_refused_where_something_would_wait_in_vain(d, app, add, index, tmp_path):
     app.conf.result_backend = f"file://{tmp_path}"  # its chords begin with a task that polls
     everyone = Exchange("all", "fanout")

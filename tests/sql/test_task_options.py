@@ -9,6 +9,7 @@ from django.test import override_settings
 
 import dida
 from dida.client.lowlevel import offer_operators
+from dida.django.handles import own_run
 from dida.scheduler.ledger.retention import KEY_AGE
 from tests.celery.test_task_options import TENANT, options
 
@@ -77,6 +78,35 @@ def test_a_result_follows_the_run_that_it_has_joined(task, dida_client):
     dida_client.advance(KEY_AGE)
     assert task.get_result(stored[0]).return_value == "b"
     assert len(dida_client.system.durable.ledger.jobs.retention.runs) == 1
+
+
+@on_django
+def test_a_client_takes_the_id_of_every_result(task, dida_client):
+    with transaction.atomic(), dida.task_options(unique="u", debounce=5):
+        stored = [task.enqueue(text).id for text in "ab"]
+    (run,) = dida_client.runs().runs
+    ids = [*stored, *map(own_run, stored)]  # dida outbox shows the latter until the rows are sent
+    assert [dida_client.find(id).status().run for id in ids] == [run.run] * 4
+    assert [task.get_result(id).id for id in ids] == [run.run] * 4
+    assert dida_client.find(ids[-1]).cancel()
+    assert dida_client.find(stored[1]).retry().value() == "b"
+    assert dida_client.delete_runs(stored[1]) == 1
+
+
+@on_django
+@pytest.mark.parametrize("task", ["at once"], indirect=True)
+@pytest.mark.filterwarnings("ignore::dida.functions.warnings.DidaWarning")
+def test_a_unique_django_task_that_enqueues_itself_gets_a_warning(task, dida_client):
+    @dida.operator(name="greet")
+    def again(call: dict) -> None:
+        with dida.task_options(unique="u"):
+            task.enqueue("next")
+
+    offer_operators(dida_client, [again])
+    with dida.task_options(unique="u"):
+        result = task.enqueue("first")
+    (warning,) = dida_client.find(result.id).status()["warnings"]
+    assert "debounce" in warning
 
 
 @on_django

@@ -29,7 +29,7 @@ export async function* tryListing(filter, most, signal) {
 export function runSearch() {
   let catalog; // listing operators asks every worker, so it is done once
   return async function* find(text, filter, signal) {
-    if (/^r\d+(-\w+)?$/.test(text)) {
+    if (/^(r\d+(-\w+)?|k-[0-9a-f]{32}|[0-9a-f]{8}-[0-9a-f-]{27})$/.test(text)) {
       const run = await get(path`v1/runs/${text}`, signal).catch(ignoreMiss);
       if (run) yield { runs: [{ ...run, operators: operatorsOf(run), input: (run.arguments ?? run.input).slice(0, 200) }] };
     }

@@ -12,7 +12,7 @@ import re
 import string
 from collections.abc import Sequence
 
-from dida.protocols.wire.runs import OUTBOX_SUFFIX
+from dida.protocols.wire.runs import OUTBOX_KEY, OUTBOX_SUFFIX
 
 LENGTH = 14
 """Characters of the computed part: 83 bits, so nobody finds another request with the same id."""
@@ -21,6 +21,15 @@ _DIGITS = string.digits + string.ascii_letters
 _BASE = len(_DIGITS)
 _POWERS = [_BASE**place for place in range(LENGTH)]
 _NUMBER = re.compile(r"[0-9]{1,9}\Z")
+HANDLE_PREFIX = "k-"
+"""Begins the id of a Django task's result while its run is not known, because it is stored later and may join one."""
+_HANDLE = re.compile(rf"{HANDLE_PREFIX}[0-9a-f]{{32}}")
+_RUN_ID = re.compile(r"r\d+(-\S+)?")
+
+
+def is_run_id(name: str) -> bool:
+    """Return True if a name has the form of a run's id, whole or shortened."""
+    return _RUN_ID.fullmatch(name) is not None
 
 
 def computed(id: str, input: str, operators: Sequence[str], application: str) -> str:
@@ -39,6 +48,22 @@ def outbox_run_id(key: str) -> str:
     The key is random and never reused. The input is left out, because the relay may move it to the blob store.
     """
     return computed(f"{key} ", "", (), "") + OUTBOX_SUFFIX
+
+
+def handle_for(key: str) -> str:
+    """Return the id of the result for a key from `dida.sql.sender.new_key`."""
+    return HANDLE_PREFIX + key.removeprefix(OUTBOX_KEY)
+
+
+def key_of_handle(id: str) -> str | None:
+    """Return the idempotency key that a result's id stands for, or None if it is another kind of id."""
+    return OUTBOX_KEY + id.removeprefix(HANDLE_PREFIX) if _HANDLE.fullmatch(id) else None
+
+
+def own_run(id: str) -> str:
+    """Return the id that a result's run has unless its task has joined another run."""
+    key = key_of_handle(id)
+    return outbox_run_id(key) if key else id
 
 
 BY_POSITION, BY_CONTENT = 0, 1

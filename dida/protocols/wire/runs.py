@@ -144,6 +144,8 @@ class Result(Request, frozen=True):
     detail: bool = False
     """True: the reply `timed-out` has the steps that have ended by then, and `ok` the beginnings of `values`, as far as
     they have travelled with the run, and its `start`. It adds when a durable run `began`, and the failed `attempt`."""
+    others: bool = False
+    """True: if `run` is a number that several runs have, reply with their ids instead: `ok {run, others, matches}`."""
 
     def __post_init__(self) -> None:
         if self.timeout is not None:

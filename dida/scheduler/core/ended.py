@@ -127,7 +127,9 @@ class Ended:
         Raises NoSuchRun, and BadRequest if the run has to stay.
         """
         found: Mapping[str, Any]
-        if (entry is None or self.get(entry.id)) and (run := self._runs.shown(entry.id if entry else name)):
+        if (entry is None or self.get(entry.id)) and (
+            run := self._runs.shown(entry.id if entry else self._machine.run_id(name))
+        ):
             found = dict[str, Any](summary(run))
         elif entry is None:
             raise NoSuchRun(name)

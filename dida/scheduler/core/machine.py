@@ -5,8 +5,10 @@ A method that cannot reply at once returns a procedure, which the driver passes 
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dida.base.records import is_child
-from dida.errors import BadRequest, Unavailable
+from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, Unavailable
 from dida.protocols.wire.chains import Adopt, CancelStep, Completed, Defaults, Ended, Failed, Holding, Permit, Reassign
 from dida.protocols.wire.durable import Retry, Retryable, Signal, Tree
 from dida.protocols.wire.live import (
@@ -21,7 +23,8 @@ from dida.protocols.wire.live import (
 )
 from dida.protocols.wire.messages import No, Ok, Request, verb_of
 from dida.protocols.wire.options import options_of
-from dida.protocols.wire.runs import Cancel, Run
+from dida.protocols.wire.run_ids import own_run
+from dida.protocols.wire.runs import Cancel, Result, Run, is_outbox_run
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.dispatch import Dispatcher
 from dida.scheduler.core.durable import Term
@@ -36,6 +39,7 @@ from dida.scheduler.core.turns import TurnSender
 from dida.scheduler.core.upgrades import Upgrades, outdated
 from dida.scheduler.core.urgency import Urgency
 from dida.scheduler.core.verification import Verifier
+from dida.scheduler.ledger.aliases import run_id_for
 from dida.scheduler.ledger.effects import LedgerEffect, LedgerEnvironment, ResultStored
 from dida.scheduler.ledger.ledger import check_plain_retry
 from dida.scheduler.ledger.rows import Job
@@ -113,10 +117,30 @@ class SchedulerMachine:
         if self.term is not None and self.term.ledger.jobs.unsaved:
             self.election.wake()
 
+    def run_id(self, name: str, request: Request | None = None) -> str:
+        """Return the id of the run that a client's name stands for, or else the name itself.
+
+        A `result` for an outbox row that has joined another run raises no-such-run, with that run as `joined`, and the
+        client asks again. The Django backend of release 0.6 would take a result with another id for a missing one.
+        """
+        id = run_id_for(self.term.ledger.jobs, name) if self.term else own_run(name)
+        if id != name and isinstance(request, Result) and is_outbox_run(name):
+            raise DidaError(NO_SUCH_RUN, name, f"its task has joined run {id}: use that id", object={"joined": id})
+        return id
+
+    def runs_numbered(self, number: str) -> list[str]:
+        """Return the ids of the runs in memory that have a number such as `r7`, the plain ones first."""
+        prefix = f"{number}-"
+        plain = [run.id for run in self.runs.newest_first() if run.id.startswith(prefix)]
+        jobs = reversed(self.term.ledger.jobs.all.values()) if self.term else ()
+        return [*plain, *(job.id for job in jobs if job.id.startswith(prefix) and not job.parent)]
+
     def on_request(
         self, view: RunView, request: Cancel | Retry | Tree | Signal | AboutLiveRun, seconds: float
     ) -> Answer:
         """Answer a request about a run within so many seconds. Raises DidaError."""
+        if request.run != view.id:
+            request = replace(request, run=view.id)
         if isinstance(request, AboutLiveRun):
             return self._on_live_request(view, request)
         if view.durable:
@@ -151,7 +175,8 @@ class SchedulerMachine:
     def outdated(self, request: ListOutdated) -> Work[Ok]:
         """List the flows that an upgrade could move."""
         if (yield from self.election.has_ledger()):
-            return outdated(self.election.ledger(), request)
+            ledger = self.election.ledger()
+            return outdated(ledger, replace(request, run=request.run and run_id_for(ledger.jobs, request.run)))
         return Ok((), {"runs": []})
 
     def view_of(self, run: RunRecord | Job) -> RunView:

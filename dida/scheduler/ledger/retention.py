@@ -22,6 +22,10 @@ KEY_AGE = 86_400.0
 """Seconds after the end of its run for which an idempotency key holds, at least."""
 RESEND_AGE = 120.0
 """The same for the id of a submission that has joined another run, and that only its client may send again."""
+JOINED_TASK = "dida-task-5c1e9a7f/"
+"""The prefix of the key under which a task's id leads to the run that the task has joined."""
+MAX_JOINED_TASKS = 50_000
+"""Beyond that number of such keys, the oldest are forgotten early."""
 UNPAID_AGE = 30 * 86_400.0
 """For a failed compensation and its flows, since they are the only record of what is owed."""
 CROWDED_AGE = 60.0
@@ -48,21 +52,51 @@ class Retention:
     """The ended jobs, and the run of each client id."""
 
     def __init__(self, table: Table, keep: int) -> None:
-        self.runs = {key.id: key.run for key in table[Key].values()}
+        self.runs: dict[str, str] = {}
         self._table = table
         self._keep = keep
         self._ended: EndedRuns[Job] = EndedRuns()
         self._held: OrderedDict[Job, None] = OrderedDict()
         self._calls: deque[Job] = deque()
         """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
-        self._keys = sorted((key.until, key.id) for key in table[Key].values())
+        self._keys: list[tuple[float, str]] = []
         """A heap."""
+        self._joined_rows: dict[str, str] = {}
+        """The run that an outbox row has joined, by the id that its own run would have had."""
+        self._joined_tasks: OrderedDict[str, Key] = OrderedDict()
+        """The keys that begin with JOINED_TASK, in the order in which they were last stored."""
+        for key in sorted(table[Key].values(), key=lambda key: key.until):
+            self._index(key)
+
+    def _index(self, key: Key) -> None:
+        if key.id.startswith(JOINED_TASK):
+            self._joined_tasks[key.id] = key
+            self._joined_tasks.move_to_end(key.id)
+            return
+        self.runs[key.id] = key.run
+        heappush(self._keys, (key.until, key.id))
+        if key.request and key.id.startswith(OUTBOX_KEY):
+            self._joined_rows[key.request] = key.run
 
     def add_key(self, key: Key) -> None:
         """Remember the run of a client's id for a while."""
-        self.runs[key.id] = key.run
+        self._index(key)
         self._table.put(key)
-        heappush(self._keys, (key.until, key.id))
+
+    def add_joined_task(self, task: str, run: str, now: float) -> None:
+        """Remember the run that a framework's task has joined."""
+        self.add_key(Key(JOINED_TASK + task, run, now + KEY_AGE))
+        if len(self._joined_tasks) > MAX_JOINED_TASKS:
+            self._table.remove(self._joined_tasks.popitem(last=False)[1])
+
+    def joined_by_task(self, task: str) -> str:
+        """Return the id of the run that the task with this id has joined, or an empty string."""
+        key = self._joined_tasks.get(JOINED_TASK + task)
+        return key.run if key else ""
+
+    def joined_by_row(self, own_run: str) -> str:
+        """Return the id of the run that an outbox row has joined instead of starting `own_run`, or an empty string."""
+        return self._joined_rows.get(own_run, "")
 
     def hold(self, job: Job) -> None:
         """Keep an ended job for UNPAID_AGE, whatever the other limits."""
@@ -89,6 +123,12 @@ class Retention:
             if not self._keys or self._keys[0][0] > now:
                 break
             self._expire_key(self._table[Key][heappop(self._keys)[1]], now)
+        for _ in range(min(AT_ONCE, len(self._joined_tasks))):
+            oldest = next(iter(self._joined_tasks.values()))
+            if oldest.until > now:
+                break
+            if not self._prolong(oldest, now):
+                self._table.remove(self._joined_tasks.pop(oldest.id))
         while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
             self.add(self._held.popitem(last=False)[0])
         for _ in range(min(AT_ONCE, len(self._ended))):
@@ -107,15 +147,21 @@ class Retention:
             yield job
 
     def _expire_key(self, key: Key, now: float) -> None:
-        """A task that was sent later finds the run that it has joined only by its key, which must outlast that run."""
-        joined = self._table[Job].get(key.run) if key.request and key.id.startswith(OUTBOX_KEY) else None
-        if joined is not None:
-            key.until = (joined.ended if joined.phase in ENDED else now) + KEY_AGE
-            if key.until > now:
-                self.add_key(key)
-                return
+        if key.request and key.id.startswith(OUTBOX_KEY) and self._prolong(key, now):
+            return
         self._table.remove(key)
         del self.runs[key.id]
+        self._joined_rows.pop(key.request, None)
+
+    def _prolong(self, key: Key, now: float) -> bool:
+        """Let a key outlast its run, since a task that has joined finds that only by the key. False if it has."""
+        joined = self._table[Job].get(key.run)
+        if joined is None:
+            return False
+        key.until = (joined.ended if joined.phase in ENDED else now) + KEY_AGE
+        if key.until > now:
+            self.add_key(key)
+        return key.until > now
 
     def drop(self, job: Job, now: float) -> None:
         """Delete an ended job. Its idempotency key holds on."""

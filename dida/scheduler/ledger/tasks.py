@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from heapq import nsmallest
 from itertools import islice
 from typing import Any
@@ -28,7 +28,8 @@ PAGE_TASKS = 1000
 PAGE_BYTES = 500_000
 
 
-def _task_id(job: Job) -> str:
+def task_id_of(job: Job) -> str:
+    """Return the id that a framework has given to a run, or an empty string."""
     tags = job.options.get("tags")
     return tags.get(TASK_ID, "") if tags and not job.parent else ""
 
@@ -56,7 +57,7 @@ class Tasks:
 
     def add(self, job: Job) -> None:
         """Note that a run is open."""
-        id = _task_id(job)
+        id = task_id_of(job)
         if id:
             self._ids[job] = id
             self._open.setdefault(id, []).append(job)
@@ -76,7 +77,7 @@ class Tasks:
             raise BadRequest(f"revoke {NEEDS_FORMAT}")
         terminated = []
         unknown = []
-        for id in dict.fromkeys(request.tasks):
+        for id in self._with_joined(request.tasks):
             self._remember(id, request.spare_native)
             jobs = [job for job in self._open.get(id, ()) if not (request.spare_native and _is_native(job))]
             if not jobs:
@@ -92,6 +93,11 @@ class Tasks:
                     self._cancel(job)
         return {"terminated": terminated, "unknown": unknown}
 
+    def _with_joined(self, ids: Sequence[str]) -> list[str]:
+        """Return these ids, and the task ids of the open runs that their tasks have joined."""
+        joined = (self._jobs.all.get(self._jobs.retention.joined_by_task(id)) for id in ids)
+        return list(dict.fromkeys([*ids, *(self._ids[job] for job in joined if job in self._ids)]))
+
     def _remember(self, id: str, spare_native: bool) -> None:
         row = self._revoked.pop(id, None) or Revocation(id, spare_native=spare_native)
         row.spare_native &= spare_native
@@ -102,7 +108,7 @@ class Tasks:
             self._forget(next(iter(self._revoked)))
 
     def _revocation_of(self, job: Job) -> Revocation | None:
-        row = self._revoked.get(_task_id(job))
+        row = self._revoked.get(task_id_of(job))
         return None if row is None or (row.spare_native and _is_native(job)) else row
 
     def _forget(self, id: str) -> None:
@@ -125,7 +131,7 @@ class Tasks:
     def reinstate(self, job: Job) -> None:
         """Forget the revocation of a run that somebody has retried."""
         if self._revocation_of(job) is not None:
-            self._forget(_task_id(job))
+            self._forget(task_id_of(job))
 
     def cancel_if_revoked(self, job: Job) -> bool:
         """Check a run that has arrived, is about to begin, or wants another attempt. Return True if it is revoked."""
@@ -157,7 +163,9 @@ class Tasks:
 
     def listing(self, request: ListTasks) -> dict[str, Any]:
         """Return one page of the tasks at a stage, oldest first."""
-        groups = [self._open.get(id, []) for id in set(request.ids)] if request.ids else self._open.values()
+        groups = (
+            [self._open.get(id, []) for id in self._with_joined(request.ids)] if request.ids else self._open.values()
+        )
         later = (job for jobs in groups for job in jobs if job.number >= request.from_)
         wanted = (job for job in later if request.stage in ("open", self._stage(job)))
         page: list[dict[str, Any]] = []
@@ -185,5 +193,5 @@ class Tasks:
         if self._jobs.sensitivity.covers(job):
             entry["input"] = HIDDEN
             if not _is_native(job):
-                entry["hidden"] = {"id": _task_id(job), "task": job.operator}
+                entry["hidden"] = {"id": task_id_of(job), "task": job.operator}
         return entry

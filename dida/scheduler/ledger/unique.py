@@ -5,6 +5,12 @@ from __future__ import annotations
 from dida.errors import BadRequest, IdInUse
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import QUEUED, Job
+from dida.scheduler.ledger.tasks import task_id_of
+
+JOINED_ITSELF = (
+    "it has sent a task with its own unique key, which joined this run and will not be executed:"
+    " add debounce, so that such a task runs after this one"
+)
 
 
 class UniqueRuns:
@@ -33,6 +39,21 @@ class UniqueRuns:
 
     def absorb(self, new: Job) -> Job | None:
         """Return the open run that stands for a new one; None if that is to be added. Raises DidaError."""
+        job = self._join(new)
+        if job is None:
+            return None
+        if task := task_id_of(new):
+            self._jobs.retention.add_joined_task(task, job.id, self._jobs.environment.wall())
+        if not new.option("debounce") and self._has_sent(job, new):
+            self._jobs.warn(job, [JOINED_ITSELF])
+        return job
+
+    def _has_sent(self, job: Job, new: Job) -> bool:
+        """Return True if a submission comes from that run, or from one of its calls if it is a flow."""
+        sender = self._jobs.all.get(new.call.sent_by) if new.call else None
+        return sender is not None and self._jobs.families.root(sender) == job.id
+
+    def _join(self, new: Job) -> Job | None:
         key, debounce = new.option("unique"), new.option("debounce")
         if (debounce and not key) or (new.option("max_wait") and not debounce):
             raise BadRequest("debounce needs a unique key" if debounce else "max_wait needs debounce")

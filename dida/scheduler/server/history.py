@@ -12,7 +12,8 @@ from twisted.internet.task import coiterate
 from dida.errors import NoSuchRun, Unavailable
 from dida.protocols.wire.history import DELETED, ENDINGS, DeleteRuns, Entry, ListFailures, OperatorTimes
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.runs import GOING_ON, ListRuns
+from dida.protocols.wire.run_ids import is_run_id
+from dida.protocols.wire.runs import GOING_ON, TASK_ID, ListRuns
 from dida.scheduler.core import figures
 from dida.scheduler.core.blobs import last_uses
 from dida.scheduler.core.ended import Ended
@@ -29,6 +30,15 @@ MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_DETAILS = 50
 """The same for a search by record, which reads each run's steps."""
+
+
+def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | None:
+    """Return the entry with that id or short id, or the newest one with that task id. Only `Archiver.read` calls it."""
+    entry = archiver.archive.get(name, detail)
+    if entry is not None or is_run_id(name):
+        return entry
+    found = archiver.archive.find(archived.search(ListRuns(tags={TASK_ID: name}), None), 1, detail)
+    return found[0] if found else None
 
 
 class History:
@@ -59,7 +69,7 @@ class History:
             return None
         await self.archiver.flush()
         try:
-            entry = await self.archiver.read(self.archiver.archive.get, name)
+            entry = await self.archiver.read(_entry_named, self.archiver, name)
         except Unavailable:
             if self.archiver.problem:  # clients must still learn that a plain run is lost, and start it again
                 return None
@@ -216,7 +226,8 @@ class History:
                 raise Unavailable(f"archived runs cannot be deleted: {archiver.problem}")
             if archiver.is_copying:
                 raise Unavailable(f"{archiver.incomplete}: try again later")
-            entries = await archiver.read(lambda: [archiver.archive.get(name, False) for name in request.runs])
+            ids = [self._machine.run_id(name) for name in request.runs]
+            entries = await archiver.read(lambda: [_entry_named(archiver, id, False) for id in ids])
         if not request.runs:
             return await self.listing(request)
         named = zip(request.runs, entries, strict=True)

@@ -14,6 +14,7 @@ from dida.errors import BadRequest, NoSuchRun, Unavailable, UnknownOutcome
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.outbox import ChangeOutbox, Command, CommandResult, Instructions, ReportOutbox
+from dida.protocols.wire.run_ids import own_run
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger import identity
 from dida.scheduler.server.driver import Driver
@@ -80,7 +81,7 @@ class OutboxControl:
             return Ok((), outboxes.listing(self._now()) if outboxes else {"system": "", "outboxes": []})
         if outboxes is None or not outboxes.names:
             raise Unavailable(NO_OUTBOX)  # The client retries, since the first relay may still be starting.
-        command = Command(request.action, (request.run,) if request.run else (), request.since or 0.0)
+        command = Command(request.action, (own_run(request.run),) if request.run else (), request.since or 0.0)
         results = await self._everywhere(command, request.deadline)
         if request.run and not any(result.rows for result in results.values()):
             raise NoSuchRun(request.run, "no outbox has an unsent row with this id: see dida outbox")

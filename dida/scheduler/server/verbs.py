@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import GeneratorType
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
@@ -45,6 +46,9 @@ from dida.scheduler.server.workers import Workers
 
 if TYPE_CHECKING:
     from dida.scheduler.server.keeping import Keeping
+
+MAX_OTHERS = 3
+"""The most runs that a reply names beside the one that a number means."""
 
 _AboutRun = Result | Cancel | Retry | Signal | Tree | AboutLiveRun
 
@@ -124,7 +128,14 @@ class ClientVerbs(NodeCommands, ABC):
         return self._router.route(request, here)
 
     def cmd_result(self, request: Result) -> Answer:
-        return self._about(request, lambda run, request, seconds: self.results.of(run, seconds, request.detail))
+        return self._about(request, self._result)
+
+    def _result(self, run: RunView, request: Result, seconds: float) -> Answer:
+        if request.others:
+            others = [id for id in self.machine.runs_numbered(request.run) if id != run.id]
+            if others:
+                return ok(run=run.id, others=others[:MAX_OTHERS], matches=len(others) + 1)
+        return self.results.of(run, seconds, request.detail)
 
     def _about(self, request: _AboutRun, answer: Callable[[RunView, Any, float], Answer]) -> Answer:
         """Answer a request about a run; `answer` is called with the run, the request and the seconds that are left."""
@@ -136,16 +147,18 @@ class ClientVerbs(NodeCommands, ABC):
             return answer(run, request, max(0.0, ends - self._now()))
 
         def here(request: _AboutRun) -> Any:
-            run = self.runs.shown(request.run)
-            return found(run) if run else Deferred.fromCoroutine(elsewhere())
+            name = self.machine.run_id(request.run, request)
+            run = self.runs.shown(name)
+            return found(run) if run else Deferred.fromCoroutine(elsewhere(name))
 
-        async def elsewhere() -> Any:
+        async def elsewhere(name: str) -> Any:
             try:
-                reply = found(await self._find(request.run, ends))
+                reply = found(await self._find(name, ends))
             except NoSuchRun:
-                if (archived := await self._history.answer(request.run, request)) is None:
-                    raise
-                return archived
+                if self.machine.run_id(request.run, request) != name:  # the ledger was loaded meanwhile
+                    reply = here(request)
+                elif (reply := await self._history.answer(name, request)) is None:
+                    raise NoSuchRun(request.run) from None
             return await reply if isinstance(reply, Deferred) else reply
 
         own = self.runs.shown(request.run) if self.election.standby and not isinstance(request, Retry) else None
@@ -213,6 +226,10 @@ class ClientVerbs(NodeCommands, ABC):
     def _list(self, request: ListRuns) -> Answer:
         if self.election.active:
             self.election.ledger()
+        if request.sent_by:
+            name = self.machine.run_id(request.sent_by)
+            sender = self.runs.shown(name)
+            request = replace(request, sent_by=sender.id if sender else name)
         if self._history.archiver is not None or request.cause:
             listing = self._history.listing(request.at(self.election.environment.wall()))
             return Deferred.fromCoroutine(listing).addCallback(lambda members: Ok((), self._history.warning | members))

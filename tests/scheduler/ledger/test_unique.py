@@ -4,6 +4,9 @@ import pytest
 
 from dida.errors import BadRequest, IdInUse
 from dida.protocols.wire.durable import ChangeQueue, Retry
+from dida.protocols.wire.runs import TASK_ID, CallInfo
+from dida.scheduler.ledger import retention
+from dida.scheduler.ledger.aliases import run_id_for
 from dida.scheduler.ledger.rows import Failure
 from tests.support.ledgers import StoredLedger
 
@@ -65,3 +68,35 @@ def test_an_input_that_comes_after_the_start_gets_the_next_run(it, is_retried):
     it.finish(first)
     assert it.advance() == [second]
     assert [job.input for job in it.jobs.all.values()] == ["old", "new"]
+
+
+@pytest.mark.parametrize(
+    ("sender", "options", "is_lost"), [("itself", {}, True), ("itself", {"debounce": 1}, False), ("another", {}, False)]
+)
+def test_a_run_that_joins_itself_gets_a_warning(it, sender, options, is_lost):
+    runs = {"itself": it.submit(unique="key"), "another": it.submit()}
+    it.advance()
+    it.submit("page 2", unique="key", call=CallInfo(sent_by=runs[sender]), **options)
+    it.advance()
+    it.fail_over()
+    assert ["debounce" in text for text in it.jobs.all[runs["itself"]].warnings] == [True] * is_lost
+
+
+def test_the_id_of_a_task_that_has_joined_lasts_a_day_longer_than_the_run(it):
+    run = it.submit(unique="key", tags={TASK_ID: "first"})
+    for _ in range(2):
+        it.submit(unique="key", tags={TASK_ID: "second"})
+    it.advance(3 * retention.KEY_AGE)
+    it.fail_over()
+    it.finish(run)
+    it.advance(retention.KEY_AGE - 1)
+    assert [run_id_for(it.jobs, name) for name in ("first", "second", "third")] == [run, run, "third"]
+    it.advance(2)
+    assert run_id_for(it.jobs, "second") == "second"
+    assert not [key for key in it.records if key.startswith("Key/")]
+
+
+def test_only_the_newest_ids_of_joined_tasks_are_kept(it, monkeypatch):
+    monkeypatch.setattr(retention, "MAX_JOINED_TASKS", 2)
+    (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "abcd"}
+    assert [run_id_for(it.jobs, name) for name in "abcd"] == [run, "b", run, run]
