@@ -384,6 +384,7 @@ class WorkerNode(NodeCommands):
         for scheduler in self.registration.leave():
             self.departure.know(scheduler)
         self.state.leaving = True
+        self.departure.wait_for(self.versions.announce_stop())
         answer = self.departure.begin(request, ends)
         self.departure.on_idle()
         return answer
