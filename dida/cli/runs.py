@@ -468,7 +468,8 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
     """
     from dida.client.outcomes import Outcome
     from dida.console.flow_tree import load_tree
-    from dida.protocols.wire.sensitive import HIDDEN, without_values
+    from dida.protocols.wire.hidden_errors import hide_reason
+    from dida.protocols.wire.sensitive import HIDDEN, has_hidden_errors, without_messages, without_values
 
     if (run is None) == (key is None):
         raise click.UsageError("expected either RUN or --key KEY")
@@ -480,6 +481,9 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
                 raise
             it = problem.object  # it goes on, or its output is cut or hidden
             outcome = Outcome(it["run"], it["state"], it.get("output", ""), "", it)
+        if has_hidden_errors(outcome.members) and form != "value":
+            reason, members = hide_reason(outcome.reason), without_messages(outcome.members)
+            outcome = Outcome(outcome.id, outcome.state, outcome.output, reason, members)
         if outcome.members.get("sensitive") and form != "value":
             output = outcome.output and HIDDEN
             outcome = Outcome(outcome.id, outcome.state, output, outcome.reason, without_values(outcome.members))
