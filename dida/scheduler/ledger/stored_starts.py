@@ -17,6 +17,8 @@ from dida.scheduler.ledger.rows import Job, Key, RateStart
 
 MAX_STORED = 100_000
 """The most rows. Beyond that, the keys of a queue share one, so a new leader takes its start for that of each key."""
+CLOCK_MARGIN = 2.0
+"""The seconds by which a new leader's clock may be ahead of its predecessor's without causing an early start."""
 _OPERATORS = "operators"
 
 
@@ -41,7 +43,7 @@ class StoredStarts:
         now, wall = self._environment.now(), self._environment.wall()
         for start in (row.start for row in stored):
             if start and start.scope in scopes:  # the clock may have been set back
-                scopes[start.scope].inherit(start.name, now + min(start.time - wall, start.ahead))
+                scopes[start.scope].inherit(start.name, now + min(start.time + CLOCK_MARGIN - wall, start.ahead))
         for job in jobs.all.values():
             if 0 < job.began < since:
                 self._inherit_from(job, now, wall)
@@ -64,7 +66,7 @@ class StoredStarts:
             times.append((job.operator, wait.since if wait else job.ended))
         backlog = self._jobs.backlogs.get(job.queue)
         for operator, time in times:
-            start = now + min(time - wall, 0.0)
+            start = now + min(time + CLOCK_MARGIN - wall, 0.0)
             self._jobs.labels.operator_starts.inherit(operator, start)
             if backlog and backlog.settings.rate:
                 backlog.starts.inherit("", start)

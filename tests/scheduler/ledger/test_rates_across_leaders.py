@@ -56,7 +56,7 @@ def test_the_next_start_comes_one_interval_after_the_last_however_many_restarts_
     for _ in range(3):
         restart(it, downtime=600)
         assert it.advance(600) == []
-    assert (it.advance(HOUR * SPACING - HOUR - 1), it.advance(2)) == ([], [second])
+    assert (it.advance(HOUR * SPACING - HOUR - 1), it.advance(4)) == ([], [second])
 
 
 @kinds
@@ -98,6 +98,17 @@ def test_a_clock_that_was_set_back_costs_one_interval_at_most(kind):
     second = it.send("x")
     restart(it, downtime=-DAY)
     assert (it.advance(60), it.advance(2)) == ([], [second])
+
+
+@kinds
+def test_a_clock_that_is_a_little_ahead_causes_no_early_start(kind):
+    it = limited(kind, 10)
+    run_one(it)
+    second = it.send("x")
+    it.advance(3)
+    it.wall += 2
+    restart(it)
+    assert (it.advance(7), it.advance(1)) == ([], [second])
 
 
 @kinds
