@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dida.functions import fences
+from dida.protocols.wire import exemptions
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger import ledger as ledger_module
 from dida.scheduler.ledger import settlement
@@ -25,12 +26,14 @@ from dida.scheduler.ledger.leadership import Leadership
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.lines import ArrivalLine, KeyTurns
 from dida.scheduler.ledger.queues import Backlog
+from dida.scheduler.ledger.rates import Starts
 from dida.scheduler.ledger.retries import Retries
 from dida.scheduler.ledger.rotation import Rotation
 from dida.scheduler.ledger.rows import CANCELLED, COMPENSATING, Postponed, Schedule
 from dida.scheduler.ledger.schedules import Schedules
 from dida.scheduler.runs.reservations import Reservations
 from dida.storage.replication.executed import ReplyCache
+from dida.testing.simulator.plan import OBSTACLES
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.transactions import BANK
 
@@ -43,6 +46,8 @@ BACKLOG = QUIET | {"replicas": "1", "durable": "50", "faults": "4", "pause": "50
 """Runs are waiting for their queue's rate when the leader restarts."""
 TASKS = QUIET | {"replicas": "1", "durable": "1", "tasks": "60", "faults": "3", "pause": "50"}
 """Tasks in several queues compete for processes and labelled threads."""
+PERIODIC = FAILOVERS | {"durable": "1", "periodic": "paused"}
+_SENDING_IS_ORDINARY = ((exemptions, "PERIODIC_SENDER", "nothing"),)
 
 
 def _unchecked(commit: Any, state: Leadership, *rest: Any, **changes: Any) -> Any:
@@ -204,6 +209,11 @@ LEDGER_BUGS = tuple(
         ("the rates of keys are ignored", ((KeyRates, "is_used_up", lambda *rest: False),), TASKS),
         ("the rates of operators are ignored", ((LabelledSteps, "rate_of", lambda *rest: None),), TASKS),
         ("reservations are ignored", ((Reservations, "serves", lambda *rest: True),), TASKS | {"reserved": "yes"}),
+        ("a successor forgets slow rates", ((Starts, "inherit", lambda *rest: None),), PERIODIC),
+        *(
+            (f"a {how} queue holds up periodic tasks", _SENDING_IS_ORDINARY, PERIODIC | {"periodic": how})
+            for how in OBSTACLES
+        ),
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Retries, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Retries, "retry", _from_the_start), FAILOVERS),

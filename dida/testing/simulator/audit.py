@@ -38,7 +38,7 @@ from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of
 from dida.testing.simulator.needs import ANY_THREAD, POOLED, place_for
-from dida.testing.simulator.operators import ATOMIC, INITIAL, Done
+from dida.testing.simulator.operators import ATOMIC, INITIAL, SENDER, Done
 from dida.testing.simulator.placements import check_labels, check_reservation
 from dida.testing.simulator.progress import Progress
 from dida.testing.simulator.runs import SimulatedRuns, Told
@@ -51,6 +51,8 @@ QUEUES = NARROW, SLOW = (
     ChangeQueue("set", "narrow", concurrency=CONCURRENCY, per_key=1),
     ChangeQueue("set", "slow", rate=RATE),
 )
+RARE = ChangeQueue("set", "rare", rate=0.1)
+"""A rate whose starts are stored, since its interval is longer than a new leader waits."""
 SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overlap="allow", catch_up="all")
 
 
@@ -81,8 +83,8 @@ class Audit:
         """When the first attempt at each batch was sent."""
         self._clocks: dict[str, Callable[[], float]] = {}
         """The wall clock of each leader's life. A batch may show as committed only after its leader has restarted."""
-        self._last_slow_start = float("-inf")
-        self._first_tick = 0.0
+        self._last_starts: dict[str, float] = {}
+        self._first_ticks: dict[str, float] = {}
 
     def on_request(self, request: Request) -> None:
         if isinstance(request, LedgerCommit):
@@ -108,7 +110,8 @@ class Audit:
         assert request.meta.run in self.world.started, f"{request.meta.run} is dispatched without a committed intent"
         queue = self.jobs[request.parent.run].queue if request.parent else ""
         check_labels(worker, request, queue)
-        if self.world.plan.reserved and not (request.parent and records_ending(self.jobs[request.parent.run])):
+        job = self.jobs[request.parent.run] if request.parent else None
+        if self.world.plan.reserved and not (job and (records_ending(job) or job.operator == SENDER)):
             check_reservation(worker, request.meta.run, queue)
 
     def on_turn(self, worker: str, turn: Turn) -> None:
@@ -207,9 +210,12 @@ class Audit:
         if job.option("unique"):
             rivals = [id for id in self.open if id != job.id and self.jobs[id].option("unique") and self.jobs[id].began]
             assert job.ended or not rivals, f"{job.id} has started while {rivals} holds its unique key"
-        if job.queue == SLOW.name:
-            assert now - self._last_slow_start > 0.999 / RATE, f"{job.id} has started faster than the rate allows"
-            self._last_slow_start = now
+        if rate := {SLOW.name: SLOW.rate, RARE.name: RARE.rate}.get(job.queue):
+            seconds = now - self._last_starts.get(job.queue, float("-inf"))
+            assert seconds > 0.999 / rate, f"{job.id} has started faster than the rate allows"
+            self._last_starts[job.queue] = now
+        if job.operator == SENDER:
+            return  # it goes before every other run
         others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]
         if job.queue == NARROW.name:
             # A waiting flow frees its slot, perhaps within the batch in which it started.
@@ -244,10 +250,12 @@ class Audit:
                 assert (-job.priority, job.number) < (-other.priority, other.number), f"{job.id} overtook {other.id}"
 
     def _check_ticks(self, schedule: Schedule) -> None:
-        times = sorted(job.not_before for job in self.jobs.values() if job.schedule)
+        times = sorted(job.not_before for job in self.jobs.values() if job.schedule == schedule.id)
         times += [schedule.next] if schedule.next else []
-        self._first_tick = self._first_tick or times[0]
-        ticks = [round(time - self._first_tick, 2) for time in times]
+        if not times:
+            return  # it was set and paused within one batch
+        first = self._first_ticks.setdefault(schedule.id, times[0])
+        ticks = [round(time - first, 2) for time in times]
         assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
 
     def has(self, key: str) -> bool:

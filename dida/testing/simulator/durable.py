@@ -18,7 +18,8 @@ from dida.testing.simulator.flows import FLOWS, SIGNALS
 from dida.testing.simulator.live import LiveClients
 from dida.testing.simulator.needs import TASKS
 from dida.testing.simulator.node import Node
-from dida.testing.simulator.operators import GATE, INITIAL, PROGRAMS, SQL_STEP, TILLS, Done
+from dida.testing.simulator.operators import BLOCKER, GATE, INITIAL, PROGRAMS, SENDER, SQL_STEP, TILLS, Done
+from dida.testing.simulator.periodic import PeriodicClients
 from dida.testing.simulator.process import Process
 from dida.testing.simulator.runs import LOSS, SimulatedRuns
 from dida.testing.simulator.scheduler import STORAGE, Scheduler
@@ -41,6 +42,7 @@ class DurableRuns(SimulatedRuns):
         self._deciding = DecidingClients(self, self._submit)
         self._sql = SqlSteps(self, self._submit, lambda run: self.audit.jobs[run])
         self._tasks = TaskClients(self, self._submit, self.audit)
+        self._periodic = PeriodicClients(self, self._submit, self.audit)
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
@@ -58,6 +60,7 @@ class DurableRuns(SimulatedRuns):
         self._deciding.begin()
         self._sql.begin()
         self._tasks.begin()
+        self._periodic.begin()
         super().begin()
 
     def settle(self) -> None:
@@ -85,7 +88,8 @@ class DurableRuns(SimulatedRuns):
         endings = () if self.audit.open else self._deciding.judge(self.audit.jobs)
         commits = () if self.audit.open else self._sql.judge(self.audit.jobs)
         tasks = () if self.audit.open else self._tasks.judge(self.audit.jobs)
-        return [*self.audit.judge(), *live, *endings, *commits, *tasks, *super().judge()]
+        sendings = () if self.audit.open else self._periodic.judge(self.audit.jobs)
+        return [*self.audit.judge(), *live, *endings, *commits, *tasks, *sendings, *super().judge()]
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -184,7 +188,8 @@ class DurableRuns(SimulatedRuns):
                 self.cut |= {(other.name, worker), (worker, other.name)}
             self.cluster.at(seconds, self.cut.clear)
         for job in map(self.audit.jobs.__getitem__, self.audit.open):  # the successor ends steps behind its back
-            if job.began and not (job.flow or job.parent or job.operator in TASKS) and self.rng.random() < 0.3:
+            is_spared = job.flow or job.parent or job.operator in (*TASKS, SENDER, BLOCKER)
+            if job.began and not is_spared and self.rng.random() < 0.3:
                 self._submit(Cancel(job.id), delay=LOSS)
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
 
@@ -195,6 +200,8 @@ class DurableRuns(SimulatedRuns):
             return self._sql.attempt(request).__await__()
         if request.assignment.operator in TASKS:
             return self._tasks.attempt(request)
+        if request.assignment.operator in (SENDER, BLOCKER):
+            return self._periodic.attempt(request.assignment.operator)
         return super().program(request)
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from attrs import define
 
+from dida.base.adapters import PERIODIC_SENDER
 from dida.base.versions import Version
 from dida.protocols.wire.live import BEGUN, DECISION
 
@@ -215,6 +216,8 @@ ACT, CALLBACK, ERRBACK = "act", "callback", "errback"
 SLEEP = "sleep"
 SQL_STEP = "credit"
 """The operator of `dida.testing.simulator.sql`."""
+SENDER, BLOCKER = f"{PERIODIC_SENDER}shop", "blocker"
+"""The operators of `dida.testing.simulator.periodic`."""
 POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK = "pool_task", "gpu_task", "any_task", "rated_task"
 """The operators of `dida.testing.simulator.tasks`."""
 REPORT, FINISH = "report", "finish"

@@ -25,6 +25,8 @@ NEVER = 100.0
 """Mean time between two faults that are not to happen, in seconds."""
 SOON = 1.5
 """Time in which all nodes are started again, in seconds: shorter than the start deadline."""
+OBSTACLES = ("full", "paused", "reserved")
+"""The ways in which the default queue is stuck beside a periodic task."""
 
 
 @frozen
@@ -119,6 +121,7 @@ class Plan:
     outage: float = _fault("between outages of any node, even a needed one, with majority and disks")
     """Some of them last beyond the other faults, and the remaining nodes must then serve if they can."""
     reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
+    periodic: str = _option("how the default queue is stuck beside a periodic task: full, paused, reserved or none")
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -226,6 +229,7 @@ class Plan:
             servers=False,
             outage=NEVER,
             reserved=False,
+            periodic="none",
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
@@ -344,6 +348,10 @@ def _parse(name: str, kind: Any, text: str) -> Any:
     if name == "membership":
         if text not in ("available", "majority"):
             raise UserError(f"invalid {option}: expected available or majority")
+        return text
+    if name == "periodic":
+        if text not in (*OBSTACLES, "none"):
+            raise UserError(f"invalid {option}: expected {', '.join(OBSTACLES)} or none")
         return text
     if name == "armed":
         return tuple(map(Armed.parse, text.split(","))) if text != "none" else ()

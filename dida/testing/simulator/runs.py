@@ -37,6 +37,7 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.storage.replication.store import Store
 from dida.testing.simulator.bank import Bank
 from dida.testing.simulator.followers import Followers
+from dida.testing.simulator.needs import RESERVED_WORKER
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.operators import ATOMIC, CHANCE, INITIAL, LIVE, PROGRAMS, Done
@@ -118,6 +119,7 @@ class SimulatedRuns:
         self.unanswered = 0
         self.refusals = SchedulerRefusals()
         self.workers = {f"w{n}": Process(f"w{n}") for n in range(1, WORKERS + 1)}
+        self.reserved_workers: tuple[str, ...] = (RESERVED_WORKER,) * plan.reserved
         self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
         self.followers = Followers(self)
         self.schedulers = {each.url: each for each in self._new_schedulers()}

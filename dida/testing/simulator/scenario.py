@@ -29,7 +29,7 @@ from dida.testing.simulator.faults import Faults
 from dida.testing.simulator.network import Beside, Cluster, Network
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.outages import Outages
-from dida.testing.simulator.plan import NEVER, Plan
+from dida.testing.simulator.plan import NEVER, OBSTACLES, Plan
 from dida.testing.simulator.refusals import StorageRefusals
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
@@ -62,6 +62,9 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         plan = plan.with_ledger()
         if "durable" not in given and Random(f"{seed} tasks").random() < 0.5:
             plan = evolve(plan, durable=8, tasks=50, reserved=Random(f"{seed} reserved").random() < 0.5)
+        dice = Random(f"{seed} periodic")
+        if "durable" not in given and dice.random() < 0.4:
+            plan = evolve(plan, periodic=dice.choice(OBSTACLES))
     return plan.but(given)
 
 

@@ -35,13 +35,12 @@ from dida.testing.simulator.needs import (
     POOLED,
     PROCESSES,
     RESERVED_QUEUE,
-    RESERVED_WORKER,
     TASKS,
     THREADS,
     WORKER_LABELS,
 )
 from dida.testing.simulator.network import Cluster
-from dida.testing.simulator.operators import ATOMIC, LIVE, PROGRAMS, SQL_STEP, Done
+from dida.testing.simulator.operators import ATOMIC, BLOCKER, LIVE, PROGRAMS, SENDER, SQL_STEP, Done
 from dida.testing.simulator.placements import check_pool
 from dida.testing.simulator.plan import Plan
 from dida.testing.simulator.process import Later, Process
@@ -65,6 +64,7 @@ class World(Workers, Protocol):
     rng: Random
     plan: Plan
     workers: dict[str, Process]
+    reserved_workers: tuple[str, ...]
     schedulers: dict[str, Scheduler]
     followers: Followers
     cut: set[tuple[str, str]]
@@ -103,13 +103,12 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS]
+            operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS, SENDER, BLOCKER]
             self.table.catalog.on_list(id, operators, flows=FLOWS, rates=OPERATOR_RATES)
             self.table.catalog.on_labels(id, WORKER_LABELS[id], OPERATOR_LABELS)
             self.table.catalog.threads[id] = THREADS
             self.table.catalog.on_pool(id, PROCESSES, POOLED)
-        if self.world.plan.reserved:
-            self.table.catalog.on_reservation(RESERVED_WORKER, [RESERVED_QUEUE])
+        self.read_reservations()
         self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
         context = Context(
@@ -127,6 +126,12 @@ class Scheduler(Process):
         self.machine.election.on_presence(
             Ok((), {"membership": "majority", "shares_commits": 1, **({"ledger": []} if self._failover else {})})
         )
+
+    def read_reservations(self) -> None:
+        """Note which workers are reserved now."""
+        self.table.catalog.revision += 1
+        for id in self.world.workers:
+            self.table.catalog.on_reservation(id, [RESERVED_QUEUE] * (id in self.world.reserved_workers))
 
     def now(self) -> float:
         return self.world.cluster.now
