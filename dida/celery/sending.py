@@ -22,7 +22,7 @@ holds_back: ContextVar[Callable[[TaskMessage, str], bool] | None] = ContextVar("
 """Set while a task runs. It gets each message with its queue, and returns True for the task's own retry."""
 
 
-class Unroutable(OperationalError):  # type: ignore[misc]
+class Unroutable(OperationalError):
     """A message leads to no queue. Unlike an outage, this does not pass."""
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from dida.base import decoding
-from dida.base.adapters import PERIODIC_SENDER
 from dida.base.records import is_operator_name
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import calendar
@@ -16,6 +15,7 @@ from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.conditions import etag
+from dida.scheduler.ledger.epilogues import sends_periodic_task
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.queues import NEVER
 from dida.scheduler.ledger.rows import DEFAULT_QUEUE, DONE, ENDED, FAILED, DeclaredSchedule, Job, LastOutcome, Schedule
@@ -70,7 +70,7 @@ class Schedules:
         """Return True if the end of a run, which stands for that time, becomes its schedule's last outcome."""
         old = schedule.outcome
         is_of_task = old is not None and not old.run.startswith(_run_id(schedule.id, old.time))
-        if job.phase == DONE and _is_sender(job):
+        if job.phase == DONE and sends_periodic_task(job):
             # It counts only if it had nothing to send, and even then it says nothing about the task.
             return schedule.last_run == job.id and not is_of_task
         if old is None or old.run == job.id:
@@ -221,13 +221,9 @@ def _run_id(schedule: str, time: float) -> str:
     return computed(f"{schedule} {time} ", "", (), "")
 
 
-def _is_sender(job: Job) -> bool:
-    return bool(job.schedule) and job.operators[0].startswith(PERIODIC_SENDER)
-
-
 def _sender_of(job: Job) -> str:
     """Return the id of the run that has sent a job. The sender of a periodic task stands for itself."""
-    if _is_sender(job):
+    if sends_periodic_task(job):
         return job.id
     return job.call.sent_by if job.call else ""
 
