@@ -44,6 +44,8 @@ class Collector(ThreadingHTTPServer):
         yield from self._opentelemetry_spans()
         yield from self._sentry_events()
         yield from self._sentry_spans()
+        for each in self._sentry_items("check_in"):
+            yield each["monitor_slug"], f"sentry check-in {each['status']} {each['monitor_config']}"
 
     def _opentelemetry_spans(self):
         resources = (

@@ -17,7 +17,9 @@ from pathlib import Path
 
 import sentry_sdk
 from celery import Celery, Task, bootsteps, current_task, signals
+from celery.beat import BeatLazyFunc, ScheduleEntry, Scheduler
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.schedules import crontab
 from celery.utils.log import get_task_logger
 from celery.worker.control import Panel, control_command
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -46,11 +48,26 @@ def note(id, text):
 def start_sentry(**_):
     sentry_sdk.init(
         f"http://key@{SETTINGS['collector']}/1",
-        integrations=[CeleryIntegration()],
+        integrations=[CeleryIntegration(monitor_beat_tasks=True)],
         auto_enabling_integrations=False,
         traces_sample_rate=1.0,
         release="1",
     )
+    Scheduler.apply_entry = first_time_only(Scheduler.apply_entry)
+
+
+def first_time_only(apply_entry):
+    def wrapper(scheduler, entry, producer):
+        try:
+            Path(f"{entry.name}.due").touch(exist_ok=False)
+        except FileExistsError:
+            return
+        entry.schedule = crontab(app=app)  # Sentry monitors no interval below a minute
+        apply_entry(scheduler, entry, producer=producer)
+        sentry_sdk.flush()
+        note(entry.name, "apply_entry returned")
+
+    return wrapper
 
 
 def start_opentelemetry(**_):
@@ -85,6 +102,7 @@ def name_of(exception):
 
 
 signals.celeryd_init.connect(start_sentry)
+signals.beat_init.connect(start_sentry)
 signals.worker_process_init.connect(start_opentelemetry)
 signals.after_setup_logger.connect(add_handler)
 signals.after_setup_task_logger.connect(add_handler)
@@ -256,6 +274,34 @@ def hard_limit(self, how):
     hang(self.request.id)
 
 
+class AlreadyQueued(Exception):
+    pass
+
+
+class OnceTask(NotingTask):
+    """It refuses to be sent, as celery-once does while it holds a lock."""
+
+    def apply_async(self, *args, **options):
+        note(options["task_id"], "apply_async refused")
+        raise AlreadyQueued
+
+
+@task(base=OnceTask)
+def locked(self):
+    pass
+
+
+def periodic(name, task, *args):
+    return {"task": task.name, "schedule": 1, "args": args, "options": {"task_id": f"case-{name}"}}
+
+
+app.conf.beat_schedule = {
+    "case-beat_success": periodic("beat_success", end, BeatLazyFunc(str.lower, "SUCCESS")),
+    "case-beat_failure": ScheduleEntry(**periodic("beat_failure", end, "failure"), app=app),
+    "case-beat_dropped": periodic("beat_dropped", locked),
+}
+
+
 def wait_for(id, *beginnings):
     give_up = time.monotonic() + TIMEOUT
     while not any(json.dumps([id, each])[:-2] in NOTES.read_text() for each in beginnings):
@@ -292,6 +338,9 @@ def main():
             wait_for(result.id, "signal task_success", "errback", "signal task_failure", "signal task_revoked")
         if result.successful():
             wait_for(f"{result.id}-callback", "signal task_postrun")
+    for name in app.conf.beat_schedule:
+        wait_for(name, "apply_entry returned")
+        wait_for(name, "apply_async refused", "signal task_postrun")
     note_remote_control()
     for result in results.values():
         meta = app.backend.get_task_meta(result.id, cache=False)

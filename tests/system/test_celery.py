@@ -1,5 +1,6 @@
 """Celery's tasks on real processes. The client has none of their code."""
 
+import json
 import os
 import shutil
 import signal
@@ -187,3 +188,47 @@ def test_up_takes_the_place_of_beat_until_an_entry_is_removed(tmp_path):
         assert "shop:tick" in dida(project, "schedule", "list")[1]
         (project / "shop.py").write_text(source.partition("app.add_periodic_task")[0])
         until("it has ended", lambda: "shop:tick" not in dida(project, "schedule", "list")[1], 60)
+
+
+DRAWN = """
+import os, celery
+app = celery.Celery(broker="dida://")
+app.conf.broker_transport = "dida.celery:Transport"
+
+class Locked(celery.Task):
+    def apply_async(self, *args, **options):
+        raise FileExistsError("already queued")
+
+@app.task
+def broken():
+    raise ValueError("broken")
+
+@app.task(base=Locked)
+def locked():
+    pass
+
+drawn = 0.5 + os.getpid() % 100 / 1000
+app.add_periodic_task(drawn, broken.s())
+app.add_periodic_task(drawn, locked.s(), name="locked")
+"""
+
+
+def test_two_workers_send_entries_with_drawn_times_and_the_outcome_is_the_tasks(tmp_path):
+    machine = Machine(tmp_path)
+    nodes = f"ports = {free_port()}\nworker-nodes = 2\nstorage-nodes = 1"
+    write(machine.folder, {"dida.toml": f'{nodes}\n[app]\ncelery = "shop:app"\nbeat = true\n', "shop.py": DRAWN})
+
+    def failed_runs():
+        schedules = json.loads(machine("schedule list -o json"))["schedules"]
+        runs = [each["last_outcome_run"] for each in schedules if each["last_outcome"] == "failed"]
+        return len(runs) == 2 and runs
+
+    try:
+        machine("up --detach --data data")
+        until("both have failed", failed_runs, 60)
+        dropped, broken = (machine.run(f"show {run}")[1] for run in failed_runs())
+        assert "FileExistsError: already queued" in dropped and "tried" not in dropped
+        assert "ValueError: broken" in broken
+        assert machine.verdict().startswith("healthy")
+    finally:
+        machine.power_off()

@@ -1,7 +1,8 @@
 """The differential test: one monitored application on Celery's worker and on DIDA (`make parity`).
 
 For each way that a task can end, it compares signals, hooks, log records, states, Sentry's events, and spans.
-It also compares the replies to remote commands, and what bootsteps see.
+It also compares the replies to remote commands, and what bootsteps see. Periodic tasks are sent by `celery beat` on
+one side, and with `beat = true` on the other.
 """
 
 import json
@@ -29,6 +30,7 @@ ENDINGS = (
     *("crash", "terminate", "kill", "hard_limit", "soft_limit", "success", "failure", "expected_failure"),
     *("retry", "last_retry", "ignore", "reject", "requeue", "replace", "bad_result", "expired", "revoked"),
 )
+PERIODIC = ("beat_success", "beat_failure", "beat_dropped")
 DIFFERENCES = {
     "a revocation arrives": [
         ("revoked terminate kill", "Celery", "log INFO celery.worker.control *"),
@@ -46,22 +48,23 @@ DIFFERENCES = {
     ],
     "a process is lost": [],  # see `normalized`
     "a process starts": [],  # the worker's signals are not counted
-    "a task prints": [("success", "Celery", "log WARNING celery.redirected printed")],
+    "a task prints": [("success beat_success", "Celery", "log WARNING celery.redirected printed")],
 }
 """For each row of the guide's table: the endings, the side that may have one observation more, and its pattern."""
 
 
 @contextmanager
 def celery_worker(machine, port):
-    command = [sys.executable, "-m", "celery", "-A", "monitored_app", "worker", "--loglevel=INFO", "--without-mingle"]
+    command = [sys.executable, "-m", "celery", "-A", "monitored_app"]
     redis = machine.popen(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
-    worker = machine.popen([*command, "--logfile=worker.log"])
+    worker = machine.popen([*command, "worker", "--loglevel=INFO", "--without-mingle", "--logfile=worker.log"])
+    beat = machine.popen([*command, "beat", "--loglevel=INFO", "--logfile=beat.log"])
     try:
         yield
         worker.terminate()
         worker.wait(60)
     finally:
-        for process in (worker, redis):
+        for process in (beat, worker, redis):
             process.kill()
             process.wait()
 
@@ -69,15 +72,17 @@ def celery_worker(machine, port):
 @contextmanager
 def dida_system(machine, pool):
     nodes = f"ports = {free_port()}\nworker-nodes = 1\nstorage-nodes = 1"
-    (machine.folder / "dida.toml").write_text(f'{nodes}\n[app]\ndefaults = "0.6"\ncelery = "monitored_app"\n{pool}')
+    app = 'defaults = "0.6"\ncelery = "monitored_app"\nbeat = true'
+    (machine.folder / "dida.toml").write_text(f"{nodes}\n[app]\n{app}\n{pool}")
     machine("up --detach --data data")
     yield
     machine("down --wait 60")
 
 
 def normalized(text):
-    """Remove durations, and the words in which the loss of a process is explained."""
+    """Remove durations, the stack that beat logs, and the words in which the loss of a process is explained."""
     text = re.sub(r"succeeded in \S+", "succeeded:", text)
+    text = re.sub(r"(?<=Message Error:)(.*)\n.*", r"\1", text)
     return re.sub(r"(?<=Worker exited prematurely).*", "", text)
 
 
@@ -128,7 +133,7 @@ def test_the_worker_sends_the_same_signals(on_celery, on_dida):
     assert on_dida["worker"].count("heartbeat_sent") > 1
 
 
-@pytest.mark.parametrize("ending", [*ENDINGS, "control", "unattributed"])
+@pytest.mark.parametrize("ending", [*ENDINGS, *PERIODIC, "control", "unattributed"])
 def test_monitoring_sees_the_same(on_celery, on_dida, ending):
     expected = Counter(on_celery[ending])
     found = Counter(on_dida[ending])
@@ -156,6 +161,11 @@ def test_monitoring_sees_the_same(on_celery, on_dida, ending):
         ("success", "printed WARNING printed"),
         ("success", "bootstep's receiver"),
         ("worker", "bootstep's timer"),
+        ("beat_success", "log INFO celery.beat Scheduler: Sending due task*"),
+        ("beat_success", "sentry check-in in_progress *"),
+        ("beat_success", "sentry check-in ok *"),
+        ("beat_failure", "sentry check-in error *"),
+        ("beat_dropped", "log ERROR celery.beat Message Error: *"),
         ("control", 'echo {"in_main_process": true, *'),
     ],
 )
