@@ -127,7 +127,9 @@ class Worker(Lifecycle):
         signals.worker_process_init.send(sender=self.hostname)
         atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
 
-    def run_without_parent(self) -> None:
+    def run_without_parent(self, is_spare: bool = False) -> None:
+        if is_spare and self.pool_cls != "threads":  # tasks in threads may need what `worker_ready` sets up
+            return
         # The receivers often send tasks, which the system may accept only once this worker is ready.
         Thread(target=self.on_ready, name="worker_ready", daemon=True).start()
         self._heart.start()

@@ -92,3 +92,31 @@ def test_a_task_that_waits_for_worker_shutting_down_ends(system, fork, pool):
 def test_the_start_method_spawn_outranks_fork(system):
     _, app = start(system, "true", "worker_pool_start_method='spawn'")
     assert app.send_task("is_forked").get(30) is False
+
+
+CRASHING = """
+import dida
+
+@celery.signals.worker_ready.connect
+def on_ready(**_):
+    note(str(os.getpid()))
+
+@dida.operator
+def crash_once() -> int:
+    if not os.path.exists("crashed"):
+        open("crashed", "w").close()
+        os._exit(1)
+    time.sleep(0.3)
+    return os.getpid()
+"""
+
+
+def test_a_runner_for_a_single_step_does_not_pose_as_the_worker(system):
+    """Its `worker_shutdown` would remove the readiness file of a worker that goes on."""
+    config = '[app]\ncelery = "jobs"\nmodules = ["jobs"]'
+    write(system.folder, {"dida.toml": config, "jobs.py": JOBS.format(settings="") + CRASHING})
+    system.worker()
+    until("the main process is ready", lambda: events(system))
+    with system.connect() as client:
+        pid = client.submit("crash_once").value()
+    assert pid > 0 and str(pid) not in events(system)

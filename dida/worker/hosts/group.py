@@ -173,7 +173,7 @@ class RunnerGroup:
             raise CodeLacking(self.source.deployment, self.problem)
         raise NotLoaded(self.problem)
 
-    def _spawn(self, kind: type[RunnerProcess] | None = None) -> RunnerProcess | None:
+    def _spawn(self, kind: type[RunnerProcess] | None = None, is_spare: bool = False) -> RunnerProcess | None:
         """Start a runner; None if that has failed."""
         self._lack = ""
         launch = m.Launch(
@@ -183,6 +183,7 @@ class RunnerGroup:
             os.getpid(),
             index=self._free_index(),
             close_timeout=self._settings.time_to_end + CLOSE_TIMEOUT,  # the worker's kill comes first, and is logged
+            is_spare=is_spare,
         )
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
         runner = (kind or self.kind)(

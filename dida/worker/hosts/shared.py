@@ -329,7 +329,7 @@ class Runners(RunnerGroup):
                 return runner
             if runner is None or runner.retired:
                 self._check_import()
-                setattr(self, role, self._spawn())
+                setattr(self, role, self._spawn(is_spare=role != "_shared"))
                 self._check_import()
             await self._next_change()
 
@@ -342,7 +342,7 @@ class Runners(RunnerGroup):
             starting = sum(each.manifest is None for each in self._alone)
             if starting <= min(len(self._waiting_alone), MAX_STARTING - 1) and len(self._alone) < MAX_ALONE:
                 self._check_import()
-                if runner := self._spawn():
+                if runner := self._spawn(is_spare=True):
                     self._alone[runner] = False
                 self._check_import()
             self._waiting_alone[changed := Deferred[None]()] = None

@@ -72,6 +72,8 @@ class Launch(Struct, frozen=True):
     """The number of a process within its pool."""
     close_timeout: float = CLOSE_TIMEOUT
     """The seconds after which it gives up its exit handlers, in case its worker is no longer there to kill it."""
+    is_spare: bool = False
+    """True for a runner that only takes suspected steps or flows, beside the one that all others share."""
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):

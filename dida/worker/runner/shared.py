@@ -75,7 +75,8 @@ class SharedRunner:
         self._turns = Turns(reactor, self._loader)
         lifecycle = code.lifecycle if isinstance(code, AppCode) else Lifecycle()
         self._commands = CommandThread(channel, lifecycle)
-        self._on_stopping = lifecycle.on_stopping_in_child if is_forking(launch.source.app) else lifecycle.on_stopping
+        is_main = not (launch.is_spare or is_forking(launch.source.app))
+        self._on_stopping = lifecycle.on_stopping if is_main else lifecycle.on_stopping_in_child
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()

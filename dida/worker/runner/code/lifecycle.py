@@ -31,8 +31,11 @@ class Lifecycle:
     def on_pool_process(self, index: int) -> None:
         """Prepare a process of the pool. They are numbered from 0."""
 
-    def run_without_parent(self) -> None:
-        """Produce the events from `on_ready` to `on_stopped` in the background, since no parent process does."""
+    def run_without_parent(self, is_spare: bool = False) -> None:
+        """Produce the events from `on_ready` to `on_stopped` in the background, since no parent process does.
+
+        A spare runner comes and goes while the worker runs.
+        """
 
     def preload(self) -> None:
         """Import, in the parent, what each child would otherwise import for its first task."""

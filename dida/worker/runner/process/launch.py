@@ -84,7 +84,7 @@ def load_code(
             if role != "single step" and isinstance(code, AppCode):
                 if inherited is None:
                     code.start()
-                _take_role(code, role, launch.index)
+                _take_role(code, role, launch)
     except LoadingError as problem:
         flush_streams()
         refuse(str(problem))
@@ -94,13 +94,13 @@ def load_code(
     return code
 
 
-def _take_role(code: AppCode, role: Role, index: int) -> None:
+def _take_role(code: AppCode, role: Role, launch: m.Launch) -> None:
     if role == "pool":
-        code.start_pool_process(index)
+        code.start_pool_process(launch.index)
     elif role == "parent":
         code.lifecycle.preload()
     elif not is_forking(code.app):
-        code.lifecycle.run_without_parent()
+        code.lifecycle.run_without_parent(launch.is_spare)
 
 
 def manifest_of(code: Code, launch: m.Launch) -> Manifest:
