@@ -121,6 +121,8 @@ def test_a_cancelled_flow_says_whether_its_compensations_have_succeeded(url, d, 
     (refund,) = flow.outcome().members["failed_compensations"]
     assert f"a compensation failed: {refund}" in cli(url, "runs", "--phase", "cancelled").stdout
     assert "FileNotFoundError" in cli(url, "failures", "--operator", "refund").stdout
+    assert "FileNotFoundError" in cli(url, "failures").stdout
+    assert refund in listed(url, "retry", "--failed", "--dry-run")
     assert "have succeeded" not in cli(url, "retry", flow.id).stderr
     (tmp_path / "bank").touch()
     assert "; its compensations have succeeded" in cli(url, "retry", flow.id).stderr

@@ -44,7 +44,7 @@ def log_everything(logger, **options):
 @app.task(name="vault.log_in")
 def log_in(word, fails=False):
     if fails:
-        raise ValueError("refused")
+        raise ValueError(word)
     return word
 
 @app.task(name="shop.anything")
@@ -55,7 +55,7 @@ def report(failure: dida.Failure) -> None: ...
 
 @dida.operator(sensitive=True, on_failure=report)
 def refuse(word: str) -> None:
-    raise ValueError("refused")
+    raise ValueError(word)
 
 @dida.operator(sensitive=True)
 def unlock(word: str) -> str:
@@ -71,7 +71,8 @@ async def onboard(flow, word: str) -> str:
 
 @dida.flow
 async def visit(flow) -> None:
-    await flow.call(unlock, "hunter" + "2")
+    await flow.options(undo=echo).call(unlock, "hunter" + "2")
+    await flow.call(refuse, "hunter" + "2")
 """
 SENDER = """
 import sys
@@ -80,7 +81,7 @@ word = sys.argv[1]
 done = log_in.delay(word=word)
 assert done.get(60) == word
 assert (anything.s() | log_in.si(word) | anything.s()).delay().get(60) == 1
-log_in.delay(word, fails=True).get(60, propagate=False)
+assert word in str(log_in.delay(word, fails=True).get(60, propagate=False))
 log_in.apply_async((word,), countdown=3600).revoke()
 later = log_in.apply_async((word,), countdown=3600)
 listed = str(app.control.inspect().scheduled())
@@ -109,8 +110,8 @@ def test_only_a_runner_who_asks_for_a_run_gets_its_values(system):
     with connect(system.gateway, tls=tls, token=system.runner) as runner:
         plain, failed = runner.submit("unlock", MARKER), runner.submit("refuse", MARKER)
         assert plain.value() == runner.submit("onboard", MARKER).value() == MARKER
-        runner.submit("visit").value()
-        failed.outcome()
+        visit = runner.submit("visit")
+        assert MARKER in visit.outcome().reason and MARKER in failed.outcome().reason
         assert failed.retry().outcome().members["input"] == MARKER
         assert MARKER in str(ask_leader(runner, stored))
         until("only the delayed task is open", lambda: len(runner.runs(state="going on").runs) == 1)
@@ -119,7 +120,7 @@ def test_only_a_runner_who_asks_for_a_run_gets_its_values(system):
         assert {"report", "dida.celery.record_ending", "echo"} <= {each.operators[0] for each in listed}
         seen["a runner's lists"] = listed, runner.schedules()
     seen["a runner's page"] = system.ask(f"GET /v1/runs/{failed.id}", system.runner)
-    seen["dida show"] = system.dida("show", plain.id, "-o", "json")
+    seen["dida show"] = [system.dida("show", run.id, "-o", "json") for run in (plain, failed, visit)]
 
     for url in (system.gateway, system.nodes()["sc1"]["url"]):
         with connect(url, tls=tls, token=system.viewer) as viewer:

@@ -44,3 +44,11 @@ def test_a_large_argument_is_enqueued_on_commit_under_the_id_of_its_result(dida_
         result = tasks.same.enqueue(text)
         assert dida_client.runs().runs == []
     assert tasks.same.get_result(result.id).return_value == text
+
+
+def test_django_logs_a_sensitive_tasks_error_without_its_message(dida_client, caplog):
+    catalog = dida_client.system.durable.machine.runs.catalog
+    catalog.on_list("another", ["fail"], sensitive=["fail"])
+    failed = tasks.fail.get_result(tasks.fail.enqueue("own").id)
+    assert "OutOfStockError: no tea" in failed.errors[0].traceback
+    assert "OutOfStockError: (hidden)" in caplog.text and "OutOfStockError: no tea" not in caplog.text
