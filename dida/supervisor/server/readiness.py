@@ -7,7 +7,9 @@ disruption budget, which should refuse to evict a server during an outage.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
+from typing import Any
 
 from dida.base.addresses import Address
 from dida.client.disagreements import awaiting
@@ -22,7 +24,7 @@ from dida.supervisor.reporter import Reporter
 
 STARTING = "the server is starting or stopping"
 QUIET_PERIOD = 3.0
-"""The seconds for which an interruption is not logged, since every change of the view causes a short one."""
+"""The seconds for which an interruption does not count, since every change of the view causes a short one."""
 
 
 class WatchStorage(Duty):
@@ -43,19 +45,21 @@ class WatchStorage(Duty):
         """Why the server is not ready, or nothing. Other threads read it."""
 
     def run_once(self, now: float) -> None:
-        if awaited := self._awaited():
-            self._on_waiting(awaited)
-        else:
-            self._on_serving()
-
-    def _awaited(self) -> str:
-        """Return what the server waits for, or nothing if it serves."""
         try:
             status = expect_ok(self._peers.ask(self._address, Status(), TIMEOUT)).object
         except DidaError:
-            return f"{self._id}, which does not answer: see its log"
+            self._on_waiting(f"{self._id}, which does not answer: see its log")
+            return
         if status.get("ready"):
-            return ""
+            self._on_serving()
+        elif self._has_waited_long():
+            self._on_waiting(self._awaited(status))
+
+    def _has_waited_long(self) -> bool:
+        return monotonic() - self._served_at > QUIET_PERIOD
+
+    def _awaited(self, status: Mapping[str, Any]) -> str:
+        """Return what a storage node that does not serve is waiting for."""
         if not status.get("waits_for"):
             return f"{self._id}, which serves once it has the records and is in touch with a majority of the servers"
         servers = self._folder.machine.settings.server_list
@@ -64,7 +68,7 @@ class WatchStorage(Duty):
 
     def _on_waiting(self, awaited: str) -> None:
         self.obstacle = f"waiting for {awaited}"
-        if monotonic() - self._served_at > QUIET_PERIOD:
+        if self._has_waited_long():
             self._notice = self._notice or WaitingNotice(self._reporter)
             self._notice.show(f"for {awaited}")
 
