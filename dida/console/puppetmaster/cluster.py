@@ -10,16 +10,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from copy import copy
 from typing import Any, Protocol
 
-from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.defer import Deferred, DeferredList, DeferredLock, succeed
 from twisted.logger import Logger
 
 from dida.base.addresses import HERE, Address, NodeAddress, StorageAddress
 from dida.client.scheduler_client import SchedulerClient
 from dida.console.puppetmaster.attaching import RunningSystem
-from dida.console.puppetmaster.groups import StorageGroups
+from dida.console.puppetmaster.groups import OtherGroups, StorageGroups
 from dida.console.puppetmaster.local_pcs import LocalPcs
 from dida.console.puppetmaster.node_calls import CLOSE_TIME, NodeCalls
 from dida.console.puppetmaster.node_spec import NodeSpec
@@ -30,7 +31,7 @@ from dida.errors import DidaError, UserError, plain
 from dida.machine.pcs.client import Pcs
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
-from dida.protocols.wire.messages import Ok, Request, Slow
+from dida.protocols.wire.messages import Ok, Request, Slow, Status
 from dida.protocols.wire.whole import whole
 
 _log = Logger("dida.puppetmaster.cluster")
@@ -47,6 +48,9 @@ class ClusterListener(Protocol):
 
     def node_lost(self, node: Node) -> None:
         """A ready node has ended though no command ended it."""
+
+    def queued_commands(self) -> Deferred[None]:
+        """Return a Deferred that fires when the commands that are queued now have been executed."""
 
     def trouble(self, text: str) -> None:
         """Something that users should know of."""
@@ -83,6 +87,11 @@ class Cluster:
         self.calls = NodeCalls(reactor)
         self.scheduler = SchedulerClient(reactor, self.nodes.scheduler_address, deadline, self.nodes.avoid)
         self._groups = StorageGroups()
+        self._choosing_groups = DeferredLock()
+        self._returning: set[str] = set()
+        """Ids of the nodes that are being restarted, and so return to their groups."""
+        self._regrouped: list[Node] = []
+        """The nodes that were restarted when a group was last added."""
         self._listener = listener
         self._debug_url = debug_url
         self._debugging = False
@@ -134,6 +143,9 @@ class Cluster:
 
     async def start(self, command: NodeSpec) -> Node:
         """Start a node, which settles later. UserError when it cannot be in this system."""
+        is_reused = self.nodes.knows(command)
+        # A command that reuses an id has waited for its turn, so all that are queued come after it.
+        earlier = succeed(None) if is_reused else self._listener.queued_commands()
         node = self.nodes.get(command.id)
         if node is None or node.command is not command or node.state != PLANNED:
             clash = self.nodes.clash(command)
@@ -157,12 +169,18 @@ class Cluster:
             self._warn_of_loopback()
             if command.role == "scheduler" and node is self.nodes.scheduler:
                 self._known_to_scheduler = {other.id for other in self.nodes if other.there}
-            node.pid = await node.pcs.start(self._start_request(node))
+            if node.replica:
+                request = await self._storage_request(node, is_reused, earlier)
+            else:
+                request = self._start_request(node)
+            node.pid = await node.pcs.start(request)
             if node.state == FAILED:
                 self._kill(node.pcs, node.id)  # the PCS answered too late
             self.table_changed(node.pcs)
         except DidaError as problem:
             node.become(FAILED, plain(problem))
+        finally:
+            self._returning.discard(node.id)
         return node
 
     def _look(self, node: Node) -> None:
@@ -178,11 +196,69 @@ class Cluster:
             use = "address already in use: choose another port, or stop what listens there"
             node.taken = f"{who} is at {node.address}, not started from here: {use}"
 
+    async def _storage_request(self, node: Node, is_reused: bool, earlier: Deferred[None]) -> Start:
+        """Return the request for a storage node, with new groups if no record is lost by that. Raises UserError."""
+        try:
+            async with self._choosing_groups:
+                if self._begins_new_storage(node, is_reused):
+                    self._groups = StorageGroups()
+                return self._start_request(node)
+        except OtherGroups:
+            await earlier  # those commands may write
+        while starting := [other for other in self._launched_storage() if other.state == STARTING]:
+            await starting[0].answered.wait()
+        async with self._choosing_groups:
+            with suppress(OtherGroups):  # another new node may have added the group meanwhile
+                return self._start_request(node)
+            if node.state == STARTING and await self._is_storage_empty():
+                await self._regroup()
+            return self._start_request(node)
+
+    def _launched_storage(self) -> list[Node]:
+        launched = (node for node in self.nodes if node.is_launched or node.state == READY)
+        return [node for node in launched if node.replica and node.there]
+
+    def _begins_new_storage(self, node: Node, is_reused: bool) -> bool:
+        """Return True if all storage nodes have ended, and this one brings no records of theirs along."""
+        was_member = is_reused or self._groups.has_first_member(node.replica)
+        has_records = was_member and node.pcs is not None and node.pcs.has_data
+        return not (has_records or self._returning or self._launched_storage())
+
+    async def _is_storage_empty(self) -> bool:
+        """Return True if every group says that it is empty, no run may write, and all its nodes were started here."""
+        members = self._launched_storage()
+        if any(node.taken_up for node in members) or not self._groups.are_covered_by(n.replica for n in members):
+            return False
+        schedulers = [node for node in self.nodes.named("scheduler") if node.state == READY]
+        try:
+            for node in schedulers:
+                if (await self.calls.tell(node, Status())).object.get("going_on"):
+                    return False
+            statuses = [(await self.calls.tell(node, Status())).object for node in members]
+        except DidaError:
+            return False
+        return all(each.get("ready") and each.get("records") == each.get("ledger_rows") == 0 for each in statuses)
+
+    async def _regroup(self) -> None:
+        """Restart the storage nodes with empty folders, since a node and its folder keep the groups of their start."""
+        members = self._launched_storage()
+        ids = " ".join(node.id for node in members)
+        self._listener.trouble(f"note: restarting {ids} to add a group, since the storage is empty")
+        for node in members:
+            await self.crash(node.id)
+        self._groups = StorageGroups()
+        for node in members:
+            self._fresh[node.id] = True
+            restart = Deferred.fromCoroutine(self.start(node.command))
+            restart.addErrback(lambda failure: _log.failure("cannot restart a storage node", failure))
+        self._regrouped = [self.nodes[node.id] for node in members]
+
     def _start_request(self, node: Node) -> Start:
         there = [other for other in self.nodes if other.there and not other.taken]
         storage = [str(member) for member in self._storage_for(node)]
         workers = [str(NodeAddress(other.id, other.address)) for other in there if other.role == "worker"]
         fresh, self._fresh[node.id] = self._fresh[node.id], False
+        node.is_launched = True
         return Start(
             node.role,
             node.id,
@@ -241,6 +317,8 @@ class Cluster:
             if node.state != READY:
                 self._listener.node_failed(node)
                 return
+            while restarted := [other for other in self._regrouped if not other.answered.happened]:
+                await restarted[0].answered.wait()  # later commands wait only for this node, but need those too
             for scheduler in self.nodes.named("scheduler") if node.role != "scheduler" else ():
                 await scheduler.settled.wait()
                 known = node.id in self._known_to_scheduler or node.role == "http"
@@ -350,6 +428,8 @@ class Cluster:
             self._storage_for(running)  # a node that could not be started again is left running
             await self.crash(id)
         self._fresh[id] = fresh
+        if self.nodes[id].replica:
+            self._returning.add(id)
         return copy(self.nodes[id].command)
 
     def _pcs_that_started(self, node: Node) -> Pcs:

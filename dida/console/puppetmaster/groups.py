@@ -3,6 +3,7 @@
 With a replication factor, a node computes its group, and the group of every key, from that list. Groups exchange no
 messages, so a node with a different list is never corrected: it founds an empty group, and denies that records exist.
 The groups are therefore fixed by the first node's list, and a node is started only with a list that gives them again.
+They begin anew only when no record can be lost by that: after all nodes have ended, or while the storage is empty.
 """
 
 from __future__ import annotations
@@ -12,6 +13,10 @@ from collections.abc import Iterable, Sequence
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Shards
 from dida.errors import UserError
+
+
+class OtherGroups(UserError):
+    """No list would give a node the groups that the others have."""
 
 
 class StorageGroups:
@@ -29,6 +34,15 @@ class StorageGroups:
         self._has_begun = True
         self._groups = Shards.told(groups) if groups else None
         self._first = {member.replica: member for member in first}
+
+    def has_first_member(self, replica: int) -> bool:
+        """Return True if the groups were made with that replica."""
+        return replica in self._first
+
+    def are_covered_by(self, replicas: Iterable[int]) -> bool:
+        """Return True if every group has one of these replicas."""
+        groups = self._groups
+        return groups is not None and len({groups.of_replica(replica) for replica in replicas}) == len(groups)
 
     def members_for(
         self, node: StorageAddress, running: Sequence[StorageAddress], factor: int | None
@@ -54,8 +68,10 @@ class StorageGroups:
             return list(running)  # a node would wait for the dead ones until its start deadline
         members = {**self._first, node.replica: node}
         if not _gives(groups, members.values(), factor):
-            advice = "start a new system, and name all its storage nodes at the top of the script"
-            raise UserError(f"{node.id} would divide the records differently, because of replication-factor: {advice}")
+            advice = "add it while the storage is empty and all its groups answer, or start a new system"
+            raise OtherGroups(
+                f"{node.id} would divide the records differently, because of replication-factor: {advice}"
+            )
         for joiner in running:  # it may be the only one left with the records of its group
             if _gives(groups, [*members.values(), joiner], factor):
                 members.setdefault(joiner.replica, joiner)

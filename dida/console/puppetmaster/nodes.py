@@ -50,6 +50,8 @@ class Node:
     problem: str = ""
     """Why it failed, or how it ended."""
     pid: int = 0
+    is_launched: bool = False
+    """Whether its PCS has been asked to start it."""
     paused: bool = False
     taken_up: bool = False
     """Whether it ran before the puppetmaster, and goes on after it."""

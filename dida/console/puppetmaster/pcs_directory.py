@@ -106,6 +106,7 @@ class PcsDirectory:
     def _watched(self, address: Address, status: Mapping[str, Any]) -> Pcs:
         pcs = Pcs(self.reactor, address, self.name)
         pcs.replication_factor = status.get("replication_factor")
+        pcs.has_data = "data" in status
         pcs.watch(self._listener)
         return pcs
 

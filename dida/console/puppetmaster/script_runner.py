@@ -120,5 +120,8 @@ class ScriptRunner:
         else:
             self.work.fail(line, text)
 
+    def queued_commands(self) -> Deferred[None]:
+        return copied(self._queued)
+
     def trouble(self, text: str) -> None:
         self.output.say(printable(text))

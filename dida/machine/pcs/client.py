@@ -83,6 +83,8 @@ class Pcs:
         self.answers = True
         self.replication_factor: int | None = None
         """The one that it gives to storage nodes: 0 for none, and None if it has not said."""
+        self.has_data = False
+        """Whether its storage nodes keep their records on disk."""
         self.table: dict[str, NodeEntry] = {}
         self._link = ReconnectingClient(reactor, address.host, address.port)
         self._next_own = 0.0

@@ -597,6 +597,7 @@ class Replica:
             "gossip_delay": round(self.context.config.gossip_delay * 1000),
             "membership": "majority" if self.config.majority else "available",
             "records": len(state.store),
+            "ledger_rows": state.store.ledger_rows,
             **self.requests.counts,
             "lag": state.lag(),
             "log": state.log.size,

@@ -2,13 +2,16 @@
 
 import pytest
 import pytest_twisted
+from twisted.internet.defer import succeed
+from twisted.internet.task import deferLater
 
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Shards
 from dida.console.puppetmaster.attaching import RunningSystem
+from dida.console.puppetmaster.commands.base import command_of
 from dida.machine.pcs.messages import NodeEntry
 from dida.protocols.lines import ok
-from dida.protocols.wire.messages import Watch, vocabulary
+from dida.protocols.wire.messages import Status, Watch, vocabulary
 from tests.console.puppetmaster.test_attaching import Peer
 from tests.console.puppetmaster.test_script_runner import Scene
 from tests.support.fakes import refused
@@ -129,3 +132,85 @@ async def test_a_node_is_not_killed_if_it_cannot_get_its_groups_back(scene, surv
     await attach(scene)
     await scene.play("restart s1")
     assert (scene.failed, scene.table.crashed, scene.table.started) == ([1], [], [])
+
+
+def stop(*numbers):
+    return "".join(f"stop s{number}\n" for number in numbers) + "wait 0\n"
+
+
+@pytest.mark.parametrize(("data", "again"), [(None, (1, 2)), (None, (5, 6)), ("data", (5, 6))])
+@pytest_twisted.ensureDeferred
+async def test_a_script_stops_all_its_storage_nodes_and_begins_again_with_fewer(scene, data, again):
+    scene.table.data = data
+    await scene.play(storage(1, 2, 3, 4))
+    await scene.play(stop(1, 2, 3, 4) + storage(*again))
+    assert scene.failed == []
+    assert [len(groups_of(start)) for start in scene.table.started[4:]] == [1, 1]
+    assert groups_of(scene.table.started[-1]) == [list(again)]
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_node_with_a_data_folder_returns_to_its_group_after_all_have_stopped(scene):
+    scene.table.data = "data"
+    await scene.play(storage(1, 2, 3, 4) + stop(1, 2, 3, 4) + storage(1))
+    assert groups_of(scene.table.started[-1]) == [[1, 2], [3, 4]]
+
+
+@pytest.fixture
+def status(scene, monkeypatch):
+    """What every node reports. At first the storage is empty, and no run is going on."""
+    members = {"ready": True, "records": 0, "ledger_rows": 0, "going_on": 0}
+    ask = scene.table.ask
+
+    def answer(id, request):
+        is_answered = isinstance(request, Status) and id not in scene.table.silent
+        return succeed(ok(**members)) if is_answered else ask(id, request)
+
+    monkeypatch.setattr(scene.table, "ask", answer)
+    return members
+
+
+@pytest.mark.parametrize(
+    ("scripts", "groups"),
+    [
+        ([storage(1, 2, 3), storage(4)], [[1, 2], [3, 4]]),
+        ([storage(1, 2, 3), storage(4, 5, 6)], [[1, 2], [3, 4], [5, 6]]),
+        ([storage(1, 2, 3), "crash s3\n" + storage(3), storage(4)], [[1, 2], [3, 4]]),
+    ],
+)
+@pytest_twisted.ensureDeferred
+async def test_a_node_adds_a_group_while_the_storage_is_empty(scene, status, scripts, groups):
+    for script in scripts:
+        await scene.play(script)
+    assert scene.failed == []
+    latest = {start.id: groups_of(start) for start in scene.table.started}
+    assert list(latest.values()) == [groups] * sum(map(len, groups))
+    assert {row.state for row in scene.table.rows.values()} == {"ready"}
+
+
+@pytest.mark.parametrize("obstacle", ["records", "ledger_rows", "going_on", "silence", "a group that is down"])
+@pytest_twisted.ensureDeferred
+async def test_no_group_is_added_unless_the_storage_is_certainly_empty(scene, status, obstacle):
+    await scene.play(storage(1, 2, 3, 4, 5) + "scheduler sc {sc}")
+    if obstacle in status:
+        status[obstacle] = 1
+    elif obstacle == "silence":
+        scene.table.silent.add("s2")
+    else:
+        await scene.play(stop(1, 2))
+    await scene.play(storage(6, 7, 8))
+    assert scene.table.crashed == []
+    assert any("would divide the records differently" in text for text in scene.said)
+
+
+@pytest_twisted.ensureDeferred
+async def test_what_earlier_commands_write_counts(scene, status, monkeypatch):
+    async def write_slowly(command, context, line):
+        await deferLater(scene.reactor, 0.1)
+        status["records"] = 1
+
+    monkeypatch.setattr(command_of(scene.lines("write key value")[0]).__class__, "execute", write_slowly)
+    await scene.play(storage(1, 2, 3))
+    await scene.play("write key value\n" + storage(4))
+    assert scene.table.crashed == []
+    assert "s4 would divide the records differently" in scene.said[-1]
