@@ -73,6 +73,15 @@ def test_a_daily_rate_goes_on_despite_a_daily_restart(kind):
     assert starts == [0, 25, 50, 75, 100]
 
 
+@kinds
+def test_a_fast_rate_waits_for_one_interval_since_its_last_start_is_unknown(kind):
+    it = limited(kind, 1)
+    run_one(it)
+    second = it.send("x")
+    restart(it)
+    assert (it.advance(1), it.advance(0.1)) == ([], [second])
+
+
 def test_one_key_does_not_wait_for_another():
     it = limited("per_key_rate", HOUR)
     run_one(it, "x")
