@@ -320,7 +320,7 @@ parity-%: $(READY)
 	@$(BIN)/uv venv -q --clear --python $(BIN)/python build/$@
 	@$(BIN)/uv pip install -q --python build/$@ -e '.[otel]' 'celery[redis]$(if $(filter newest,$*),,==$*.*)' \
 	    opentelemetry-instrumentation-celery 'sentry-sdk>=3' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
-	@build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py
+	@build/$@/bin/pytest -q --fail-on-skip tests/system/test_celery_parity.py tests/system/test_relay_sentry.py
 
 # The schemas take 100 MB, so they stay out of the development environment. An unknown kind only causes a warning.
 manifests: $(READY)

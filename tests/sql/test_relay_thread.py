@@ -1,6 +1,5 @@
 """What a relay's thread tells its worker, and what it hides from tracing."""
 
-from contextlib import closing
 from contextvars import copy_context
 from threading import Event
 
@@ -68,30 +67,3 @@ def test_a_connection_to_a_server_that_is_out_of_service_is_not_used_again(site,
         db.rows("SELECT refused")
     db.rows("SELECT 1")
     assert connections == [1]
-
-
-@pytest.mark.parametrize("sampling", [{"traces_sample_rate": 1.0}, {"traces_sampler": lambda context: 1.0}])
-def test_polls_send_nothing_to_sentry(db, has_progressed, sampling):
-    sentry = pytest.importorskip("sentry_sdk", reason="make parity installs Sentry's SDK")
-    from sentry_sdk.integrations.django import DjangoIntegration
-    from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
-
-    sent = []
-
-    class InMemory(sentry.Transport):
-        def capture_envelope(self, envelope):
-            sent.extend(item.type for item in envelope.items)
-
-    integrations = [SqlalchemyIntegration(), DjangoIntegration()]
-    client = sentry.Client(
-        "http://key@localhost/1", transport=InMemory, integrations=integrations, default_integrations=False, **sampling
-    )
-    with closing(client), sentry.isolation_scope() as scope:
-        scope.set_client(client)
-        assert has_progressed()
-        client.flush()
-        assert sent == []
-        with sentry.start_span(name="the application's own"):
-            db.rows("SELECT 1")
-        client.flush()
-        assert "span" in sent
