@@ -18,6 +18,7 @@ from benchmarks.load import pipelined
 from dida.base.addresses import Address
 from dida.client.sync import Client, connect
 from dida.protocols.clock import time_of_day
+from dida.protocols.wire.runs import OUTBOX_KEY
 from tools.harness.chromium import chromium
 from tools.harness.nodes import NodeProcess, environment, free_port, until
 from tools.harness.secured import SECURED
@@ -154,6 +155,17 @@ def test_the_search_finds_a_run_that_is_not_loaded(system: System, page: Page) -
     page.route(lambda url: url.endswith("runs?limit=1000"), lambda route: route.fulfill(json={"runs": []}))
     page.route("**/v1/events", lambda route: route.fulfill(body="", content_type="text/event-stream"))
     for text in (run.id, "5f0c-77", "readerop"):
+        page.goto(f"/runs?text={text}")
+        page.get_by_role("link", name=run.id).wait_for()
+
+
+def test_the_search_finds_a_run_by_the_id_of_a_task_that_has_joined_it(system: System, page: Page) -> None:
+    task = "5f0c7701-0000-4000-8000-000000000002"
+    unique = system.client.options(unique="search", delay=60)
+    run = unique.run("absent", ["ReaderOperator"])
+    unique.options(tags={"task_id": task}).run("absent", ["ReaderOperator"], OUTBOX_KEY + "a" * 32)
+    run.cancel()
+    for text in (task, "k-" + "a" * 32):
         page.goto(f"/runs?text={text}")
         page.get_by_role("link", name=run.id).wait_for()
 

@@ -7,8 +7,11 @@ import { masked } from "./masking.js";
 const MAX_NAMES = 20;
 const RUNS_PER_QUERY = 1000;
 
+/** The id that was looked up last, and its run. The run does not list the ids of the tasks that have joined it. */
+let lookup = {};
+
 /** `part` is in lower case. */
-export const containsText = (run, part) =>
+export const containsText = (run, part) => (lookup.text === part && lookup.run === run.run) ||
   [run.run, run.id, run.tags?.task_id, callOf(run), masked(run.input), run.application, run.queue_key, cause(run)].join(" ").toLowerCase().includes(part);
 
 /** A text that is no valid id or name finds nothing. Any other error is reported. */
@@ -31,6 +34,7 @@ export function runSearch() {
   return async function* find(text, filter, signal) {
     if (/^(r\d+(-\w+)?|k-[0-9a-f]{32}|[0-9a-f]{8}-[0-9a-f-]{27})$/.test(text)) {
       const run = await get(path`v1/runs/${text}`, signal).catch(ignoreMiss);
+      if (run) lookup = { text: text.toLowerCase(), run: run.run };
       if (run) yield { runs: [{ ...run, operators: operatorsOf(run), input: (run.arguments ?? run.input).slice(0, 200) }] };
     }
     yield* tryListing({ ...filter, tag: [...filter.tag, `task_id=${text}`] }, RUNS_PER_QUERY, signal);
