@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -454,7 +455,8 @@ class _ForRun(Surroundings):
             texts = (text for step in message.chain for text in step.warnings)
             self._scheduler.warnings += (text for text in texts if NO_RECEIPT not in text)
         elif isinstance(message, Failed) and message.traceback and not message.postponement:
-            sys.stderr.write(f"{message.traceback}\n")  # as in a worker's log; pytest shows it if the test fails
+            # pytest shows it if the test fails. The empty context keeps it out of the output of the task's sender.
+            contextvars.Context().run(sys.stderr.write, f"{message.traceback}\n")
         self._scheduler.report(message)
 
     def take_turn(self, turn: Turn) -> dict[str, Any] | None:
