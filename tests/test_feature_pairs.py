@@ -296,8 +296,7 @@ def unique(scene, way, **options):
         for word in "ab":
             begin(word, unique="key", **options)
     except (TypeError, DidaError) as refusal:
-        assert "unique" in str(refusal) or "debounce" in str(refusal)
-        return "refused"
+        return "refused" if "unique" in str(refusal) or "debounce" in str(refusal) else repr(refusal)
     for queue in ("origin", "work"):
         scene.set_paused(queue, False)
     scene.d.advance(2 * MINUTE)
