@@ -35,6 +35,15 @@ DJANGO = (
         "BaseDatabaseWrapper.run_and_clear_commit_hooks",
         "warning of tasks that are sent from on_commit",
     ),
+    *(
+        PrivateName(
+            "django.db.backends.base.base",
+            f"BaseDatabaseWrapper.{name}",
+            "refusing to wait for an uncommitted outbox row",
+            is_assigned=True,
+        )
+        for name in ("run_on_commit", "run_commit_hooks_on_set_autocommit_on", "savepoint_ids")
+    ),
 )
 
 
