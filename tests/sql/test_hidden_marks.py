@@ -118,15 +118,15 @@ def test_a_wrapper_that_only_names_what_it_wraps_keeps_the_receipt(db, define, d
 
 
 @pytest.mark.parametrize("task", ["dida.operator", "celery_task", "in_attribute()", "in_registry"])
-def test_a_call_from_another_task_is_an_ordinary_transaction(db, define, app, dida_client, task):
+def test_a_call_from_another_task_is_an_ordinary_transaction(db, define, app, dida_client, task, caplog):
     credit = define(task, "without_attributes")
 
     @app.task(name="caller", shared=False)
     def caller(*args):
         return credit(*args)
 
-    with pytest.warns(dida.DidaWarning, match="credit has no receipt"):
-        assert dida_client.call(caller, 5) == 5
+    assert dida_client.call(caller, 5) == 5
+    assert "credit has no receipt" in caplog.text
     assert keys(db) == []
 
 
@@ -140,8 +140,8 @@ def test_a_hidden_mark_is_found_in_a_task_that_does_not_know_its_definition(defi
     assert "functools.wraps" in dida_client.submit(execute_task).outcome().reason
 
 
-def test_a_helper_may_belong_to_a_class(db, dida_client):
+def test_a_helper_may_belong_to_a_class(db, dida_client, caplog):
     names = {"__name__": "shop", "dida": dida, "db": db}
     exec(STATIC_HELPER, names)
-    with pytest.warns(dida.DidaWarning, match="credit has no receipt"):
-        assert dida_client.call(names["pay"], 5) == 5
+    assert dida_client.call(names["pay"], 5) == 5
+    assert "credit has no receipt" in caplog.text

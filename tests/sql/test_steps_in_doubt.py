@@ -19,7 +19,7 @@ def app(send):
     return send.func.__self__.app
 
 
-def test_a_decorator_that_hides_the_transaction_is_refused(bank, app):
+def test_a_decorator_that_hides_the_transaction_is_refused(bank, app, caplog):
     def logged(function):
         def wrapper(*args, **kwargs):
             return function(*args, **kwargs)
@@ -37,8 +37,8 @@ def test_a_decorator_that_hides_the_transaction_is_refused(bank, app):
     def calls_directly() -> int:
         return helper(1) + helper(2)
 
-    with pytest.warns(dida.DidaWarning, match="credit has no receipt"):
-        assert bank.d.submit(calls_directly).value() == 3
+    assert bank.d.submit(calls_directly).value() == 3
+    assert "credit has no receipt" in caplog.text
 
 
 def test_an_outage_spends_no_automatic_retries(bank, app, monkeypatch):
