@@ -23,6 +23,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
 from kombu.utils import json
 
 from dida.celery.sending import sent_once
+from dida.celery.sensitive import with_values_of_others
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 
 COMPLETE = 2**32
@@ -47,6 +48,7 @@ class Chord:
         self._store: ResultStore = backend.store
         self._group: str = backend.get_key_for_chord(id)
         self._ttl = getattr(backend, "chord_expires", backend.expires)
+        self._has_sensitive_part = False
 
     def shape_of(self, members: Any) -> Any:
         """Return how the header's results are nested, or None if it has no groups."""
@@ -100,7 +102,7 @@ class Chord:
             return
         if weight not in (0, COMPLETE):  # a closed group weighs nothing
             return
-        parts = self._store.parts(self._group) if weight else {}
+        parts = self._store.parts(self._group, self._on_sensitive) if weight else {}
         if SIZE in parts:
             self._complete(request, parts)
         elif state == states.SUCCESS and not getattr(request, HAS_FAILED, False):
@@ -117,7 +119,14 @@ class Chord:
         """Close an incomplete group. An interim value is dropped last, so the remaining members do not reopen it."""
         self._store.put(self._group, CLOSED, self._ttl, finality="interim")
 
+    def _on_sensitive(self) -> None:
+        self._has_sensitive_part = True
+
     def _complete(self, request: Any, parts: dict[str, Value]) -> None:
+        with with_values_of_others(self._has_sensitive_part):
+            self._finish_and_close(request, parts)
+
+    def _finish_and_close(self, request: Any, parts: dict[str, Value]) -> None:
         has_failed = bool(self._failed_members(parts))
         key = str(parts[SIZE])
         with sent_once(f"{key}/failed" if has_failed else key):
@@ -141,7 +150,7 @@ class Chord:
 
     def _on_late_success(self, request: Any, outcome: Value) -> None:
         """Send the body of a failed chord once all of its failed members have succeeded."""
-        copy = self._store.get(self._group)
+        copy = self._store.get(self._group, self._on_sensitive)
         if copy is None or copy == CLOSED:
             return
         parts = json.loads(copy)
@@ -151,7 +160,7 @@ class Chord:
         prefix = f"chord-retry-{parts[SIZE]}-"
         self._store.put(short_key(f"{prefix}{request.id}"), outcome, self._ttl, finality="sealed")
         for id, name in failed.items():
-            parts[name] = self._store.get(short_key(f"{prefix}{id}"))
+            parts[name] = self._store.get(short_key(f"{prefix}{id}"), self._on_sensitive)
             if parts[name] is None:
                 return
         self._complete(request, parts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from itertools import islice
 from typing import Any
@@ -38,9 +38,20 @@ def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None
         logging.getLogger(name).addFilter(_hide_values)
     definition = getattr(task, "__dida__", None)
     is_marked = link_of_context(context).is_sensitive or message.headers.get(HEADER)
-    token = in_sensitive_task.set(bool(is_marked or (definition and definition.sensitive)))
+    with _sensitivity(bool(is_marked or (definition and definition.sensitive))):
+        yield
+
+
+def with_values_of_others(are_sensitive: bool) -> AbstractContextManager[None]:
+    """Return a block in which any task counts as sensitive, if the values of other tasks that it handles are."""
+    return _sensitivity(are_sensitive or in_sensitive_task.get())
+
+
+@contextmanager
+def _sensitivity(is_sensitive: bool) -> Iterator[None]:
+    token = in_sensitive_task.set(is_sensitive)
     try:
-        with hiding_errors(ERROR_LOGGERS, in_sensitive_task.get()):
+        with hiding_errors(ERROR_LOGGERS, is_sensitive):
             yield
     finally:
         in_sensitive_task.reset(token)

@@ -76,28 +76,32 @@ class ResultStore:
                     raise
                 raise GroupsFull(*problem.words) from None
 
-    def get(self, key: str) -> Value | None:
-        """Return a value, if there is one."""
-        found = self.changes({key: 0}, 0.0)
+    def get(self, key: str, on_sensitive: Callable[[], None] | None = None) -> Value | None:
+        """Return a value, if there is one. Call `on_sensitive` if it comes from a sensitive task."""
+        found, _ = self._page(GetResults({key: 0}, 0.0), on_sensitive)
         return found[key][1] if found else None
 
     def changes(self, known: Mapping[str, int], wait: float) -> dict[str, tuple[int, Value]]:
         """Return some of the values that have another revision, each with it. Wait up to so many seconds for one."""
         return self._page(GetResults(dict(known), wait))[0]
 
-    def parts(self, group: str) -> dict[str, Value]:
-        """Return the parts of an open group in the order of their names."""
+    def parts(self, group: str, on_sensitive: Callable[[], None] | None = None) -> dict[str, Value]:
+        """Return the parts of an open group in the order of their names. `on_sensitive` is as for `get`."""
         found: dict[str, Value] = {}
         start: str | None = ""
         while start is not None:
-            page, start = self._page(GetResults(group=group, from_=start))
+            page, start = self._page(GetResults(group=group, from_=start), on_sensitive)
             found |= {key.removeprefix(f"{group}/"): value for key, (_, value) in page.items()}
         return found
 
-    def _page(self, request: GetResults) -> tuple[dict[str, tuple[int, Value]], str | None]:
+    def _page(
+        self, request: GetResults, on_sensitive: Callable[[], None] | None = None
+    ) -> tuple[dict[str, tuple[int, Value]], str | None]:
         with connected(self._destination, "read a result", request.wait) as client:
             reply = ask_leader(client, request)
             found = {key: (revision, _decoded(client, text)) for key, (revision, text) in reply["results"].items()}
+        if reply.get("sensitive") and on_sensitive:
+            on_sensitive()
         if reply.get("hopeless"):
             raise ResultTimeout("Nothing in this test's system will ever store that result.")
         return found, reply.get("next")
