@@ -19,6 +19,7 @@ from dida.protocols.shortage import Lacking
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.messages import Failed
 from dida.worker.runner.policy import ExecutionPolicy, Operator
+from dida.worker.runner.quoted_errors import without_quoted_errors
 
 AWAITABLES = ("Deferred", "coroutine", "Future")
 """The types that a call returns if its result comes later."""
@@ -75,9 +76,10 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
         )
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)
-    described = raised(problem)
+    described, target = raised(problem), operator.target
+    if not (isinstance(target, Definition) and target.sensitive):  # its own error is hidden, and a runner may read it
+        described = without_quoted_errors(described, problem)
     hint = _about_await(problem, described.text) or _about_asyncio(problem, described.text, operator.policy)
-    target = operator.target
     final, expected = is_final(target, problem), False
     if isinstance(target, Definition) and is_expected(problem, target.expected):
         final, expected = final or not wants_retry(problem, target.expected, target.options["retry_on"]), True

@@ -1,0 +1,39 @@
+"""Keeps the message of a sensitive run's error out of the failure of a task that has waited for that run.
+
+The scheduler cannot do it, as it does for a flow, because it does not know what a task has been told.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from attrs import evolve
+
+from dida.client.outcomes import RunFailed
+from dida.functions.texts import Raised
+from dida.protocols.wire.hidden_errors import HIDDEN, hide_reason, hide_traceback
+from dida.protocols.wire.sensitive import has_hidden_errors
+
+
+def without_quoted_errors(described: Raised, problem: BaseException) -> Raised:
+    """Return the description of an exception without the hidden messages of the runs that have led to it."""
+    for each in _related(problem):
+        if isinstance(each, RunFailed) and has_hidden_errors(each.outcome.members):
+            # The message may have been escaped or cut, so the text ends where it would begin.
+            visible, has_message, _ = hide_reason(each.reason).partition(HIDDEN)
+            before, is_quoted, _ = described.text.partition(visible or HIDDEN)
+            text = before + visible + HIDDEN if has_message and is_quoted else described.text
+            described = evolve(described, text=text, trace=hide_traceback(described.trace))
+    return described
+
+
+def _related(problem: BaseException) -> Iterator[BaseException]:
+    """Yield an exception, its causes and the members of its groups."""
+    waiting: list[BaseException | None] = [problem]
+    seen: set[int] = set()
+    while waiting:
+        if (each := waiting.pop()) is not None and id(each) not in seen:
+            seen.add(id(each))
+            yield each
+            waiting += each.__cause__, each.__context__
+            waiting += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

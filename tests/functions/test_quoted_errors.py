@@ -1,0 +1,48 @@
+"""A task that waits for a sensitive run gets its error, and does not pass the message on to lists."""
+
+import pytest
+
+import dida
+from tests.functions import test_sensitive_errors
+from tests.functions.test_sensitive_errors import MARKER, refund, refuse, shown
+
+d = test_sensitive_errors.d
+
+
+def pass_on(problem):
+    raise problem
+
+
+def wrap(problem):
+    raise LookupError("sold out") from problem
+
+
+def quote(problem):
+    raise LookupError(f"sold out, {problem!r}") from None
+
+
+def group(problem):
+    raise ExceptionGroup("sold out", [problem]) from None
+
+
+@pytest.mark.parametrize("handle", [pass_on, wrap, quote, group])
+def test_the_reason_of_a_waiting_task_lacks_the_message(d, handle):
+    @dida.operator
+    def order() -> None:
+        try:
+            d.call(refuse, f"it's \"{MARKER}")
+        except dida.RunFailed as problem:
+            handle(problem)
+
+    reason = d.submit(order).outcome().reason
+    assert ("sold out" in reason) == (handle in (wrap, quote))
+    assert MARKER not in shown(d) and f"in {handle.__name__}" in shown(d)
+
+
+@pytest.mark.parametrize(("inner", "is_sensitive"), [(refund, False), (refuse, True)])
+def test_the_message_stays_if_it_is_public_or_the_waiting_task_is_sensitive_too(d, inner, is_sensitive):
+    @dida.operator(sensitive=is_sensitive)
+    def order() -> None:
+        d.call(inner, MARKER)
+
+    assert MARKER in d.submit(order).outcome().reason
