@@ -204,3 +204,13 @@ def test_a_cancellation_is_not_lost_while_a_failure_waits_for_the_database(bank)
     bank.is_down = False
     bank.d.advance(6)
     assert bank.state == ("cancelled", 1)
+
+
+@once
+@pytest.mark.parametrize("sensitive", [False, True])
+def test_the_status_quotes_the_error_of_a_step_in_doubt_unless_it_is_sensitive(bank, sensitive):
+    bank.fault(True, bank.go_down, die)
+    bank.d.options(durable=True).submit(dida.operator(sensitive=sensitive)(bank.function()), 5)
+    bank.d.advance(3)
+    assert "is waiting for its database" in bank.problems
+    assert ("the database is down" in bank.problems) != sensitive

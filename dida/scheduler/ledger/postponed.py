@@ -8,6 +8,7 @@ leader finds the time in the step's `Postponed` row. The row stays until the ste
 from __future__ import annotations
 
 from dida.functions.texts import RETRY_REQUESTED
+from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.live import UNSETTLED
 from dida.protocols.wire.runs import Continuation
 from dida.scheduler.ledger.lifecycle import Lifecycle
@@ -21,7 +22,7 @@ class PostponedSteps:
         self._jobs = jobs
         self._rows = jobs.table[Postponed]
         self.unsettled: dict[Job, str] = {}
-        """The runs whose latest wait was for their database, with its error."""
+        """The runs whose latest wait was for their database, with its error as anybody may read it."""
 
     def latest(self, job: Job) -> Postponed | None:
         """Return the latest wait of a run's current step, even if it is over."""
@@ -87,7 +88,7 @@ class PostponedSteps:
         self._jobs.timers.add((row.until, job.id))
         self.unsettled.pop(job, None)
         if row.error.startswith(UNSETTLED):
-            self.unsettled[job] = row.error
+            self.unsettled[job] = hide_reason(row.error) if self._jobs.sensitivity.covers(job) else row.error
 
     def forget(self, job: Job) -> None:
         """Note that a run's step has ended, whether or not it was ever postponed."""
