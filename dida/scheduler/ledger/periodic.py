@@ -24,6 +24,8 @@ from dida.scheduler.ledger.rows import DONE, Schedule
 from dida.scheduler.ledger.schedules import stored_settings
 
 _SAME_CODE = "give all workers the same beat_schedule"
+_NAME_IT = ", and give a name to each entry whose times are random"
+"""Two unnamed entries of one task that draw the same time on different workers look like one that has moved."""
 
 
 class _Source(NamedTuple):
@@ -149,7 +151,8 @@ class PeriodicTasks:
                 f" to follow beat_schedule again, run dida schedule delete {name}"
             )
         elif schedule is None and not wanted.is_everywhere:
-            self.problems.append(f"the periodic task {name} is not sent, because some workers lack it: {_SAME_CODE}")
+            advice = _SAME_CODE + _NAME_IT * bool(split_input(wanted.request.input)[1])
+            self.problems.append(f"the periodic task {name} is not sent, because some workers lack it: {advice}")
         elif not wanted.is_stored:
             self._change(wanted.request)
         elif not wanted.is_everywhere:

@@ -181,3 +181,10 @@ def test_an_entry_that_cannot_fire_is_a_problem():
     leader.answer(ChangeSchedule("pause", "a"))
     leader.advance(1)
     assert not leader.ledger.declarations.problems()
+
+
+def test_unnamed_entries_whose_drawn_times_collide_are_told_to_take_names():
+    leader = Leader(images=False)
+    leader.live(60, v=unnamed(("a", 1), ("b", 2)), w=unnamed(("b", 2), ("c", 3)))
+    problems = leader.ledger.declarations.problems()
+    assert problems and all("a name" in each for each in problems)
