@@ -3,6 +3,7 @@
 import pytest
 
 import dida
+from dida.cli.retry import _matching
 from dida.protocols.wire.runs import ListRuns
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
@@ -50,3 +51,12 @@ def test_a_failed_flow_stands_for_its_own(d):
     d.state.set("broken", ["-a"])
     d.submit(waits).signal("go")
     assert failed(d) == ["waits"]
+
+
+def test_a_bulk_retry_takes_it_once_although_its_flow_is_selected_too(d):
+    d.state.set("broken", ["-a"])
+    run = d.submit(waits)
+    run.cancel()
+    assert len(d.runs(state="failed").runs) == 2
+    filters = {"state": "failed", "app": None, "since": None, "until": None}
+    assert [each.run for each in _matching(d, filters, None)] == [run.id]

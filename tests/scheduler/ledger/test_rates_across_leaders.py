@@ -174,3 +174,14 @@ def test_beyond_the_limit_the_keys_share_one_record_and_none_starts_too_early(mo
     runs = [it.send(key) for key in "abcdefgh"]
     restart(it)
     assert (it.advance(HOUR), it.advance(80)) == ([], runs)
+
+
+@pytest.mark.parametrize("kind", ["rate", "per_key_rate"])
+def test_the_leader_that_has_created_a_queue_stores_its_starts(kind):
+    it = limited("operator", 1)
+    it.answer(ChangeQueue("set", "new", **{kind: 1 / HOUR}))
+    first, second = (it.send("x", "pooled", queue="new") for _ in range(2))
+    assert it.advance(4) == [first]
+    it.finish(first)
+    restart(it)
+    assert (it.advance(HOUR), it.advance(80)) == ([], [second])
