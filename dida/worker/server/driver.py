@@ -19,6 +19,7 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
+from dida.protocols.wire.exemptions import is_sending
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Error, Reply
 from dida.worker.core.effects import (
@@ -53,6 +54,12 @@ REPAIR_INTERVAL = 3.0
 """Seconds between the tries of a step that waits for its operator, while the application cannot be imported."""
 
 _log = Logger()
+
+
+def _awaits_repair(request: Execute) -> bool:
+    """Return True for a step that waits, instead of failing, while the application cannot be imported."""
+    awaits_operator = request.call is not None and request.call.awaits_operator
+    return request.parent is not None and (awaits_operator or is_sending(request.assignment.operator))
 
 
 @define(eq=False)
@@ -209,7 +216,7 @@ class StepTask:
         except StepFailed as problem:
             if self._attached is not None:
                 self._attached.cancel()
-            if isinstance(problem, NotLoaded) and request.parent and request.call and request.call.awaits_operator:
+            if isinstance(problem, NotLoaded) and _awaits_repair(request):
                 problem.retry_after = REPAIR_INTERVAL
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
