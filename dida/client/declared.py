@@ -166,7 +166,10 @@ class Declared:
         """Return the same for the code that the workers run."""
         if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
             return []
-        return self.doubts_about_queues(self._framework_queues(client))
+        named = self._framework_queues(client)
+        if self._has_framework and not named:  # Celery always names a queue, so no worker has imported the code
+            return []
+        return self.doubts_about_queues(named)
 
     def warnings_about_others(self, client: Client) -> list[str]:
         """Name the schedules that this file lacks, and that `dida up` has applied at another host or path."""

@@ -100,3 +100,9 @@ def test_a_queue_that_nothing_else_names_is_pointed_out(project):
     assert declared.doubts_about_queues(["sync", "checkout"]) == [
         "dida.toml [workers.a]: nothing else names the queue chekout: did you mean checkout?"
     ]
+
+
+@pytest.mark.parametrize(("operators", "doubts"), [([], 0), ([SimpleNamespace(queues=["celery"])], 1)])
+def test_a_queue_is_doubted_only_once_the_workers_have_imported_the_application(project, operators, doubts):
+    declared = Declared(project("[app]\ncelery = 'shop:app'\n[workers.a]\nqueues = 'checkout'"))
+    assert len(declared.doubts_in_system(SimpleNamespace(operators=lambda: operators))) == doubts
