@@ -1,5 +1,6 @@
 """What comes from a sensitive run is as hidden as the run: the message of its error, and the runs that follow it."""
 
+import json
 import traceback
 from contextlib import suppress
 
@@ -120,6 +121,25 @@ def test_a_parent_hides_the_message_of_its_call(d, flow):
     assert MARKER in d.submit(flow).outcome().reason
     assert MARKER not in shown(d)
     d.system.durable.crash()
+    assert MARKER not in shown(d)
+
+
+@pytest.mark.parametrize("message", [f"it's \"{MARKER}", f"C:\\{MARKER}", f"ü {MARKER}"])
+@pytest.mark.parametrize("spell", [repr, json.dumps])
+def test_a_parent_hides_a_message_that_it_has_escaped(d, message, spell):
+    @dida.operator(sensitive=True)
+    def fail() -> None:
+        raise ValueError(message)
+
+    @dida.flow
+    async def collects(flow) -> None:
+        try:
+            await flow.call(fail)
+        except dida.StepFailed as problem:
+            errors = [problem.message]
+        raise RuntimeError(spell(errors))
+
+    assert MARKER in d.submit(collects).outcome().reason
     assert MARKER not in shown(d)
 
 
