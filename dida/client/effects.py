@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec import Struct
 
 from dida.base.addresses import Address
-from dida.client.operations import (
-    Pause,
-)
 from dida.protocols.wire.messages import (
     Reply,
     Request,
@@ -30,6 +27,12 @@ class Ask(Struct, frozen=True):
     timeout: float
     token: str = ""
     """Of a gateway's client, for which the request is sent."""
+
+
+class Pause(Struct, frozen=True):
+    """Wait so many seconds before the next attempt."""
+
+    seconds: float
 
 
 class UseBlobs(Struct, frozen=True):

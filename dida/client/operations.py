@@ -23,6 +23,7 @@ from dida.base.addresses import StorageAddress
 from dida.base.records import Change, Committed, Page, Record
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
+from dida.client.effects import Pause as Pause
 from dida.client.replicas import SUSPICION, ReplicaDirectory
 from dida.client.sessions import CausalContext, RequestIds, RunUpdate
 from dida.client.verbs import arguments_of
@@ -68,12 +69,6 @@ class Try(Struct, frozen=True):
     member: StorageAddress
     request: Request
     timeout: float
-
-
-class Pause(Struct, frozen=True):
-    """Wait so many seconds: no replica could serve."""
-
-    seconds: float
 
 
 class Done(Struct, Generic[_T], frozen=True):
