@@ -99,6 +99,7 @@ release-check: $(READY)
 	@$(MAKE) engine test-release secured django6
 	@$(MAKE) manifests lowest parity-5.5 celery
 	@$(MAKE) evaluate EVALUATE="--quick --folder build/quick-evaluation"
+	@$(MAKE) chaos SCENARIO=starved
 	@$(MAKE) bugs
 	@$(MAKE) bugs BUGS=--simulator
 	@first=$$((0x$$(git rev-parse --short=7 HEAD | cut -c1-7) * 10000)); $(MAKE) simulate SEEDS=$$first-$$((first + 1999))
@@ -131,6 +132,10 @@ RESTARTS ?= 20
 restarts: $(READY) ## restart one machine, and each server of a cluster, under Celery, Django and flows; RESTARTS=20 (needs root)
 	$(compile)
 	@DIDA_RESTARTS=$(RESTARTS) $(BIN)/pytest -s tests/system/test_restarts_under_load.py -rs
+
+starved: $(READY) ## convert, deploy, restart and fail over beside ten spinning processes for each core (needs root; 20 minutes)
+	$(compile)
+	@$(BIN)/pytest -s --fail-on-skip tests/system/test_starved.py
 
 ORDERS ?= 60
 majority: $(READY) ## stop, kill and start three servers in every order under load; ORDERS=60 (needs root; 30 minutes)

@@ -18,6 +18,9 @@ MARK = "DIDA_TEST_MACHINE"
 
 
 class Machine:
+    patience = 150
+    """The seconds after which a command counts as stuck."""
+
     def __init__(self, folder, name="localhost", prefix=()):
         """Any `prefix` keeps commands from being forked from a template."""
         self.name, self.prefix = name, list(prefix)
@@ -35,7 +38,7 @@ class Machine:
         words = [*DIDA, *shlex.split(line.removeprefix("dida "))]
         with self.popen(words, env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
             try:
-                text = process.communicate(timeout=150)[0]
+                text = process.communicate(timeout=self.patience)[0]
             except subprocess.TimeoutExpired:
                 process.kill()
                 raise
