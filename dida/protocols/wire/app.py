@@ -16,6 +16,8 @@ APP = "[app]"
 """Stands in place of an operator's name for a problem of the whole application."""
 IMPORT_TIMEOUT = 60.0
 """The seconds for importing an application that sets no `import-timeout`."""
+IMPORT_STRETCH = 10
+"""Without `import-timeout`, an import that is making progress gets so many times its usual time."""
 MAX_IMPORT_TIMEOUT = 14_400
 """The longest `import-timeout`, in seconds."""
 RAISE_IMPORT_TIMEOUT = f"raise import-timeout in {APP}"
@@ -97,6 +99,11 @@ def import_timeout(app: App | None, default: float) -> float:
 def import_timeout_on_worker(app: App | None, own: float) -> float:
     """Do the same for a worker with a limit of its `own`. An application gets no less than from `dida check`."""
     return own if app is None else import_timeout(app, max(own, IMPORT_TIMEOUT))
+
+
+def import_limit(app: App | None, seconds: float) -> float:
+    """Return the most seconds for an import that usually gets `seconds`, even if it is making progress."""
+    return seconds if import_timeout(app, 0) else IMPORT_STRETCH * seconds
 
 
 def _is_dotted(name: str) -> bool:
