@@ -114,6 +114,8 @@ class CausalContext(Struct):
     on_gone: Callable[[Timestamp], None] = lambda lost: None
     """Called with the streams that are dropped because they are lost; without `versions` only."""
     limits: KnownValues = KNOWN_VALUES
+    keeps_trying: Callable[[], bool] | None = None
+    """As long as this returns True, its operations outlast their deadlines. An update keeps its id meanwhile."""
     _kept: dict[str, int] = {}
     """Key to the length of key and value, of those records in `found` that may be dropped."""
     _size: int = 0

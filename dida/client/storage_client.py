@@ -314,6 +314,8 @@ class StorageClient(AsyncListableStorage):
                         if not sent and (lack := lack_of_descriptors()):
                             raise Lacking(lack)
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
+                if (keeps_trying := operation.seen.keeps_trying) is not None and keeps_trying():
+                    operation.ends = self._ends(self.deadline)
                 step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None
         finally:
             operation.close()

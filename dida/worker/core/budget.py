@@ -1,10 +1,17 @@
-"""The time that a run has left while one of its steps is on a worker.
+"""The time that a run has left while one of its steps is on a worker, and the timeout of each attempt.
 
-A deadline that the client gave is fixed. The scheduler's default deadline is flexible: its clock stops while the step
-waits for a thread, and while it runs under a `timeout` or `retries` of its own, which bound it instead.
+A timeout is wall-clock time, less the step's waits for DIDA: for the storage, the leader, a turn or an import.
+
+A deadline that the client gave is fixed. The scheduler's default deadline is flexible: its clock stops during the same
+waits, while the step waits for a thread, and while it runs under a `timeout` or `retries` of its own, which bound it
+instead.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -15,6 +22,12 @@ from dida.protocols.wire.exemptions import is_sending
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
+BRIEF_WAIT = 0.02
+"""The seconds at the start of each wait that count as the step's own, so that a loop of quick calls times out."""
+MIN_EXTENSION = 0.05
+"""The shortest extension of a timeout, in seconds. It keeps a timer from spinning while its step waits."""
+
+Awaited = Literal["the storage", "the leader", "a turn", "an import"]
 
 
 class Budget:
@@ -51,13 +64,23 @@ class Budget:
         """False once the step has said that it must not begin again."""
         self.defaults = ""
         """Those that were generated for the step's input, once they are recorded."""
+        self._is_durable = request.parent is not None
         self._left = request.left
         self._since = now
+        """When `_left` was measured, on the clock of `_time`."""
+        self._waits: dict[object, tuple[float, Awaited]] = {}
+        """The waits that are going on, oldest first, each with its start."""
+        self._waited = 0.0
+        self._counted_until = now
 
     def left(self, now: float) -> float:
         """Return the seconds until the run's deadline."""
         stopped = self.exempt or (self.queued and self.flexible)
-        return self._left if stopped else max(0.0, self._left - (now - self._since))
+        return self._left if stopped else max(0.0, self._left - (self._time(now) - self._since))
+
+    def _time(self, now: float) -> float:
+        """Return the time on the clock of the run's deadline."""
+        return now - self.waited(now) if self.flexible else now
 
     def stamp(self, request: Execute, now: float) -> Execute:
         """Return a request of this run with the time that is left now."""
@@ -65,15 +88,82 @@ class Budget:
 
     def set_queued(self, queued: bool, now: float) -> None:
         """Note that the step begins or ceases to wait for a thread."""
-        self._left, self._since = self.left(now), now
+        self._left, self._since = self.left(now), self._time(now)
         self.queued, self.granted = queued, self._left
         self.changed |= queued
 
     def set_exempt(self, exempt: bool, now: float) -> None:
         """Note that the operator's own limits begin or cease to apply. A fixed deadline applies regardless."""
-        self._left, self._since = self.left(now), now
+        self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left
         self.changed |= self.exempt
+
+    # --- waits for DIDA ---------------------------------------------------------------------------
+
+    def begin_wait(self, key: object, what: Awaited, now: float) -> None:
+        """Stop the attempt's timeout and the default deadline until `end_wait` is called with the same key."""
+        self._waits[key] = now, what
+
+    def end_wait(self, key: object, now: float) -> None:
+        """End a wait, unless it has ended already."""
+        self.waited(now)
+        self._waits.pop(key, None)
+
+    def end_waits(self, now: float) -> None:
+        """End all waits, because the attempt that began them has ended."""
+        self.waited(now)
+        self._waits.clear()
+
+    @contextmanager
+    def waiting(self, what: Awaited, now: Callable[[], float]) -> Iterator[None]:
+        """Count a block as a wait."""
+        key = object()
+        self.begin_wait(key, what, now())
+        try:
+            yield
+        finally:
+            self.end_wait(key, now())
+
+    @property
+    def oldest_wait(self) -> tuple[float, Awaited] | None:
+        """The start and the subject of the wait that has lasted longest, if the step is waiting."""
+        return next(iter(self._waits.values()), None)
+
+    def waited(self, now: float) -> float:
+        """Return the seconds for which the step has waited for DIDA. Waits that overlap count once."""
+        if self._waits and (oldest := self.oldest_wait):
+            seconds = now - max(oldest[0] + BRIEF_WAIT, self._counted_until)
+            if seconds > 0:
+                self._waited += seconds
+                self._counted_until = now
+                self.changed |= self.flexible
+        return self._waited
+
+    def may_wait(self, now: float) -> bool:
+        """Return True if the step should keep trying while the storage or the leader is away.
+
+        A durable step does so until it is cancelled, or until a deadline that the client gave has passed.
+        """
+        return self._is_durable and not self.stopping and (self.flexible or self.left(now) > 0)
+
+
+class Timeout:
+    """The timeout of an attempt that begins `now`. Its host sets a timer for `seconds`, then asks for an extension."""
+
+    def __init__(self, budget: Budget, seconds: float, now: float) -> None:
+        self._budget = budget
+        self._ends = now + seconds
+        self._waited_before = budget.waited(now)
+
+    def extension(self, now: float) -> float:
+        """Return the seconds after which to ask again, or 0 if the attempt has timed out."""
+        budget = self._budget
+        waited = budget.waited(now) - self._waited_before
+        left = self._ends + waited - now
+        if not waited or left <= 0:
+            return 0.0
+        seconds = max(left, MIN_EXTENSION)
+        return seconds if budget.flexible else min(seconds, budget.left(now))
 
 
 def link_arguments(request: Execute, is_live: bool) -> LinkArguments:

@@ -14,25 +14,29 @@ from dida.base.failure_kinds import FailureKind
 from dida.client.verbs import decode_call, encode_result
 from dida.errors import BadRequest, DidaError
 from dida.functions.warnings import add_warning
+from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.records import Mark, StepMeta
 from dida.protocols.wire.results import AttemptId
-from dida.worker.core.budget import Budget, link_arguments
+from dida.worker.core.budget import Budget, Timeout, link_arguments
 from dida.worker.core.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.worker.runner import messages as m
 from dida.worker.runner.failures import UnawaitedCalls
 from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.printing import Printed
 from dida.worker.runner.storage import ENDED
+from dida.worker.runner.threads import within
 from dida.worker.server.run_storage import RunStorage
 
 MAX_BOUNDED_LINE = 4 * 1024 * 1024
 """The most bytes of one line from an isolated process or from an engine."""
 MAX_BOUNDED_CALLS = 100
 """The most storage calls that such a process may have in flight. DIDA's own code there makes one at a time."""
+NOTABLE_WAIT = 1.0
+"""The seconds from which the reason for a timeout says what the step was waiting for."""
 JITTER = 0.25
 """The share by which a function's pause before a retry may be shortened."""
 
@@ -89,6 +93,8 @@ class Connection:
         self.on_close: Callable[[], None] | None = None
         self.on_timeout_change: Callable[[float], None] | None = None
         """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
+        self._now = storage.now
+        self._waited_before = 0.0
         self._has_begun = False
         self._id = 0
         self._send: Callable[[m.Message], object] = _drop
@@ -101,13 +107,25 @@ class Connection:
         """The timeout after any wait for a thread or a process, which a fixed deadline includes."""
         return self.limit if self.budget.exempt else min(self.limit, self.budget.granted)
 
+    @property
+    def waited(self) -> float:
+        """The seconds for which the attempt has waited for DIDA, which extend its timeout."""
+        return self.budget.waited(self._now()) - self._waited_before
+
     # --- for hosts --------------------------------------------------------------------------------
+
+    def within_timeout(self, deadlines: Deadlines, work: Deferred[Any]) -> Deferred[Any]:
+        """Return the result of the attempt's work, or TimedOut. The timeout begins now."""
+        now, seconds = self._now, self.seconds
+        timeout = Timeout(self.budget, seconds, now())
+        return within(deadlines, work, seconds, lambda: timeout.extension(now()))
 
     def open(self, id: int, send: Callable[[m.Message], object], transport: m.Transport) -> m.Start:
         """Return the message that begins the attempt. `send` gets all further ones."""
         self._id = id
         self._send = send
         self._transport = transport
+        self._waited_before = self.budget.waited(self._now())
         self.is_open = True
         self.is_heard = False
         if self.done.called:  # another runner has declined it
@@ -194,14 +212,18 @@ class Connection:
 
     def timed_out(self, remark: str = "") -> StepFailed:
         """Give the attempt up, and return its failure."""
-        policy = self.policy
-        if self.seconds != policy.timeout:
+        policy, budget, seconds = self.policy, self.budget, self.seconds
+        if self.waited and not budget.flexible and budget.left(self._now()) <= 0:
+            seconds, cause = budget.granted, "the run's deadline"
+        elif seconds != policy.timeout:
             cause = "the run's deadline"
         elif policy.has_own_timeout:
             cause = "the limit is its own timeout" if policy.is_function else "the limit is its class's timeout"
         else:
             cause = "the limit is --operator-timeout"
-        text = f"did not return within {self.seconds:.1f} s, {cause}"
+        text = f"did not return within {seconds:.1f} s, {cause}"
+        if (wait := budget.oldest_wait) and self._now() > wait[0] + NOTABLE_WAIT:
+            text += f"; it was waiting for {wait[1]}"
         if (contender := self.storage.contender) is not None and contender.summary:
             text += f"; its transaction had {contender.summary}"
         self.give_up("timeout", f"the step {text}")
@@ -333,7 +355,7 @@ class Connection:
         del self._calls[number]
         is_direct = self._transport == "objects"
         if not isinstance(result, Failure):
-            self._send(m.Result(self._id, number, result if is_direct else encode_result(result)))
+            self._send(m.Result(self._id, number, result if is_direct else encode_result(result), None, self.waited))
             return
         problem = result.value
         if isinstance(problem, CancelledError):
@@ -341,7 +363,8 @@ class Connection:
         if not isinstance(problem, DidaError):
             _log.failure("a storage call of a step ended in a bug", result)
             problem = BadRequest("see the worker's log")
-        self._send(m.Result(self._id, number, error=problem if is_direct else [problem.code, *problem.words]))
+        error = problem if is_direct else [problem.code, *problem.words]
+        self._send(m.Result(self._id, number, None, error, self.waited))
 
     def _after_effects(self, then: Callable[[], None]) -> None:
         self._settled = then

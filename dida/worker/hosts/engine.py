@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from dida.base import decoding
@@ -25,6 +26,7 @@ from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.protocols.wire.chains import StepCall
 from dida.protocols.wire.messages import Error, Reply
+from dida.worker.core.budget import Timeout
 from dida.worker.core.effects import StepFailed
 from dida.worker.engines.engine import Engine
 from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
@@ -37,6 +39,8 @@ from dida.worker.runner.storage import ENDED
 
 PREPARING_TIMEOUT = 30.0
 """The seconds for which a step waits after a process has said that it is preparing the code."""
+HOLD_REPLY = 0.5
+"""The most seconds for which a reply waits for the result of a storage call. The process polls for a later result."""
 
 
 class _Step:
@@ -49,7 +53,10 @@ class _Step:
         self.task = EngineTask(connection.policy.needs or {}, self.fail)
         self.ending: Deferred[m.Done] = Deferred()
         self.timer = reactor.callLater(finite(connection.limit), self._late)
+        self.timeout: Timeout | None = None
+        """It is set when a process begins the attempt."""
         self._reactor = reactor
+        self._held: IDelayedCall | None = None
         self._outbox: list[m.Message] = []
         self._reply: Deferred[Reply] | None = None
         """The reply to a request whose storage call has no result yet."""
@@ -67,7 +74,9 @@ class _Step:
 
     def _late(self) -> None:
         now = self._reactor.seconds()
-        if self.task.begun:
+        if self.timeout is not None and (more := self.timeout.extension(now)):
+            self.timer = self._reactor.callLater(more, self._late)
+        elif self.task.begun:
             self._end(Failure(self.connection.timed_out()))
         elif (left := self.connection.budget.left(now)) and (self.link.running or now < self.link.busy_until):
             self.timer = self._reactor.callLater(min(finite(self.connection.limit), left), self._late)
@@ -83,6 +92,8 @@ class _Step:
             self.connection.receive(message)
         if not (self.connection.is_open and any(isinstance(each, m.Call) for each in messages)):
             self._answer()
+        elif self._reply is reply:
+            self._held = self._reactor.callLater(HOLD_REPLY, self._answer)
         return reply
 
     def _send(self, message: m.Message) -> None:
@@ -91,6 +102,8 @@ class _Step:
             self._answer()
 
     def _answer(self) -> None:
+        if self._held is not None and self._held.active():
+            self._held.cancel()
         if (reply := self._reply) is not None:
             messages = msgspec.to_builtins(self._outbox)
             self._outbox = []
@@ -205,6 +218,7 @@ class EngineSteps:
         link.busy_until = max(link.busy_until, now + finite(connection.limit))
         link.running.add(request.ticket)
         step.timer.reset(connection.seconds)
+        step.timeout = Timeout(connection.budget, connection.seconds, now)
 
         def on_gone() -> None:
             self._steps.pop(request.ticket, None)

@@ -191,7 +191,7 @@ class IsolatedHost:
         try:
             if seconds := import_timeout(source.app, 0):
                 await self._wait_for_import(process, connection, seconds)
-            done: m.Done | TimedOut = await within(self._deadlines, connection.done, connection.seconds)
+            done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, connection.done)
             if isinstance(done, TimedOut):
                 raise connection.timed_out()
             return done

@@ -27,7 +27,7 @@ from dida.worker.runner.loader import Loader
 from dida.worker.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.programs import watch_programs
-from dida.worker.runner.threads import Threads, TimedOut, within
+from dida.worker.runner.threads import Threads, TimedOut
 
 MAX_BLOCKED = 8
 """The most blocked loops that a worker abandons at a time."""
@@ -187,7 +187,7 @@ class LocalHost:
                 loop.probe()
 
     async def _done(self, connection: Connection, work: Deferred[m.Done]) -> m.Done:
-        done: m.Done | TimedOut = await within(self._deadlines, work, connection.limit)
+        done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, work)
         if isinstance(done, TimedOut):
             raise connection.timed_out()
         connection.close()

@@ -92,6 +92,7 @@ class Attempt:
         self._has_references = PREFIX in start.input or PREFIX in start.previous_output
         self._pid = os.getpid()
         self._due = inf
+        self._waited = 0.0
         self._gathering = RLock()
         self._items: list[tuple[str, tuple[str, ...]]] = []
         self._gathered = 0
@@ -138,6 +139,7 @@ class Attempt:
         elif storage is None:
             return
         elif isinstance(message, m.Result):
+            self._waited = message.waited
             storage.on_result(message)
         else:
             storage.after_effects(partial(self._channel.send, m.Settled(message.id)))
@@ -297,7 +299,7 @@ class Attempt:
         """Raise TimeoutError if the step has ended too late, because that is then how it has failed."""
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
-        if self._due < inf and not self._interruption and monotonic() >= self._due:
+        if self._due < inf and not self._interruption and monotonic() >= self._due + self._waited:
             self._interruption = "timeout"
         if self._interruption and self._storage is not None:
             self._storage.has_returned = True

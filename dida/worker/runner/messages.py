@@ -103,7 +103,7 @@ class Start(Message):
     input: str
     previous_output: str
     deadline: float
-    """The seconds that one storage call may take."""
+    """The seconds that one storage call may take. The call of a durable step is then tried again."""
     timeout: float
     """The seconds that the attempt may take."""
     link: LinkArguments
@@ -126,6 +126,8 @@ class Result(Message):
     value: Any = None
     error: Any = None
     """The exception, or between processes its code and its words."""
+    waited: float = 0.0
+    """The seconds for which the attempt has waited for DIDA so far. They do not count towards its timeout."""
 
 
 class Settle(Message):

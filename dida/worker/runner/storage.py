@@ -6,6 +6,7 @@ those for event loops are in `dida.worker.runner.loops` and `dida.worker.runner.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from itertools import count
 from queue import Empty, SimpleQueue
@@ -23,7 +24,7 @@ from dida.protocols.wire.messages import Request
 from dida.worker.runner import messages as m
 
 MARGIN = 2.0
-"""The seconds that a thread waits beyond the deadline of a storage call, so that the worker's own error comes first."""
+"""The seconds beyond the deadline of a storage call after which a thread checks that an answer can still come."""
 MAX_LATE_CALLS = 100
 """The most calls after its end that a coroutine gets an error for. One that ignores them all stops at the next call."""
 ENDED = "the step has ended: its storage is closed"
@@ -100,6 +101,13 @@ class StorageCalls:
 class BlockingCalls(StorageCalls, Storage):
     """The storage of a `def` step. Any of its threads may use it."""
 
+    def __init__(self, start: m.Start, send: Callable[[m.Message], None]) -> None:
+        super().__init__(start, send)
+        self._pid = os.getpid()
+
+    def interrupt(self) -> None:
+        self.close()  # a thread that waits for an absent storage would count as stuck
+
     def call(self, request: Request) -> Any:
         if self._one_at_a_time is None:
             return self._call(request)
@@ -110,8 +118,15 @@ class BlockingCalls(StorageCalls, Storage):
         results: SimpleQueue[m.Result] = SimpleQueue()
         number = self._ask(request, results.put)
         try:
-            return self._value(request, results.get(timeout=self.deadline + MARGIN))
-        except Empty:
-            raise DidaError(TIMED_OUT, f"no reply within {self.deadline + MARGIN:g} s") from None
+            return self._value(request, self._wait(results))
         finally:
             self._abandon(number)  # a signal handler may have raised
+
+    def _wait(self, results: SimpleQueue[m.Result]) -> m.Result:
+        """The worker decides how long a call takes. Its answer reaches neither a step that has ended nor a fork."""
+        while True:
+            try:
+                return results.get(timeout=self.deadline + MARGIN)
+            except Empty:
+                if self.is_closed or os.getpid() != self._pid:
+                    raise DidaError(TIMED_OUT, f"no reply within {self.deadline + MARGIN:g} s") from None

@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 from dida.protocols.deadlines import Deadline, Deadlines
 from dida.protocols.shortage import Lacking
 from dida.protocols.wire.exemptions import SENDING_THREADS
-from dida.worker.core.budget import Budget
+from dida.worker.core.budget import Budget, Timeout
 
 _T = TypeVar("_T")
 
@@ -48,6 +48,8 @@ class Task:
     """True if the call returns a Deferred for work in a thread of another process."""
     extension: Callable[[], float] | None = None
     """Asked when the call's time is up. It returns how many more seconds the call gets."""
+    timeout: Timeout | None = None
+    """Of a step that has started."""
     deadline: Deadline | None = None
     result: Deferred[Any] = field(init=False)
     started: bool = False
@@ -142,13 +144,17 @@ class Threads:
         if not task.started and task.budget is not None and task.budget.flexible and self._busy > self.stuck:
             task.deadline = self._deadlines.add(max(1.0, task.budget.granted), partial(self._too_late, task))
             return
-        if task.started and task.extension is not None:
-            more = min(task.extension(), task.ends - self._reactor.seconds())
-            if more > 0:
-                task.deadline = self._deadlines.add(more, partial(self._too_late, task))
-                return
+        if task.started and (more := self._extension(task)) > 0:
+            task.deadline = self._deadlines.add(more, partial(self._too_late, task))
+            return
         self._give_up(task)
         task.result.callback(TimedOut(task.started))
+
+    def _extension(self, task: Task) -> float:
+        now: float = self._reactor.seconds()
+        if task.extension is not None:
+            return min(task.extension(), task.ends - now)
+        return 0.0 if task.timeout is None else task.timeout.extension(now)
 
     def _give_up(self, task: Task) -> None:
         """Give up a task: it is not started, or another thread takes the place of its thread."""
@@ -194,8 +200,10 @@ class Threads:
                 continue
             self._busy += 1
             task.started = True
-            if task.budget is not None and task.budget.queued:
-                task.budget.set_queued(False, now)
+            if task.budget is not None:
+                if task.budget.queued:
+                    task.budget.set_queued(False, now)
+                task.timeout = Timeout(task.budget, limit, now)
             self._met(task)
             task.deadline = self._deadlines.add(limit, partial(self._too_late, task))
             if task.remote:
@@ -263,15 +271,37 @@ class Threads:
                 task.result.callback(result)
 
 
-def within(deadlines: Deadlines, work: Deferred[Any], seconds: float) -> Deferred[Any]:
-    """Return the result of some work, or TimedOut. The work itself is never cancelled, and a late result is dropped."""
-    result: Deferred[Any] = Deferred(lambda cancelled: deadlines.cancel(deadline))
-    deadline = deadlines.add(seconds, lambda: result.callback(TimedOut(True)))
+def within(
+    deadlines: Deadlines, work: Deferred[Any], seconds: float, extension: Callable[[], float] | None = None
+) -> Deferred[Any]:
+    """Return the result of some work, or TimedOut. The work itself is never cancelled, and a late result is dropped.
 
-    def done(outcome: Any) -> None:
-        if not result.called:
-            deadlines.cancel(deadline)
-            result.callback(outcome)
+    `extension` is asked whenever the time is up, and returns how many more seconds the work gets.
+    """
+    race = _Race(deadlines, seconds, extension)
+    work.addBoth(race.on_done)
+    return race.result
 
-    work.addBoth(done)
-    return result
+
+class _Race:
+    """Some work against its timer."""
+
+    def __init__(self, deadlines: Deadlines, seconds: float, extension: Callable[[], float] | None) -> None:
+        self.result: Deferred[Any] = Deferred(self._stop_timer)
+        self._deadlines = deadlines
+        self._extension = extension
+        self._deadline = deadlines.add(seconds, self._on_time_up)
+
+    def on_done(self, outcome: Any) -> None:
+        if not self.result.called:
+            self._stop_timer()
+            self.result.callback(outcome)
+
+    def _stop_timer(self, cancelled: object = None) -> None:
+        self._deadlines.cancel(self._deadline)
+
+    def _on_time_up(self) -> None:
+        if self._extension is not None and (more := self._extension()) > 0:
+            self._deadline = self._deadlines.add(more, self._on_time_up)
+        elif not self.result.called:
+            self.result.callback(TimedOut(True))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from attrs import evolve
@@ -52,6 +52,8 @@ from dida.worker.server.step_log import LogOfSteps
 
 if TYPE_CHECKING:
     from dida.worker.hosts.engine import EngineSteps
+
+T = TypeVar("T")
 
 
 class WrongWorker(StepFailed):
@@ -189,11 +191,13 @@ class Operators:
         file = request.call.files.get(name, "") if request.call else ""
         host: Host
         if runners is not None:
-            policy = runners.known(name, file) or await runners.find(name, file, budget)
+            policy = runners.known(name, file) or await self._imported(runners.find(name, file, budget), budget)
             host = runners.execute
         else:
             local, folder = self.local, self.folder
-            operator = local.known(folder, name, self.moment()) or await local.find(folder, name, budget)
+            operator = local.known(folder, name, self.moment()) or await self._imported(
+                local.find(folder, name, budget), budget
+            )
             if file:
                 check_origin(folder, name, file)
             policy = operator.policy
@@ -231,6 +235,7 @@ class Operators:
         if buffer is not None and isinstance(storage, BufferedStorage):
             storage.buffer = buffer
         storage.live = live
+        storage.budget = budget
         storage.contender = self._contention.contender(request.start, limit)
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
@@ -247,6 +252,10 @@ class Operators:
             self._connections.remove(connection)
             if connection.interruption and policy.has_abort_hooks and buffer is None:
                 self.on_abort(connection)
+
+    async def _imported(self, finding: Awaitable[T], budget: Budget) -> T:
+        with budget.waiting("an import", self._reactor.seconds):
+            return await finding
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:
         """Have a shared runner tell the application how an attempt has ended. Raises StepFailed."""

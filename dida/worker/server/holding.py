@@ -114,7 +114,7 @@ class HeldSteps:
         self._plan()
         held: dict[str, list[tuple[Budget, Execute]]] = {}
         for budget, request in self._steps.items():
-            if budget.changed or budget.retry or budget.progress:
+            if budget.waited(self._looked) or budget.changed or budget.retry or budget.progress:
                 held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)

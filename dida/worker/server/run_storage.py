@@ -37,6 +37,7 @@ from dida.protocols.wire.journal import HOW, MAX_NOTED, Call, History, commit_te
 from dida.protocols.wire.messages import Commit, Create, Delete, Epoch, Read, Replace, Request, UpdateIf, Write
 from dida.protocols.wire.records import KnownValue, Meta
 from dida.protocols.wire.texts import ENVELOPE, plain
+from dida.worker.core.budget import Awaited, Budget
 from dida.worker.server.contention import Contender
 
 AT_ONCE = 100
@@ -110,6 +111,9 @@ class RunStorage(AsyncStorage):
         """Of a step of a durable run."""
         self.contender: Contender | None = None
         """Set on a worker, where steps that conflict take turns."""
+        self.budget: Budget | None = None
+        """Set on a worker, where the step's timeout stands still while a call waits."""
+        self.now: Callable[[], float] = storage_client.reactor.seconds
         self.awaited: dict[str, Version | None] = {}
         """What the step had read, if it has raised `Wait`."""
         self.deadline = deadline
@@ -172,13 +176,13 @@ class RunStorage(AsyncStorage):
                 return self._commit(Commit(*words[:2]), words[2:])
             if type(request) is Backoff:
                 self._check()
-                return self._in_order(self._pause(request.seconds), lambda result: None)
+                return self._outside_journal(self._pause(request.seconds), "a turn")
             if type(request) is KeepDefaults:
-                return self._in_order(maybeDeferred(self._keep_defaults, request.text), lambda result: None)
+                return self._outside_journal(maybeDeferred(self._keep_defaults, request.text), "the leader")
             if type(request) is AnyDeleted:
-                return self._in_order(Deferred.fromCoroutine(self._any_deleted(request)), lambda result: None)
+                return self._outside_journal(Deferred.fromCoroutine(self._any_deleted(request)), "the storage")
             if isinstance(request, RecordOnce | AwaitChange):
-                return self._in_order(maybeDeferred(self._live, request, *words), lambda result: None)
+                return self._outside_journal(maybeDeferred(self._live, request, *words), "the leader")
             return self._change(request, *(words[:2] if type(request) is Write else words))
         except DidaError as problem:
             return self._refused(problem)
@@ -213,7 +217,7 @@ class RunStorage(AsyncStorage):
         known = self._seen.known(key, version)
         if known is not None:
             return self._really(call, succeed(known), self._has_read)
-        asked = maybeDeferred(self._storage_client.call_as, self._in_flight(), request, self.deadline)
+        asked = maybeDeferred(self._ask, self._in_flight(), request)
         return self._really(call, asked, self._has_read_first if first else self._has_read)
 
     def _has_read_first(self, call: Call, record: Record) -> None:
@@ -229,7 +233,7 @@ class RunStorage(AsyncStorage):
         if value is not None:
             return Record(call.key, value, version)
         try:
-            record = await self._storage_client.read_as(self._in_flight(), call.key, version, self.deadline)
+            record = await self._read_version(call.key, version)
         except DidaError as problem:
             if problem.code == errors.NO_SUCH_VERSION:
                 self._differs(f"executed again, needs {call.key} {version}, which was discarded")
@@ -238,6 +242,11 @@ class RunStorage(AsyncStorage):
             self._differs(f"executed again, needs {call.key} {version}, whose value was lost")
             raise DidaError(errors.NOT_DETERMINISTIC, self.differs)
         return record
+
+    def _read_version(self, key: str, version: Version) -> Deferred[Record]:
+        seen = self._in_flight()
+        known = seen.known(key, version)
+        return self._ask(seen, Read(key, version)) if known is None else succeed(known)
 
     def _has_read_again(self, call: Call, record: Record) -> None:
         self._seen.on_known(record)
@@ -255,7 +264,7 @@ class RunStorage(AsyncStorage):
         seen = self._in_flight()
 
         def work() -> Deferred[Version | None]:
-            return self._storage_client.call_as(seen, request, self.deadline, self._update(call, key))
+            return self._ask(seen, request, self._update(call, key))
 
         fits = self._fits(key, *texts)
         asked = maybeDeferred(work) if fits else Deferred.fromCoroutine(self._after_notes(work, key, *texts))
@@ -270,7 +279,7 @@ class RunStorage(AsyncStorage):
         overtaken = self.contender.overtaken_keys(commit) if outcome and self.contender else []
 
         def work() -> Deferred[Committed]:
-            return self._storage_client.call_as(self._in_flight(), commit, self.deadline, self._update(call, key))
+            return self._ask(self._in_flight(), commit, self._update(call, key))
 
         def note(call: Call, result: Committed) -> None:
             if self.contender is not None:
@@ -319,7 +328,7 @@ class RunStorage(AsyncStorage):
         return self._history.note(self._shard(key), room) is None
 
     async def _after_notes(self, work: Callable[[], Deferred[_T]], key: str, *values: str) -> _T:
-        await self._note_ahead(self._shard(key), key, self._room(key, *values))
+        await self._note_ahead(self._shard(key), key, self._keeps_trying, self._room(key, *values))
         return await work()
 
     def _room(self, *texts: str) -> int:
@@ -330,10 +339,11 @@ class RunStorage(AsyncStorage):
         taken = sum(len(grammar.quote(text).encode(errors="surrogatepass")) for text in texts)
         return min(MAX_NOTED, (most - ENVELOPE - taken) // 7)
 
-    async def _note_ahead(self, shard: int, key: str, room: int = MAX_NOTED) -> None:
+    async def _note_ahead(self, shard: int, key: str, keeps_trying: Callable[[], bool], room: int = MAX_NOTED) -> None:
         while (note := self._history.note(shard, room, self._room(key))) is not None:
             journal, some = note
             ids = RunUpdate(self._history.run, self._history.next_number, journal)
+            self._seen.keeps_trying = keeps_trying
             await self._storage_client.note_as(self._seen, key, self.deadline, ids)
             self._history.carried(some, shard)
 
@@ -384,7 +394,7 @@ class RunStorage(AsyncStorage):
         shards = {self._shard(key): key for key in self._history.touched()}
         try:
             for shard, key in shards.items():
-                await self._note_ahead(shard, key)
+                await self._as_wait(Deferred.fromCoroutine(self._note_ahead(shard, key, self._may_wait)), "the storage")
         except DidaError as problem:
             if problem.code == errors.SUPERSEDED:
                 self.superseded = epoch_of(problem)
@@ -403,6 +413,8 @@ class RunStorage(AsyncStorage):
     def close(self, why: str) -> None:
         """Refuse further calls: the step has ended. Calls that the operator has given up are not unanswered."""
         self._closed = why
+        if self.budget is not None:
+            self.budget.end_waits(self.now())
         if self.contender is not None:
             self.contender.leave()
         for slot in [slot for slot in self._slots if slot.answer.called]:
@@ -422,8 +434,34 @@ class RunStorage(AsyncStorage):
                 self._differs(problem.words[0])
             raise
 
+    def _ask(self, seen: CausalContext, request: Request, update: RunUpdate | None = None) -> Deferred[Any]:
+        seen.keeps_trying = self._keeps_trying
+        return self._storage_client.call_as(seen, request, self.deadline, update)
+
+    def _keeps_trying(self) -> bool:
+        return not self._closed and self._may_wait()
+
+    def _may_wait(self) -> bool:
+        return self.budget is not None and self.budget.may_wait(self.now())
+
+    def _as_wait(self, asked: Deferred[_T], what: Awaited) -> Deferred[_T]:
+        """Stop the step's clock until the result is here. Any further delay in its delivery is the step's own."""
+        if self.budget is not None and not asked.called:
+            key = object()
+            self.budget.begin_wait(key, what, self.now())
+            asked.addBoth(self._end_wait, self.budget, key)
+        return asked
+
+    def _end_wait(self, result: Any, budget: Budget, key: object) -> Any:
+        budget.end_wait(key, self.now())
+        return result
+
+    def _outside_journal(self, asked: Deferred[_T], what: Awaited) -> Deferred[_T]:
+        return self._in_order(self._as_wait(asked, what), lambda result: None)
+
     def _really(self, call: Call, asked: Deferred[_T], note: Callable[[Call, Any], None]) -> Deferred[_T]:
         """Return the result of a call that is not in the journal; `note` notes it there, when it is delivered."""
+        self._as_wait(asked, "the storage")
         if self._slots or self.after_effects is not None or asked.called:
             return self._in_order(asked, lambda result: self._note(call, note, result))
         # The only call in flight: its result is the next one to be delivered, whenever it comes.
@@ -459,7 +497,7 @@ class RunStorage(AsyncStorage):
             if not isinstance(result, Failure):
                 note(call, result)
 
-        return self._in_order(asked, delivered)
+        return self._in_order(self._as_wait(asked, "the storage"), delivered)
 
     def _refused(self, problem: DidaError) -> Deferred[Any]:
         """Answer a call that is not made, in a later turn of the reactor: else an operator that goes on whatever it is
