@@ -63,7 +63,7 @@ chains.worker.budget: worker.core.budget
 chains.worker.deltas: worker.core.deltas
 chains.worker.effects: worker.core.effects
 chains.worker.handoff: worker.core.handoff
-chains.worker.key_queues: worker.core.key_queues
+chains.worker.key_queues: base.key_queues
 chains.worker.leader: worker.core.leader
 chains.worker.outbox: worker.core.outbox
 chains.worker.reports: worker.core.reports
@@ -622,6 +622,7 @@ worker.code.unpacked: worker.runner.code.unpacked
 worker.code.watch: worker.runner.code.watch
 worker.collector: worker.server.collector
 worker.confined: worker.runner.process.sandbox
+worker.core.key_queues: base.key_queues
 worker.departure: worker.server.departure
 worker.execution: worker.server.execution worker.runner.policy worker.runner.loader worker.runner.failures
 worker.fork_server: worker.runner.process.fork_server

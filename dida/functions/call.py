@@ -7,9 +7,10 @@ from functools import partial
 from itertools import chain, count
 from typing import Any
 
+from dida.base.conflicts import IN_LINE
 from dida.base.versions import Version
 from dida.blobs.references import MAX_INLINE, SETTING, Packed
-from dida.errors import InvalidValue
+from dida.errors import DidaError, InvalidValue
 from dida.functions.context import AsyncContext, Context
 from dida.functions.decisions import sql_attempt
 from dida.functions.defaults import KeepDefaults
@@ -131,6 +132,10 @@ class FunctionCall:
                     "the step raised dida.Wait without reading a record, so nothing can wake it"
                 ) from wait
             await storage(AwaitChange(read))
+            raise
+        except DidaError as problem:
+            if problem.code == IN_LINE:  # neither middleware nor `retries` take a `Wait` for a failure
+                raise Wait(*problem.words) from None
             raise
         if stop:
             raise Stop(output)

@@ -26,7 +26,10 @@ BACKOFF, MAX_BACKOFF = 0.004, 0.1
 
 
 class Backoff(Request, frozen=True):
-    """Never sent: the storage waits, and returns its clock. In a run it returns None: the step's timeout applies."""
+    """Never sent: the storage waits, and returns its clock. In a run it returns None: the step's timeout applies.
+
+    There it waits for the transaction's turn, or raises `IN_LINE` if an atomic step is to wait in the ledger.
+    """
 
     seconds: Seconds
 

@@ -3,6 +3,7 @@
 import pytest
 from twisted.internet.task import Clock
 
+from dida.base.conflicts import OUTDATED
 from dida.protocols.wire.messages import Commit
 from dida.worker.server.contention import TURN_MARGIN, Contention
 
@@ -82,9 +83,45 @@ def test_a_slow_step_gets_a_longer_turn_but_loses_it_when_stuck(worker):
     assert worker.woken == [1, 2]
 
 
-def test_a_step_gives_way_for_only_half_of_its_timeout(worker):
+def test_a_step_gives_way_however_short_its_timeout_is(worker):
     worker.conflict(1, "a")
     worker.conflict(2, "a", timeout=0.5)
-    worker.clock.advance(0.25)
-    assert worker.woken == [1, 2]
-    assert worker.read(2).overtaken_keys(commit("a")) == []
+    worker.clock.advance(0.75)
+    assert worker.woken == [1]
+    assert worker.read(2).overtaken_keys(commit("a")) == ["a"]
+
+
+def durable(worker, start, held=(), reserved=()):
+    step = worker.steps[start] = worker.contention.contender(start, 60)
+    step.use_lines(held, reserved)
+    return step
+
+
+@pytest.mark.parametrize("is_atomic", [True, False])
+def test_only_an_atomic_step_goes_to_the_ledger(worker, is_atomic):
+    step = durable(worker, 1)
+    step.on_commit(commit("ab"), ["a"], is_atomic)
+    assert step.awaited == ({"a": OUTDATED} if is_atomic else {})
+
+
+def test_a_step_keeps_asking_for_the_keys_of_its_turn_that_it_still_uses(worker):
+    step = durable(worker, 1, held="az")
+    step.on_commit(commit("abc"), ["b"], is_atomic=True)
+    assert sorted(step.awaited) == ["a", "b"]
+
+
+def test_a_newcomer_gives_way_to_a_line_in_the_ledger(worker):
+    assert durable(worker, 1, reserved="az").overtaken_keys(commit("ab")) == ["a"]
+    assert durable(worker, 2, held="a", reserved="az").overtaken_keys(commit("ab")) == []
+
+
+def test_a_step_whose_turn_has_come_in_the_ledger_takes_one_on_its_worker_too(worker):
+    worker.conflict(1, "a")
+    turn = durable(worker, 2, held="a").on_read()
+    assert not turn.called
+    worker.succeed(1)
+    assert turn.called
+    worker.clock.advance(30)
+    assert worker.read(3).overtaken_keys(commit("a")) == ["a"]
+    worker.succeed(2)
+    assert not worker.clock.getDelayedCalls()

@@ -1,27 +1,32 @@
-"""Lets the transactions of a worker's steps take turns after a conflict (`dida.worker.core.key_queues`).
+"""Lets the transactions of a worker's steps take turns after a conflict (`dida.base.key_queues`).
 
 A transaction waits for its turn in place of its backoff. An atomic step that would overtake the waiting ones has its
-commit refused on the worker, and so joins them. Reads never wait.
+commit refused on the worker, and so joins them.
+
+A durable atomic step waits in the ledger instead (`dida.scheduler.ledger.record_lines`). When its turn has come there,
+it also takes one here, before its first read, because other kinds of steps know only this worker's queues.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from itertools import count
+from itertools import chain, count
 from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 
+from dida.base.conflicts import OUTDATED, fitting_keys
+from dida.base.key_queues import KeyQueues, Ticket
+from dida.base.versions import Version
 from dida.functions.transactions import describe_conflicts
 from dida.protocols.wire.messages import Commit
-from dida.worker.core.key_queues import KeyQueues, Ticket
 
 TURN_MARGIN = 1.0
 """A turn expires after twice the duration of the transaction's last try, plus this many seconds."""
 MAX_WAIT = 300.0
-"""The most seconds for which an attempt gives way, however long its timeout is."""
+"""The seconds after which a transaction that still lacks its turn tries anyway."""
 
 
 class Contention:
@@ -48,12 +53,14 @@ class Contention:
 
 
 class Contender:
-    """One attempt's conflicts and its place in the queues.
-
-    It stops giving way after half of its timeout, so that a slower step cannot use up all of its time.
-    """
+    """One attempt's conflicts and its place in the queues."""
 
     def __init__(self, contention: Contention, start: float, number: int, timeout: float) -> None:
+        self.awaited: dict[str, Version | None] = {}
+        """Set once the step has to wait in the ledger (`dida.base.conflicts`)."""
+        self._has_lines = False
+        self._held: Collection[str] = ()
+        self._reserved: Collection[str] = ()
         self._contention = contention
         self._reactor = contention.reactor
         self._age = start, number
@@ -62,7 +69,6 @@ class Contender:
         self._stale: Collection[str] = ()
         self._wanted: frozenset[str] = frozenset()
         self._ticket: Ticket | None = None
-        self._gives_way_until: float | None = None
         self._try_began: float | None = None
         self._try_seconds = 0.0
         self._wakeup: IDelayedCall | None = None
@@ -74,20 +80,29 @@ class Contender:
         """The conflicts since its last successful commit, in words; empty if there were none."""
         return describe_conflicts(self._conflicts, self._stale) if self._conflicts else ""
 
-    def on_read(self) -> None:
-        """Note a read. The first one after a commit begins a try."""
-        if self._try_began is None:
-            self._try_began = now = self._reactor.seconds()
-            if self._gives_way_until is None:
-                self._gives_way_until = now + min(self._timeout / 2, MAX_WAIT)
+    def use_lines(self, held: Collection[str], reserved: Collection[str]) -> None:
+        """Let an atomic step wait in the ledger. It has the turn on `held`, and `reserved` are the keys with a line."""
+        self._has_lines = True
+        self._held = held
+        self._reserved = reserved
+        self._wanted = frozenset(held)
+
+    def on_read(self) -> Deferred[None] | None:
+        """Note a read. The first one after a commit begins a try. Return what it has to wait for, if anything."""
+        if self._try_began is not None:
+            return None
+        self._try_began = self._reactor.seconds()
+        return self.pause(0.0) if self._held and self._wanted and self._ticket is None else None
 
     def overtaken_keys(self, commit: Commit) -> list[str]:
         """Return the keys that a commit would write out of turn. One without checks has no conflicts to wait for."""
-        keys = self._contention.queues.contended(commit.writes)
-        return keys if keys and commit.checks and self._expiry is None and self._time_to_wait() > 0 else []
+        if not commit.checks:
+            return []
+        keys = [key for key in self._reserved if key in commit.writes and key not in self._held]
+        return keys if self._expiry is not None else keys + self._contention.queues.contended(commit.writes)
 
-    def on_commit(self, commit: Commit, stale: Collection[str]) -> None:
-        """Note the keys for which a commit was refused; none if it has succeeded."""
+    def on_commit(self, commit: Commit, stale: Collection[str], is_atomic: bool = False) -> None:
+        """Note the keys for which a commit was refused; none if it has succeeded. `is_atomic`: it ends the step."""
         if self._try_began is not None:
             self._try_seconds = self._reactor.seconds() - self._try_began
             self._try_began = None
@@ -95,22 +110,25 @@ class Contender:
         self._stale = stale
         if stale and commit.writes:
             self._wanted = self._wanted.intersection([*commit.checks, *commit.writes]).union(stale)
+            if is_atomic and self._has_lines:
+                self.awaited = dict.fromkeys(fitting_keys(chain(sorted(stale), sorted(self._wanted))), OUTDATED)
         else:
             self.leave()
 
-    def pause(self, backoff: float, longest: float) -> Deferred[None]:
+    def pause(self, backoff: float, longest: float = MAX_WAIT) -> Deferred[None]:
         """Wait for its turn, for at most `longest` seconds, or for `backoff` seconds if it has nothing to queue for."""
         if not self._wanted or (self._wakeup is not None and self._wakeup.active()):
             return deferLater(self._reactor, backoff)
         paused: Deferred[None] = Deferred(lambda _: self.leave())
-        seconds = max(backoff, min(longest, self._time_to_wait()))
+        seconds = max(backoff, longest)
         self._wakeup = self._reactor.callLater(seconds, lambda: None if paused.called else paused.callback(None))
         self._exchange(Ticket(*self._age, self._wanted))
         return paused
 
     def on_turn(self) -> None:
         """Begin its turn, which expires so that a stuck step does not block the others."""
-        self._expiry = self._reactor.callLater(TURN_MARGIN + 2 * self._try_seconds, self.leave)
+        seconds = min(self._timeout, MAX_WAIT) if self._held else 2 * self._try_seconds  # its last try was elsewhere
+        self._expiry = self._reactor.callLater(TURN_MARGIN + seconds, self.leave)
         self._wake()
 
     def leave(self) -> None:
@@ -119,9 +137,6 @@ class Contender:
         if self._ticket is not None:
             self._exchange(None)
             self._wake()
-
-    def _time_to_wait(self) -> float:
-        return 0.0 if self._gives_way_until is None else self._gives_way_until - float(self._reactor.seconds())
 
     def _wake(self) -> None:
         if self._wakeup is not None and self._wakeup.active():

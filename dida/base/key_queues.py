@@ -1,4 +1,4 @@
-"""The order in which a worker's transactions use the records on which they conflict.
+"""The order in which transactions use the records on which they conflict, on a worker and in the ledger.
 
 A turn only avoids wasted work. The storage still checks every commit, so a turn may end at any time.
 """
@@ -6,7 +6,7 @@ A turn only avoids wasted work. The storage still checks every commit, so a turn
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 
@@ -25,6 +25,10 @@ class KeyQueues:
         self._queues: dict[str, list[Ticket]] = {}
         """The tickets for each key, including the one that holds it."""
         self._holders: dict[str, Ticket] = {}
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the contended keys, first those that have been so for the longest."""
+        return iter(self._queues)
 
     def contended(self, keys: Iterable[str]) -> list[str]:
         """Return those of the keys that a ticket holds or waits for."""
