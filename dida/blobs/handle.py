@@ -7,8 +7,10 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO
-from weakref import WeakSet
 
+from dida.blobs.access import NO_CLIENT as NO_CLIENT
+from dida.blobs.access import StoreAccess as StoreAccess
+from dida.blobs.access import accesses as accesses
 from dida.blobs.references import PREFIX, Reference, parse
 from dida.errors import DidaError, InvalidValue, Unavailable
 
@@ -16,21 +18,11 @@ if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
 
 IN_FLOW = "a flow cannot read a blob, because its code is replayed: pass the blob to a step"
-NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
 _EXPIRING = f'"reference":"{PREFIX}file:'
 _KEPT = re.compile(f'"reference":"({PREFIX}kept:[0-9a-f:]+)"')
 
 current_store: ContextVar[Callable[[], BlobStore] | None] = ContextVar("current_store", default=None)
 """Set while a step or a flow runs."""
-
-
-class StoreAccess:
-    """How a client gets at its system's store, for the handles that are opened outside steps."""
-
-    find: Callable[[], BlobStore] | None = None
-
-
-accesses: WeakSet[StoreAccess] = WeakSet()
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from itertools import islice
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
@@ -15,13 +15,15 @@ from celery.result import ResultSet
 from kombu.exceptions import OperationalError
 
 from dida.base.addresses import without_password
-from dida.celery.chords import MAX_GROUP_KEY, Chord
 from dida.celery.client import SCHEME, broker_of, destination_of
 from dida.celery.deferred_chords import defer_opening, defer_size
 from dida.celery.outbox import outbox_of
-from dida.celery.store import GroupsFull, ResultStore, Value, short_key
+from dida.celery.store import MAX_GROUP_KEY, GroupsFull, ResultStore, Value, short_key
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.results import MAX_KEYS, Finality
+
+if TYPE_CHECKING:
+    from dida.celery.chords import Chord
 
 Meta = dict[str, Any]
 LONGEST_WAIT = 1.0
@@ -152,9 +154,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     # --- chords -----------------------------------------------------------------------------------
 
+    def _chord(self, group_id: str) -> Chord:
+        from dida.celery.chords import Chord  # slow to import, and most senders do without
+
+        return Chord(self, group_id)
+
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> None:
         group_id, members = header_result_args
-        chord = Chord(self, group_id)
+        chord = self._chord(group_id)
         shape = chord.shape_of(members)
         if outbox_of(self.app) is not None:
             defer_opening(group_id, shape, body)
@@ -166,11 +173,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if outbox_of(self.app) is not None:
             defer_size(group_id, chord_size)
         else:
-            Chord(self, group_id).set_size(chord_size)
+            self._chord(group_id).set_size(chord_size)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        Chord(self, group_id).expect(result.id)
+        self._chord(group_id).expect(result.id)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
         if request.group and request.id:
-            Chord(self, request.group).on_part(request, state, result)
+            self._chord(request.group).on_part(request, state, result)

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 from dida.celery.client import SCHEME, broker_of, connected
 from dida.celery.outbox import Beat
 from dida.errors import UserError
-from dida.machine.project.config import CONFIG, project_around
+from dida.machine.project.files import CONFIG
 from dida.protocols.wire.periodic import application_of
 
 REFUSAL = (
@@ -50,6 +50,8 @@ def _would_send_twice(app: Any) -> bool:
 
 
 def _is_set_in_project() -> bool:
+    from dida.machine.project.config import project_around  # slow to import, and other senders do without
+
     with suppress(UserError):  # `dida check` reports a broken file
         settings = project_around(Path.cwd()).app
         return bool(settings and settings.beat and settings.celery.partition(":")[0] in sys.modules)

@@ -12,6 +12,7 @@ from kombu.utils import json
 
 from dida.celery.client import connected
 from dida.celery.nodes import Node
+from dida.celery.replies import Replies
 from dida.client.lowlevel import ask_leader
 from dida.client.shared import Destination
 from dida.client.sync import Client
@@ -23,20 +24,6 @@ LONGEST_WAIT = 600.0
 """The seconds for which a caller without a timeout waits for the next reply."""
 
 _logger = get_logger("kombu.transport.dida")
-
-
-class Replies:
-    """The replies to one command, by the name of their node."""
-
-    def __init__(self, ready: Mapping[str, Any]) -> None:
-        self._ready = dict(ready)
-
-    def take(self, timeout: float | None) -> dict[str, Any]:
-        """Return one node's reply. Raises TimeoutError, at once if all have replied."""
-        if not self._ready:
-            raise TimeoutError
-        name = next(iter(self._ready))
-        return {name: self._ready.pop(name)}
 
 
 class AwaitedReplies(Replies):

@@ -24,6 +24,7 @@ from kombu.utils import json
 
 from dida.celery.sending import sent_once
 from dida.celery.sensitive import with_values_of_others
+from dida.celery.store import MAX_GROUP_KEY as MAX_GROUP_KEY
 from dida.celery.store import GroupsFull, ResultStore, Value, short_key
 
 COMPLETE = 2**32
@@ -33,8 +34,6 @@ SIZE = "~size"
 CLOSED = "closed"
 HAS_FAILED = "dida_has_failed"
 """The header of a retry that a hook has sent after a member's failure. Only `dida retry` revives a failed chord."""
-MAX_GROUP_KEY = 445
-"""This leaves room for the name of a part, whose index must survive `short_key`."""
 
 _logger = get_logger("celery.backends.dida")
 

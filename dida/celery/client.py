@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
@@ -13,11 +13,13 @@ from msgspec.structs import replace
 
 from dida.base.addresses import entry_address
 from dida.client.shared import Destination, shared_client
-from dida.client.sync import Client
 from dida.errors import DidaError, UserError, plain
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.security.client import entry_urls
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 SCHEME = "dida://"
 TRANSPORT = "dida.celery:Transport"

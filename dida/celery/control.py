@@ -12,17 +12,18 @@ from typing import Any
 
 from celery import VERSION, current_app, states
 from celery.backends.base import DisabledBackend
-from click import ClickException
 from kombu.exceptions import KombuError, OperationalError
 from kombu.utils import json
 from kombu.utils.functional import maybe_list
 from msgspec.structs import replace
 
-from dida.celery.broadcast import Replies, broadcast, encoded_arguments
+from dida.celery.broadcast import broadcast, encoded_arguments
 from dida.celery.client import connected
 from dida.celery.commands import refusal, run_command, runs_on_workers
-from dida.celery.message import EPILOGUE, PREFIX, TaskMessage, operator_name
+from dida.celery.message import EPILOGUE, MAX_TAG, PREFIX, TaskMessage, operator_name
 from dida.celery.nodes import Node, addressed, find_nodes
+from dida.celery.replies import Replies
+from dida.celery.replies import Unsupported as Unsupported
 from dida.celery.sensitive import stand_in
 from dida.celery.statistics import queues_of, stats_of
 from dida.client.lowlevel import ask_leader, load_value
@@ -33,7 +34,6 @@ from dida.protocols.wire.durable import MAX_REVOKED_AT_ONCE, ListRevoked, ListTa
 KILL = (9, "KILL", "SIGKILL")
 ENDING_SIGNALS = (*KILL, 2, "INT", "SIGINT", 3, "QUIT", "SIGQUIT", 15, "TERM", "SIGTERM")
 """The workers' signals in Celery's spellings. A client on Windows has no constants for some of them."""
-MAX_TAG = 200
 MAX_RESERVED = 10_000
 """The most tasks that `reserved` lists. Celery also shows only the head of a queue there."""
 ATTRIBUTES = ("exchange", "routing_key", "rate_limit")
@@ -42,10 +42,6 @@ ABOUT_TASKS = ("revoke", "terminate", "registered", "active", "reserved", "sched
 """Every worker answers these. Only one that has the application answers the others, on which health checks rely."""
 
 Groups = Mapping[str, Sequence[Node]]
-
-
-class Unsupported(ClickException, NotImplementedError):
-    """DIDA has something else in place of this. The `celery` command prints it without a traceback."""
 
 
 def answer(destination: Destination, command: Mapping[str, Any], applications: Sequence[Any]) -> Replies:

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import ref
 
-from dida.celery.chords import Chord
 from dida.celery.message import TaskMessage
 
 PROPERTY = "dida_chords"
@@ -54,6 +53,8 @@ def attach_setups(message: TaskMessage) -> None:
 def apply_setups(app: Any, message: TaskMessage) -> None:
     """Store the setups that a message carries. It is safe to repeat. Raises kombu's OperationalError."""
     for setup in message.properties.pop(PROPERTY, ()):
+        from dida.celery.chords import Chord  # slow to import, and a sender only attaches setups
+
         chord = Chord(app.backend, setup["chord"])
         if "opening" in setup:
             chord.open_once(setup["opening"])

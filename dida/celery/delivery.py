@@ -11,7 +11,6 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from attrs import evolve
 from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.app.task import Context as RequestContext
@@ -28,6 +27,7 @@ from celery.utils.saferepr import saferepr
 from celery.utils.time import maybe_iso8601
 from celery.worker import state
 from kombu.utils import json
+from msgspec.structs import replace
 
 from dida.celery import replacements
 from dida.celery.chords import HAS_FAILED
@@ -254,7 +254,7 @@ class Delivery:
             return False
         outcome = self._ending.outcome
         if own.headers.get("group") and outcome is not None and outcome.kind in ("raised", "lost", "timeout"):
-            message = evolve(message, headers={**message.headers, HAS_FAILED: True})
+            message = replace(message, headers={**message.headers, HAS_FAILED: True})
         self._retry = message, queue
         self._ending.decide(Outcome("retried", {"message": message.encode(), "queue": queue}))
         return True
@@ -275,7 +275,7 @@ class Delivery:
         if self._retry is not None:
             retry, queue = self._retry
             if is_direct:  # its caller has chosen the queue
-                self._continue(evolve(retry, headers={**retry.headers, DIRECT: True}), retry.delay(), why)
+                self._continue(replace(retry, headers={**retry.headers, DIRECT: True}), retry.delay(), why)
             self._continue(retry, retry.delay(), why, queue, retry.priority)
         if self._is_requeued:
             message.properties.setdefault("delivery_info", {})["redelivered"] = True

@@ -8,12 +8,13 @@ from typing import Any
 from zlib import crc32
 
 import kombu.message
-from attrs import frozen
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json
+from msgspec import Struct
 
 from dida.base.records import is_operator_name
 from dida.celery.reprs import arguments_of
+from dida.compat import attrs_compatible
 from dida.errors import InvalidValue
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.arguments import shortened
@@ -24,6 +25,8 @@ PREFIX = '{"celery_headers":'
 """How an input begins that is a message."""
 EPILOGUE = "dida.celery.record_ending"
 """The operator that tells Celery about a task which was cancelled."""
+MAX_TAG = 200
+"""The most characters of a task's id in the tag of its run."""
 
 
 def operator_name(task: str) -> str:
@@ -34,8 +37,8 @@ def operator_name(task: str) -> str:
     return f"{words or 'task'}.{crc32(task.encode(errors='replace')):08x}"
 
 
-@frozen
-class TaskMessage:
+@attrs_compatible
+class TaskMessage(Struct, frozen=True):
     """A message of Celery's protocol 2. `properties` has its `delivery_info` and its `priority`."""
 
     headers: dict[str, Any]

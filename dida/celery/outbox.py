@@ -17,7 +17,7 @@ from dida.celery.client import SCHEME
 from dida.celery.sending import current_series
 from dida.client.task_options import call_with_options, current_options, is_in_block
 from dida.errors import UserError
-from dida.functions.sql_step import sql_body
+from dida.functions.origin import sql_body
 
 if TYPE_CHECKING:
     from dida.sql.envelope import Envelope

@@ -1,34 +1,26 @@
-"""Keeps the arguments, results and errors of sensitive tasks out of Celery's logs, and marks what else holds them."""
+"""Keeps the arguments, results and errors of sensitive tasks out of Celery's logs."""
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
-from contextvars import ContextVar
-from itertools import islice
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from attrs import evolve
-
 from dida.base.masking import masked
-from dida.celery.message import TaskMessage, operator_name
-from dida.celery.sending import current_series
+from dida.celery.message import TaskMessage
+from dida.celery.sensitive_messages import HEADER as HEADER
+from dida.celery.sensitive_messages import MAX_NAME as MAX_NAME
+from dida.celery.sensitive_messages import carried_operators as carried_operators
+from dida.celery.sensitive_messages import in_sensitive_task as in_sensitive_task
+from dida.celery.sensitive_messages import with_inherited_mark as with_inherited_mark
 from dida.functions.context import Context, link_of_context
 from dida.functions.hidden_logs import hiding_errors
-from dida.protocols.wire.runs import MAX_CARRIED
 from dida.protocols.wire.sensitive import HIDDEN
 
-HEADER = "dida_sensitive"
-"""Marks a message that a sensitive task's canvas has sent, and that may have its result as an argument."""
 LOGGERS = ("celery.app.trace", "celery.worker.strategy")
 ERROR_LOGGERS = ("celery.app.trace", "celery.worker.request", "celery.backends.base", "celery.backends.dida")
 """Those to which Celery and its backends give a task's exception."""
-MAX_NAME = 200
-"""The most characters of a name in `CallInfo.carries`. Arguments that resemble a signature may have a longer one."""
-
-in_sensitive_task: ContextVar[bool] = ContextVar("in_sensitive_task", default=False)
 
 
 @contextmanager
@@ -67,41 +59,6 @@ def _hide_values(record: logging.LogRecord) -> bool:
             elif isinstance(data[name], str):
                 data[name] = masked(data[name])
     return True
-
-
-def with_inherited_mark(message: TaskMessage) -> TaskMessage:
-    """Mark a callback, errback or replacement of a sensitive task. What its body sends is a task like any other."""
-    if in_sensitive_task.get() and current_series() is not None:
-        return evolve(message, headers={**message.headers, HEADER: True})
-    return message
-
-
-def carried_operators(message: TaskMessage) -> tuple[str, ...]:
-    """Return the operators of the signatures in a body of JSON, such as the rest of its chain."""
-    body = message.body.encode(errors="replace") if isinstance(message.body, str) else message.body
-    if b'"task"' not in body and b'"task\\"' not in body:  # most messages need not be parsed
-        return ()
-    names = dict.fromkeys(_signature_names(body))
-    return tuple(operator_name(name)[:MAX_NAME] for name in islice(names, MAX_CARRIED))
-
-
-def _signature_names(text: str | bytes) -> list[str]:
-    """Return the tasks of the signatures in a JSON text, also of those that were encoded as a string first."""
-    names = []
-    unread: list[Any] = []
-    with suppress(ValueError, RecursionError):  # a body of another format may merely resemble JSON
-        unread.append(json.loads(text))
-    while unread:
-        value = unread.pop()
-        if isinstance(value, dict):
-            if isinstance(value.get("task"), str) and ("args" in value or "kwargs" in value):
-                names.append(value["task"])
-            unread += value.values()
-        elif isinstance(value, list):
-            unread += value
-        elif isinstance(value, str) and '"task"' in value:
-            names += _signature_names(value)
-    return names
 
 
 def stand_in(hidden: Mapping[str, str]) -> str:

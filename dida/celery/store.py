@@ -7,26 +7,30 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from hashlib import sha256
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import OperationalError
 
 from dida.blobs.references import MAX_INLINE, Packed, pack
 from dida.celery.client import connected
-from dida.celery.sensitive import in_sensitive_task
+from dida.celery.sensitive_messages import in_sensitive_task
 from dida.client.lowlevel import ask_leader, load_value, store_packed
 from dida.client.shared import Destination
-from dida.client.sync import Client
 from dida.errors import InvalidValue, StorageFull
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.results import MAX_KEY, SMALL_VALUE, GetResults, PutResult
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 Value = str | bytes
 TEXT, BYTES = "t", "b"
 """The first character of a stored value."""
 MAX_INLINE_IN_GROUP = 16 * 1024
 """Larger values of an open group go to the blob store, because the ledger cannot drop them to make room."""
+MAX_GROUP_KEY = 445
+"""This leaves room for the name of a part, whose index must survive `short_key`."""
 
 before_put: ContextVar[Callable[[PutResult], PutResult | None] | None] = ContextVar("before_put", default=None)
 """Set while a task runs. It returns the request to send, or None if it will have the result stored in another way."""

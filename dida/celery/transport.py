@@ -22,22 +22,20 @@ from dida import __version__
 from dida.base.addresses import without_password
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.celery.beat_guard import notice_beat
-from dida.celery.broadcast import Replies
 from dida.celery.client import SCHEME, connected, destination_of
-from dida.celery.control import MAX_TAG, Unsupported, answer
 from dida.celery.deferred_chords import attach_setups
-from dida.celery.message import EPILOGUE, TaskMessage, operator_name
+from dida.celery.message import EPILOGUE, MAX_TAG, TaskMessage, operator_name
 from dida.celery.options import attach_options
 from dida.celery.outbox import Beat, current_outbox, send_through
+from dida.celery.replies import Replies, Unsupported
 from dida.celery.sending import Unroutable, current_series, holds_back
-from dida.celery.sensitive import HEADER, carried_operators, with_inherited_mark
-from dida.client.lowlevel import run_request, store_input
+from dida.celery.sensitive_messages import HEADER, carried_operators, with_inherited_mark
+from dida.client.lowlevel import ask_leader, run_request, store_input
 from dida.client.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
-from dida.functions.definition import on_direct_call
-from dida.functions.origin import with_origin
+from dida.functions.origin import on_direct_call, with_origin
 from dida.functions.warnings import collector
-from dida.protocols.wire.runs import TASK_ID, CallInfo
+from dida.protocols.wire.runs import TASK_ID, CallInfo, ListWorkers
 from dida.sql.sender import envelope_for
 
 PIDBOX = ".pidbox"
@@ -100,6 +98,8 @@ class Channel(virtual.Channel):
         raise ImproperlyConfigured("DIDA carries only Celery's tasks, in its protocol 2: remove task_protocol = 1")
 
     def _control(self, message: dict[str, Any]) -> None:
+        from dida.celery.control import answer  # slow to import, and most senders do without
+
         kind = message["content-type"]  # any is safe, since the caller has just serialized the command
         command = loads(message["body"], kind, message["content-encoding"], accept=[kind])
         _replies.set(answer(self.destination, command, _applications()))
@@ -183,6 +183,7 @@ class Channel(virtual.Channel):
             except IdInUse:
                 if series is None:  # in a series, the earlier message had another sender in its headers
                     raise
+        self.connection.is_checked = True
         if series:
             series.sent += 1
 
@@ -192,8 +193,17 @@ def _is_inside_declare() -> bool:
 
     The channel gets the same arguments as from `Queue.queue_declare()`, which returns the length.
     """
-    callers = islice(walk_stack(sys._getframe(2)), 6)
-    return any(frame.f_code.co_qualname == "Queue.declare" for frame, _ in callers)
+    return _is_inside("Queue.declare", 7)
+
+
+def _is_inside_publish() -> bool:
+    """Return True if kombu connects in order to send a message. The transport is not told why it connects."""
+    return _is_inside("Producer._publish", 16)
+
+
+def _is_inside(function: str, depth: int) -> bool:
+    callers = islice(walk_stack(sys._getframe(2)), depth)
+    return any(frame.f_code.co_qualname == function for frame, _ in callers)
 
 
 def _members(task: TaskMessage, queue: str, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -239,6 +249,8 @@ class Transport(virtual.Transport):
         found = [destination_of(url, client.transport_options, "broker_url") for url in client.alt or [client.hostname]]
         self.destination = replace(found[0], url=tuple(url for each in found for url in each.url))
         self._has_outbox = bool((client.transport_options or {}).get("outbox"))
+        self.is_checked = False
+        """False while the connection was only opened for sends, and none of them has succeeded."""
         self.known_queues: set[str] = set()
         self.replies = Replies({})
         """Those to a command that are not delivered to the `reply_queue` yet."""
@@ -248,14 +260,21 @@ class Transport(virtual.Transport):
         """Raise OperationalError unless the system answers, since health checks rely on that.
 
         A sender with an outbox does not need the system. `celery beat` outlives a task that it cannot send, but not a
-        connection that it cannot establish.
+        connection that it cannot establish. A send finds out by itself whether the system answers.
         """
         notice_beat()
         may_be_down = Beat.is_running or self._has_outbox
-        if not may_be_down and collector.get(None) is None and on_direct_call.get() is None:
+        if may_be_down or collector.get(None) is not None or on_direct_call.get() is not None:
+            self.is_checked = True
+        elif not _is_inside_publish():
             with connected(self.destination, "connect") as client:
-                client.workers()
+                ask_leader(client, ListWorkers())
+            self.is_checked = True
         return super().establish_connection()
+
+    def verify_connection(self, connection: Any) -> bool:
+        """Make a health check contact the system, although a failed send has left the connection open."""
+        return self.is_checked or _is_inside_publish()
 
     def drain_events(self, connection: Any, timeout: float | None = None, **options: Any) -> None:
         """Deliver a reply to a command. Once all workers have replied, the end comes without waiting."""

@@ -17,7 +17,6 @@ from dida.errors import (
     DidaError,
     InvalidValue,
 )
-from dida.functions.encoding import encode
 from dida.protocols.wire.grammar import MAX_LINE
 from dida.protocols.wire.runs import (
     FindBlobs,
@@ -28,6 +27,15 @@ if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
 
 T = TypeVar("T")
+
+
+def input_text(input: object) -> str:
+    """Return a run's input as text: a `str` as it is, and anything else as JSON. Raises InvalidValue."""
+    if isinstance(input, str):
+        return input
+    from dida.functions.encoding import encode  # slow to import, and the adapters encode their own inputs
+
+    return encode(input, "the input")
 
 
 class BlobCalls(LeaderCalls):
@@ -52,7 +60,7 @@ class BlobCalls(LeaderCalls):
             isinstance(input, list | tuple) and any(map(callable, input[:1]))
         ):
             return input  # `request` has the words for that
-        text = input if isinstance(input, str) else encode(input, "the input")
+        text = input_text(input)
         work = partial(pack, text, "the input", MAX_ON_LINE)
         text = work() if len(text) <= MAX_ON_LINE else cast(str, (yield Compute(work)))
         if not isinstance(text, Packed):

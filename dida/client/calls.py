@@ -15,11 +15,13 @@ from dida.client.health import Health
 from dida.client.outcomes import Outcome, RunFailed, Started
 from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, UpgradeInfo, WorkerInfo
+from dida.client.run_calls import with_options as with_options
 from dida.errors import UserError
 from dida.functions.encoding import codec, encode
 from dida.protocols.wire.durable import Retry, Retryable, Signal, Tree
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.options import RunOptions, documented, to_members
+from dida.protocols.wire.options import RunOptions, documented
+from dida.protocols.wire.options import merged_options as merged_options
 from dida.protocols.wire.runs import ListRuns
 from dida.protocols.wire.settings import Duration, build
 
@@ -32,21 +34,6 @@ else:
 
     R = TypeVar("R")
 P = ParamSpec("P")
-
-
-def with_options(talk: Conversation, options: Mapping[str, Any]) -> Conversation:
-    """Return the same conversation with more run options."""
-    other = copy(talk)
-    other.options = merged_options(talk.options, options)
-    return other
-
-
-def merged_options(members: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a request's members with more run options. Tags add up, and other options replace earlier values."""
-    merged = {**members, **to_members(options, RunOptions)}
-    if members.get("tags") and options.get("tags") is not None:
-        merged |= to_members({"tags": members["tags"] | merged["tags"]}, RunOptions)
-    return merged
 
 
 def submit(

@@ -11,12 +11,10 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.base.addresses import Address, ProxiedAddress
-from dida.blobs.handle import StoreAccess, accesses
-from dida.client.conversation import Ask, Call, Compute, UseBlobs
+from dida.blobs.access import StoreAccess, accesses
+from dida.client.effects import Ask, Call, Compute, Pause, UseBlobs
 from dida.client.forks import PerProcess
-from dida.client.operations import Pause
 from dida.errors import DidaError, SpeaksHttp
-from dida.functions.large import in_thread
 from dida.protocols.security.client import Access
 from dida.protocols.wire.messages import Reply
 
@@ -135,6 +133,8 @@ class Driver(ABC):
 
     async def blocking(self, work: Callable[[], T]) -> T:
         """Call a function that blocks."""
+        from dida.functions.large import in_thread  # slow to import, and the blocking client does without
+
         return await in_thread(work)
 
     async def _reply(self, step: Ask) -> Reply:

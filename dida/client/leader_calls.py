@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,7 +18,6 @@ from dida.errors import (
     DidaError,
     Unreachable,
 )
-from dida.protocols.wire.deployments import ListDeployments
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, Revoke
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import (
@@ -35,9 +34,6 @@ from dida.protocols.wire.runs import (
     ListOperators,
     ListWorkers,
 )
-
-if TYPE_CHECKING:
-    pass
 
 AGAIN = 0.2
 """The least time that a scheduler gets to accept a run, in seconds."""
@@ -148,6 +144,8 @@ class LeaderCalls(Discovery):
 
         One that no worker can execute has a `problem` instead of a file.
         """
+        from dida.protocols.wire.deployments import ListDeployments  # a sender does without
+
         having: dict[str, dict[str, Any]] = {}
         unable: dict[str, str] = {}
         workers = (yield from self.ask_leader(ListWorkers())).object

@@ -9,15 +9,14 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
-from dida.client.conversation import Operator
-from dida.client.sharing import check_limits_known
-from dida.client.sync import Client
+from dida.client.run_calls import Operator, with_options
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import Run
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
+    from dida.client.sync import Client
 
 
 def ask_leader(client: Client, request: Request) -> Mapping[str, Any]:
@@ -32,6 +31,8 @@ def leader_reply(client: Client, request: Request) -> Ok:
 
 def check_queue_limits(client: Client, change: ChangeQueue) -> None:
     """Raise BadRequest if the scheduler would ignore a limit that the request sets."""
+    from dida.client.sharing import check_limits_known  # a sender does without
+
     client._drive(check_limits_known(client._talk, change))
 
 
@@ -45,9 +46,10 @@ def blob_store(client: Client) -> BlobStore:
     return client._drive(client._talk.with_blobs(lambda store: store))
 
 
-def run_request(client: Client, input: str, operator: str, key: str | None = None) -> Run:
-    """Build the request for a run of one step, with the client's options. `key` is its idempotency key."""
-    return client._talk.request(input, [operator], key, "")
+def run_request(client: Client, input: str, operator: str, key: str | None = None, **options: Any) -> Run:
+    """Build the request for a run of one step, with these options and the client's. `key` is its idempotency key."""
+    talk = with_options(client._talk, options) if options else client._talk
+    return talk.request(input, [operator], key, "")
 
 
 def store_input(client: Client, input: str) -> str:

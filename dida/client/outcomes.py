@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 
 from dida import errors
 from dida.client.results import StepInfo
 from dida.errors import DidaError, Unavailable, Unreachable
-from dida.functions.encoding import Codec
 from dida.protocols.wire.durable import Signal
 from dida.protocols.wire.messages import IN_DOUBT, Request
 from dida.protocols.wire.runs import GOING_ON, Run, final_phase
+
+if TYPE_CHECKING:
+    from dida.functions.encoding import Codec
 
 SAFE_TO_REPEAT = "(the request may have been applied, but is safe to repeat)"
 _UNCONFIRMED = {

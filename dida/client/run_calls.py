@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 from warnings import warn
 
 from msgspec.structs import replace
@@ -15,12 +15,9 @@ from dida import errors
 from dida.base.adapters import declared_databases
 from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
-from dida.client.blob_calls import BlobCalls
-from dida.client.effects import Call
+from dida.client.blob_calls import BlobCalls, input_text
+from dida.client.effects import Call, Pause
 from dida.client.leader_calls import AGAIN, STANDBY_LOOK
-from dida.client.operations import (
-    Pause,
-)
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
 from dida.client.results import RunInfo, RunPage
 from dida.errors import (
@@ -29,15 +26,14 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
-from dida.functions.encoding import encode
-from dida.functions.origin import with_origin
+from dida.functions.origin import sql_body, with_origin
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import (
     Ok,
 )
-from dida.protocols.wire.options import RunOptions, sent
+from dida.protocols.wire.options import RunOptions, merged_options, sent
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
     DONE,
@@ -53,8 +49,7 @@ from dida.protocols.wire.runs import (
 from dida.protocols.wire.settings import build
 from dida.protocols.wire.texts import plain
 
-if TYPE_CHECKING:
-    pass
+_Talk = TypeVar("_Talk", bound="RunCalls")
 
 RELAY_TIMEOUT = 120.0
 """The seconds for which a wait without a timeout expects an outbox row's run, which may have been rolled back."""
@@ -76,12 +71,18 @@ def check_options_known(reply: Ok) -> None:
 
 def check_outside_sql_step() -> None:
     """Raise UserError in the body of an SQL step, whose runs must go through the outbox."""
-    sql_step = sys.modules.get("dida.functions.sql_step")  # slow to import, and the CLI does without
-    if sql_step is not None and sql_step.sql_body.get() is not None:
+    if sql_body.get() is not None:
         raise UserError(
             "a client cannot start a run in an SQL step, which may roll back or run again:"
             " use db.submit, or a flow if you need the result"
         )
+
+
+def with_options(talk: _Talk, options: Mapping[str, Any]) -> _Talk:
+    """Return the same conversation with more run options."""
+    other = copy(talk)
+    other.options = merged_options(talk.options, options)
+    return other
 
 
 def _may_be_unsent(run: str, problem: DidaError) -> bool:
@@ -137,7 +138,7 @@ class RunCalls(BlobCalls):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
         if callable(operators):
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
-        text = input if isinstance(input, str) else encode(input, "the input")
+        text = input_text(input)
         id = as_base_type(key) if key is not None else self.new_id()
         texts = plain(text, *self.names(operators := list(operators)))
         if any(map(_is_flow, operators)):

@@ -9,23 +9,28 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
-from attrs import define
 
-from dida.client.conversation import Ask, Conversation
-from dida.client.membership import renewing
+from dida.client.conversation import Conversation
+from dida.client.effects import Ask
+from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
-from dida.client.sync import Client, Driver
+from dida.client.sync_driver import Driver
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnconfirmedUnavailable, UnknownOutcome
 from dida.machine.project.locate import locate, project_near
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
-from dida.protocols.wire.durable import NO_QUEUE
+from dida.protocols.wire.durable import NO_QUEUE, ChangeQueue
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Status
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.runs import Run
+from dida.protocols.wire.settings import build
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
@@ -48,8 +53,7 @@ class Destination(msgspec.Struct, frozen=True):
     """True if the first connection is retried until the timeout. Otherwise each node is tried once."""
 
 
-@define
-class _Call:
+class _Call(msgspec.Struct):
     """One use of the client."""
 
     ends: float
@@ -98,6 +102,22 @@ class _TimedDriver(Driver):
         await super().pause(seconds if call is None else call.left(seconds))
 
 
+class _LazyClient:
+    """Stands for a `Client`, which is imported and built only when one of its public members is used.
+
+    `submit` and the functions of `dida.client.lowlevel` use none, so a process that only sends tasks stays small.
+    """
+
+    def __init__(self, talk: Conversation, drive: Driver) -> None:
+        self._talk = talk
+        self._drive = drive
+
+    def __getattr__(self, name: str) -> Any:
+        from dida.client.sync import Client
+
+        return getattr(Client(self._talk, drive=self._drive), name)
+
+
 @atexit.register
 def close_all() -> None:
     """Forget the systems that this process has connected to."""
@@ -124,7 +144,8 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
     token = _call.set(call := _Call(ends))
     try:
         talk, drive = _systems.get(destination) or _share(destination, _connect(destination))
-        yield Client(talk.after({}), drive=drive)  # it depends on nothing that a restarted system could have lost
+        # It depends on nothing that a restarted system could have lost.
+        yield cast("Client", _LazyClient(talk.after({}), drive))
     except (TimeoutError, Unavailable, TimedOut, UnknownOutcome) as problem:
         if forgotten := _systems.pop(destination, None):  # it may come back on other ports
             forgotten[1].connections.close()
@@ -151,17 +172,21 @@ def submit(client: Client, request: Run) -> str:
     if started.warning == QUEUE_IS_UNDECLARED.format(queue):
         # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
         with suppress(DidaError, TimeoutError):
-            client.set_queue(queue)
+            _set_queue(client, queue)
     return started.id
 
 
 def create_queue(client: Client, queue: str) -> None:
     """Create a queue that a framework's settings name. Raises DidaError."""
     try:
-        client.set_queue(queue)
+        _set_queue(client, queue)
     except Forbidden:
         hint = f"add [queues.{queue}] to dida.toml and deploy, or run dida queue set {queue}"
         raise Forbidden(f"there is no queue {queue}, and only an admin may create one: {hint}") from None
+
+
+def _set_queue(client: Client, queue: str) -> None:
+    ask_leader(client, build(ChangeQueue, action="set", name=queue))
 
 
 def _failure(call: _Call, problem: Exception, destination: Destination, action: str) -> DidaError:
@@ -194,7 +219,12 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
         raise Unavailable("the system of dida up --local has stopped")
     urls = found.urls or [DEFAULT_URL]
     talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
-    drive = _TimedDriver(talk.nodes.urls, renewing(Access.given(found.tls, destination.token), talk.nodes.servers))
+    access = Access.given(found.tls, destination.token)
+    if access.files is not None:
+        from dida.client.membership import renewing  # slow to import, and only a certificate can be renewed
+
+        access = renewing(access, talk.nodes.servers)
+    drive = _TimedDriver(talk.nodes.urls, access)
     try:
         _find_nodes(talk, drive, destination.timeout / min(len(urls), 2), destination.retry_connecting)
         if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:
@@ -202,6 +232,7 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     except BaseException:
         drive.connections.close()
         raise
+    drive.offer_blobs(talk.after({}))
     return talk, drive
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from dida.client.conversation import Call, Conversation
+from dida.client.effects import Call
+from dida.client.leader_calls import LeaderCalls
 from dida.errors import BadRequest
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.messages import Status
 
 
-def check_limits_known(talk: Conversation, change: ChangeQueue) -> Call[None]:
+def check_limits_known(talk: LeaderCalls, change: ChangeQueue) -> Call[None]:
     """Raise BadRequest if the leader is too old for a limit that the request sets. Removing one needs nothing."""
     if not change.sharing_limit:
         return

@@ -1,4 +1,7 @@
-"""Carries out a client's storage operations, whose rules are in `dida.client.operations`."""
+"""Carries out a client's storage operations, whose rules are in `dida.client.operations`.
+
+Those rules are imported on first use, since they bring in most of `dida.functions` and a sender of tasks needs none.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,7 @@ from dida.base.records import Change, Page
 from dida.base.timestamps import Timestamp
 from dida.client.blob_calls import BlobCalls
 from dida.client.discovery import FIND
-from dida.client.effects import Ask, Call
-from dida.client.operations import (
-    ClientOperation,
-    ListOperation,
-    Pause,
-    WatchOperation,
-    joined,
-    operation_of,
-)
+from dida.client.effects import Ask, Call, Pause
 from dida.client.replicas import SUSPICION
 from dida.errors import (
     BadRequest,
@@ -27,8 +22,6 @@ from dida.errors import (
     UnknownOutcome,
     Unreachable,
 )
-from dida.functions.state import AnyDeleted
-from dida.functions.transactions import Backoff
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import (
     ListRecords,
@@ -41,7 +34,7 @@ from dida.protocols.wire.messages import (
 from dida.protocols.wire.texts import plain
 
 if TYPE_CHECKING:
-    pass
+    from dida.client.operations import ClientOperation
 
 T = TypeVar("T")
 
@@ -51,6 +44,10 @@ class StorageCalls(BlobCalls):
 
     def call(self, request: Request) -> Call[Any]:
         """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
+        from dida.client.operations import operation_of
+        from dida.functions.state import AnyDeleted
+        from dida.functions.transactions import Backoff
+
         if isinstance(request, Backoff):
             return self._wait(request.seconds)
         if isinstance(request, AnyDeleted):
@@ -70,6 +67,8 @@ class StorageCalls(BlobCalls):
             return False
 
     def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
+        from dida.client.operations import ListOperation, joined
+
         if self.nodes.replicas.unknown:
             yield from self.find()
         yield from self._find_shards()
@@ -100,6 +99,8 @@ class StorageCalls(BlobCalls):
 
         At first, with None, it gets that alone, at once.
         """
+        from dida.client.operations import WatchOperation
+
         (key,) = plain(key)
         changes, seen, gap = yield from self._storage(
             lambda ends: WatchOperation(self.nodes.replicas, self.seen, ends, WatchKey(key, after=after))

@@ -16,84 +16,40 @@ import os
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from contextvars import copy_context
-from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
-from weakref import ref
 
-from dida.base.addresses import Address
 from dida.base.records import Change
-from dida.blobs.handle import NO_CLIENT
 from dida.client import calls, driver, figures
 from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
-from dida.client.conversation import Ask, Call, Conversation, Operator
+from dida.client.conversation import Call, Conversation, Operator
 from dida.client.live import StreamItem, StreamReader
 from dida.client.logs import LogReader
 from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
-from dida.client.sockets import CONNECT, Connection, Connections
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
-from dida.errors import DidaError, InvalidValue
-from dida.functions.state import AsyncState, State, awaitable, finish
+from dida.client.sync_driver import Driver as Driver
+from dida.errors import DidaError
+from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import ListableStorage
 from dida.machine.project.locate import locate
-from dida.protocols.clock import monotonic, sleep
+from dida.protocols.clock import monotonic
 from dida.protocols.security.client import Access
 from dida.protocols.wire.logs import LogLine
-from dida.protocols.wire.messages import DEFAULT_DEADLINE, Reply, Request
+from dida.protocols.wire.messages import DEFAULT_DEADLINE, Request
 from dida.protocols.wire.runs import ListRuns
 from dida.protocols.wire.settings import Duration
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-    from dida.blobs.store import BlobStore
     from dida.functions.context import AsyncContext, Context
     from dida.functions.flows.api import Flow
 
 T = TypeVar("T")
-
-
-class Driver(driver.Driver):
-    """Drives calls over blocking sockets, so its coroutines never suspend."""
-
-    def __init__(self, urls: Sequence[Address], access: Access) -> None:
-        super().__init__(urls, access.token)
-        self.connections = Connections(access)
-        self._access = access
-
-    def __call__(self, call: Call[T]) -> T:
-        """Return the result of a call."""
-        return finish(self.result(call))
-
-    def is_held_by_caller(self) -> bool:
-        """Return True if the calls of other threads would wait for this one."""
-        return False
-
-    def access(self) -> Access:
-        return self._access
-
-    async def ask(self, step: Ask) -> Reply:
-        return self.connections.ask(step.address, step.request, step.timeout)
-
-    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
-        with closing(Connection(address, self._access, min(CONNECT, timeout), auth=False)) as connection:
-            return connection.post(data, timeout)
-
-    async def pause(self, seconds: float) -> None:
-        sleep(seconds)
-
-    async def blocking(self, work: Callable[[], T]) -> T:
-        return work()
-
-
-def _find_store(talk: Conversation, drive: ref[Driver]) -> BlobStore:
-    if (alive := drive()) is None:
-        raise InvalidValue(NO_CLIENT)
-    return alive(talk.with_blobs(lambda store: store))
 
 
 class Storage(ListableStorage):
@@ -158,8 +114,7 @@ class Client(BaseClient, driver.Blocking):
         self.storage = Storage(talk, self._drive)
         self.state = State(AsyncState(awaitable(self.storage.call)))
         self.blobs = ClientBlobs(talk, self._drive)
-        if self._drive.blob_access.find is None:
-            self._drive.blob_access.find = partial(_find_store, talk, ref(self._drive))
+        self._drive.offer_blobs(talk)
 
     @overload
     def call(

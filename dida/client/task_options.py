@@ -14,10 +14,9 @@ from functools import cache
 from typing import Any, NamedTuple, TypedDict, Unpack
 
 from dida.base.adapters import install_outbox_hooks
-from dida.client.calls import merged_options
 from dida.errors import BadRequest
 from dida.functions.warnings import collector
-from dida.protocols.wire.options import MAX_TAGS, documented, to_members
+from dida.protocols.wire.options import MAX_TAGS, documented, merged_options, to_members
 from dida.protocols.wire.runs import TASK_ID
 from dida.protocols.wire.settings import Duration
 

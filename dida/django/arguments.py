@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from dida.base import decoding
 from dida.errors import InvalidValue
-from dida.functions.encoding import codec
 from dida.functions.json_text import to_json
-from dida.functions.parameters import Parameters
+
+if TYPE_CHECKING:
+    from dida.functions.parameters import Parameters
 
 
 class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -36,6 +37,8 @@ class TaskCall(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
 def enqueued_call(text: str) -> TaskCall | None:
     """Return the call in an input that `enqueue` has sent; None for any other input."""
+    from dida.functions.encoding import codec  # slow to import, and a sender does without
+
     if '"django_task"' in text:
         with suppress(InvalidValue, msgspec.ValidationError):
             call = decoding.convert(codec(Any).decode(text, "input"), TaskCall)
@@ -45,4 +48,6 @@ def enqueued_call(text: str) -> TaskCall | None:
 
 def parameters_of(task: Any, name: str) -> Parameters:
     """Return what reads a plain input for a task."""
+    from dida.functions.parameters import Parameters
+
     return Parameters(task.func, name, task.takes_context)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.core import checks
@@ -17,7 +17,6 @@ from dida.client.driver import is_debugging
 from dida.client.lowlevel import load_value
 from dida.client.results import RunStatus
 from dida.client.shared import test_client
-from dida.client.sync import Client
 from dida.django import api, transactions
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.client import Options, connected, read_options
@@ -26,15 +25,16 @@ from dida.django.registry import find_task, operator_name
 from dida.django.results import new_result, result_of
 from dida.django.submission import OutboxSubmission, Submission
 from dida.errors import BadRequest, InvalidValue, NoSuchRun, Unavailable, UserError, shown
-from dida.functions.definition import on_direct_call
-from dida.functions.sql_step import sql_body
+from dida.functions.origin import on_direct_call, sql_body
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import is_outbox_run
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.settings import build
-from dida.sql.django.outbox import database_named, is_in_transaction, unsent_request
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 MAX_ID = 200
 
@@ -129,8 +129,12 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     def configured_outbox(self) -> Any:
         """Return the database that the option `outbox` names, or None. Raises ImproperlyConfigured."""
         alias = self._options().outbox
+        if not alias:
+            return None
+        from dida.sql.django.outbox import database_named  # slow to import, and only an outbox needs it
+
         try:
-            return database_named(alias) if alias else None
+            return database_named(alias)
         except UserError as problem:
             raise ImproperlyConfigured(f"TASKS[{self.alias!r}] OPTIONS: {problem}") from None
 
@@ -139,6 +143,8 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
 
     def _enqueue_in_outbox(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """`enqueue_on_commit` only matters if another database than the outbox's has the transaction."""
+        from dida.sql.django.outbox import is_in_transaction
+
         self.validate_task(task)
         outbox = sql_body.get() or self.configured_outbox()
         submission = OutboxSubmission(task, args, kwargs, self.alias, outbox)
@@ -159,7 +165,11 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
     def _result_in_outbox(self, id: str) -> Any | None:
         """Return the result of a task whose row is not sent yet. Look here first, since rows only move to DIDA."""
         run = own_run(str(id))
-        request = unsent_request(run, self.configured_outbox()) if is_outbox_run(run) else None
+        if not is_outbox_run(run):
+            return None
+        from dida.sql.django.outbox import unsent_request
+
+        request = unsent_request(run, self.configured_outbox())
         call = enqueued_call(request.input) if request else None
         if request is None or call is None:
             return None

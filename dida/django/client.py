@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from django.conf import settings
@@ -13,10 +13,12 @@ from django.conf import settings
 from dida.base import decoding
 from dida.base.addresses import entry_address
 from dida.client.shared import Destination, shared_client
-from dida.client.sync import Client
 from dida.errors import UserError
 from dida.machine.project.config import NonEmpty, known_settings
 from dida.protocols.security.client import entry_urls
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 
 class Options(msgspec.Struct, frozen=True):

@@ -5,8 +5,12 @@ Such an id stands for the idempotency key of the task's request. The ledger know
 
 from __future__ import annotations
 
-from dida.client.sync import Client
+from typing import TYPE_CHECKING
+
 from dida.protocols.wire.run_ids import handle_for, key_of_handle, own_run
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 __all__ = ["handle_for", "joined_run", "own_run"]
 

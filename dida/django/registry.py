@@ -16,7 +16,6 @@ from typing import Any
 
 from dida.django import api
 from dida.django.installed import task_modules
-from dida.worker.runner.code.modules import is_imported, submodules
 
 
 def tasks_in(modules: Iterable[object]) -> list[Any]:
@@ -33,6 +32,8 @@ def tasks_in(modules: Iterable[object]) -> list[Any]:
 
 def imported_tasks() -> list[Any]:
     """Return the tasks of all imported modules but tests."""
+    from dida.worker.runner.code.modules import is_imported  # slow to import, and a sender does without
+
     names = (name for name in sys.modules.copy() if all(map(is_imported, name.split("."))))
     return tasks_in(sys.modules.get(name) for name in names if not name.endswith("_test"))
 
@@ -46,6 +47,10 @@ def _app_tasks() -> dict[str, Any]:
 
 def _with_submodules(name: str) -> Iterator[ModuleType]:
     yield (module := import_module(name))
+    if "__path__" not in vars(module):
+        return
+    from dida.worker.runner.code.modules import submodules  # slow to import, and only a package has any
+
     for each in submodules(module):
         yield from _with_submodules(f"{name}.{each}")
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from traceback import format_exception
 from typing import Any
 
@@ -15,8 +15,6 @@ from django.utils import timezone
 
 from dida.django import api
 from dida.django.arguments import TaskCall
-from dida.functions.context import EPOCH
-from dida.functions.encoding import codec
 from dida.protocols.wire.tracebacks import CLASS_NOTE
 
 UNKNOWN_WORKER = "unknown"
@@ -64,7 +62,7 @@ def local_time(moment: datetime) -> datetime:
 
 
 def _time(seconds: float) -> datetime:
-    return local_time(EPOCH + timedelta(seconds=seconds))
+    return local_time(datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds))
 
 
 def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
@@ -82,6 +80,8 @@ def result_of(task: Any, call: TaskCall, run: Mapping[str, Any]) -> Any:
         if not is_running:
             update(result, finished_at=_time(began + run["ms"] / 1000))
     if run["state"] == "done":
+        from dida.functions.encoding import codec  # slow to import, and a sender does without
+
         update(result, status=library.Status.SUCCESSFUL, _return_value=codec(Any).decode(run["output"], "result"))
     elif run["state"] == "failed":
         update(result, status=library.Status.FAILED, errors=[_error_in(library, run)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.utils import timezone
 from msgspec.structs import replace
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.client.lowlevel import run_request, store_input
 from dida.client.shared import submit
-from dida.client.sync import Client
 from dida.client.task_options import current_options
 from dida.django import api
 from dida.django.arguments import TaskCall
@@ -26,6 +25,9 @@ from dida.protocols.wire.arguments import format_arguments
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
 from dida.sql.sender import envelope_for, new_key
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 _numbers = count(1)
 
@@ -104,8 +106,7 @@ class Submission:
             self._start(client)
 
     def _start(self, client: Client) -> None:
-        queued = client.options(**self._task_options, **_run_options(self._call))
-        request = run_request(queued, self._input, self._operator)
+        request = run_request(client, self._input, self._operator, **self._task_options, **_run_options(self._call))
         request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
         try:
             run = submit(client, request)

@@ -22,6 +22,7 @@ from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
 from dida.functions.hidden_marks import mark_of, refuse_hidden_mark
 from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
+from dida.functions.origin import on_direct_call as on_direct_call
 from dida.functions.signature import Input, Signature, encode_untyped
 from dida.protocols.wire.runs import CallInfo
 from dida.protocols.wire.settings import MAX_RATE, parse_rate
@@ -30,8 +31,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 PATH_PARTS = 4
 
-on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
-"""Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
 registered: ContextVar[list[object] | None] = ContextVar("registered", default=None)
 """Set while an application is imported. It collects what the decorators declare."""
 

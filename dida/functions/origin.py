@@ -1,8 +1,13 @@
-"""Records which run has sent another, so that their pages can link to each other."""
+"""Tells a sender where it is called from: a step, a flow's code or an SQL step's body.
+
+A run records which run has sent it, so that their pages can link to each other.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -10,6 +15,10 @@ from dida.protocols.wire.runs import CallInfo
 
 current_run: ContextVar[str] = ContextVar("current_run", default="")
 """The id of the run whose step executes in this context."""
+on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
+"""Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
+sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
+"""The `db` of the SQL step whose body is running, or None."""
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:

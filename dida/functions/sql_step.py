@@ -15,6 +15,7 @@ from typing import Any
 from dida.blobs.references import Packed, expanded, pack
 from dida.functions.context import BaseContext, link_of_context
 from dida.functions.encoding import Codec
+from dida.functions.origin import sql_body as sql_body
 from dida.functions.output import output_of
 
 MARK = "__dida_sql__"
@@ -22,8 +23,6 @@ MARK = "__dida_sql__"
 NO_STATE = "an SQL step cannot use ctx.state or ctx.storage, because a retry may skip its body: use another step"
 
 current_step: ContextVar[SqlStep | None] = ContextVar("sql_step", default=None)
-sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
-"""The `db` of the SQL step whose body is running, or None."""
 after_commit: ContextVar[Callable[[], None] | None] = ContextVar("after_sql_commit", default=None)
 """The host of tests sets this, so that a worker can die just after an SQL step's commit."""
 receipt_suffix: ContextVar[str] = ContextVar("receipt_suffix", default="")

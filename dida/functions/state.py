@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import wraps
 from typing import Any, TypeVar, cast, overload
 
+from dida.base.coroutines import finish as finish
 from dida.base.records import Record
 from dida.blobs.handle import for_record, newly_kept
 from dida.errors import NO_SUCH_RECORD, DidaError, InvalidValue, Unavailable
@@ -30,15 +31,6 @@ class AnyDeleted(Request, frozen=True):
     """
 
     references: tuple[str, ...]
-
-
-def finish(work: Coroutine[Any, Any, T]) -> T:
-    """Return the result of a coroutine that only awaits blocking calls, and so never suspends."""
-    try:
-        work.send(None)
-    except StopIteration as end:
-        result: T = end.value
-    return result
 
 
 def awaitable(call: Callable[[D], T]) -> Callable[[D], Awaitable[T]]:

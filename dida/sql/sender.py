@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from msgspec.structs import replace
 
 from dida.base.records import is_operator_name
 from dida.blobs.references import MAX_VALUE, expanded
-from dida.client.calls import merged_options
 from dida.client.lowlevel import ask_leader, offer_operators, store_input
 from dida.client.shared import submit, test_client
-from dida.client.sync import Client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
-from dida.functions.definition import call_info, encode_call, name_of, on_direct_call
-from dida.functions.origin import with_origin
+from dida.functions.origin import on_direct_call, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.grammar import SURROGATES
-from dida.protocols.wire.options import SingleRunOptions
+from dida.protocols.wire.options import SingleRunOptions, merged_options
 from dida.protocols.wire.runs import OUTBOX_KEY, Run
 from dida.protocols.wire.settings import build
 from dida.sql.envelope import Envelope
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 _MERGING_OPTIONS = ("key", "unique", "debounce", "max_wait")
 """With these, a request may be answered by another run, whose id is not known at the insert."""
@@ -61,6 +61,8 @@ class Sender:
 
         Await it if the session is an `AsyncSession`. Raises `InvalidValue` for arguments that do not fit.
         """
+        from dida.functions.definition import call_info, encode_call, name_of  # the adapters do without
+
         if isinstance(fn, list | tuple):
             raise UserError("submit takes one operator: use a flow to run several")
         name = name_of(fn)

@@ -17,6 +17,7 @@ from dida.base import decoding
 from dida.base.text import decode_text, without_bom
 from dida.errors import BadRequest, UserError, shown
 from dida.functions.json_text import read_float, with_floats
+from dida.machine.project.files import CONFIG as CONFIG
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.settings import parse_duration
 
@@ -24,7 +25,6 @@ S = TypeVar("S", bound=Struct)
 Count = Annotated[int, Meta(ge=1, le=99)]
 NonEmpty = Annotated[str, Meta(min_length=1)]
 
-CONFIG = "dida.toml"
 NODE_TABLES = {"storage", "worker", "scheduler", "gateway"}
 APP_LISTS = ("modules", "path", "include")
 """The settings of `[app]` for which one string stands for a list."""

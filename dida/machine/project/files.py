@@ -1,9 +1,10 @@
-"""The names of the files in a project's `.dida`. Every release must understand what earlier ones have left there."""
+"""The names of a project's own files. Every release must understand what earlier ones have left in `.dida`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+CONFIG = "dida.toml"
 FOLDER = ".dida"
 MEMBERSHIP = "cluster"
 """The directory, in `.dida` or beside the profile, with the keys of a machine that has joined a cluster."""

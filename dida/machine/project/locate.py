@@ -12,12 +12,12 @@ from msgspec import Meta, Struct, structs
 from dida.base import decoding
 from dida.base.addresses import entry_address
 from dida.errors import UserError
-from dida.machine.project.config import CONFIG, NonEmpty, Project, load
-from dida.machine.project.files import FOLDER, MEMBERSHIP, StateFolder
+from dida.machine.project.files import CONFIG, FOLDER, MEMBERSHIP, StateFolder
 from dida.protocols.security.client import TLS, entry_urls, has_token
 
 STATE = StateFolder(Path()).system.name  # earlier releases export this name
 PROFILE = Path("~/.config/dida/profile.toml")
+NonEmpty = Annotated[str, Meta(min_length=1)]
 
 
 class SystemState(Struct, frozen=True, omit_defaults=True):
@@ -101,7 +101,11 @@ def of_cluster(root: Path | None) -> Location | None:
 
 def of_profile(path: Path) -> Location | None:
     """Return the system that a profile names."""
-    if not os.path.isfile(path) or not (profile := load(path, Profile)).url:
+    if not os.path.isfile(path):
+        return None
+    from dida.machine.project.config import load
+
+    if not (profile := load(path, Profile)).url:
         return None
     urls = [profile.url] if isinstance(profile.url, str) else profile.url
     if not profile.tls:
@@ -186,11 +190,17 @@ def locate(
             tls = _own_certificate(root)
         return Location(given, tls or preferred(certificate_for(given, root, profile)), root=root)
     found = of_cluster(root) or _of_supervisor(root)
-    if found is None and (profile_in_any_project or root is None or load(root / CONFIG, Project).cluster):
+    if found is None and (profile_in_any_project or root is None or _declares_cluster(root)):
         found = of_profile(profile)
     if found is None:
         return Location([], tls or "", "nowhere", root)
     return structs.replace(found, tls=tls or preferred(found.tls), root=root)
+
+
+def _declares_cluster(root: Path) -> bool:
+    from dida.machine.project.config import Project, load
+
+    return load(root / CONFIG, Project).cluster is not None
 
 
 def _of_supervisor(root: Path | None) -> Location | None:

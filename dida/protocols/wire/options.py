@@ -153,3 +153,11 @@ def documented(scope: type) -> Callable[[F], F]:
         return method
 
     return decorate
+
+
+def merged_options(members: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request's members with more run options. Tags add up, and other options replace earlier values."""
+    merged = {**members, **to_members(options, RunOptions)}
+    if members.get("tags") and options.get("tags") is not None:
+        merged |= to_members({"tags": members["tags"] | merged["tags"]}, RunOptions)
+    return merged
