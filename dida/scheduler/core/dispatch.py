@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import count
 
 from msgspec.structs import replace
 
@@ -15,6 +16,7 @@ from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker, Log
+from dida.scheduler.core.patience import MAX_ASKS, Patience, has_timed_out
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.runs import endings, epochs, placement, recovery
 from dida.scheduler.runs.reservations import worker_with
@@ -25,9 +27,15 @@ BATCH_SIZE = 500
 
 
 class Dispatcher:
-    """`on_ended` gets each run that fails here."""
+    """`on_ended` gets each run that fails here. `is_verifying` tells whether a run's outcome is being verified."""
 
-    def __init__(self, context: Context, on_ended: Callable[[RunRecord | None], None]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        on_ended: Callable[[RunRecord | None], None],
+        is_verifying: Callable[[RunRecord], bool] = lambda run: False,
+    ) -> None:
+        self.patience = Patience(context, self._current_request, is_verifying)
         self._context = context
         self._runs = context.runs
         self._workers = context.workers
@@ -44,6 +52,10 @@ class Dispatcher:
         """Return the request with which a run goes on."""
         it = self._context
         return placement.next_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
+
+    def _current_request(self, run: RunRecord) -> Execute:
+        it = self._context
+        return placement.current_request(self._runs, run, it.url, self._storage, it.storage.number, it.now())
 
     def send(self, run: RunRecord) -> None:
         """Send the current step of a run, unless it is on its way."""
@@ -63,6 +75,8 @@ class Dispatcher:
             self._refused(run, step, errors.UNAVAILABLE, f"it is not {worker_with(run.label)}", True)
         else:
             run.handled_loss_at = self._context.now()  # the reply says whether it has arrived, whoever was lost before
+            if run.parent and run.redispatch_reason:  # the time that an earlier execution has lost does not count
+                run.extend(run.limit, run.handled_loss_at)
             self._context.tasks.start(self._offer(run, step, self.request(run)))
 
     def fill_pools(self, leading: bool) -> None:
@@ -78,15 +92,19 @@ class Dispatcher:
                 return
 
     def _offer(self, run: RunRecord, step: Assignment, request: Execute) -> Work[None]:
-        while True:
+        for asks in count(1):
             self._sending.add(run)
             reply = yield AskWorker(step.worker, request, HOP_TIMEOUT)
             self._sending.discard(run)
             if run.epoch != request.epoch or (request.repeated and run.current is not step):
                 return  # a newer execution is sent with the next tick
-            timed_out = isinstance(reply, DidaError) and reply.code == errors.TIMED_OUT
-            if not (timed_out and run.state == GOING_ON and self._is_awaited(step, run)):
+            if not (has_timed_out(reply) and run.state == GOING_ON):
                 break
+            is_slow = asks < MAX_ASKS and step.worker in self._workers.there
+            if not (is_slow or self._is_awaited(step, run)):
+                break
+            if is_slow and run.parent:  # the worker counts the step's time from its arrival
+                run.extend(run.limit, self._context.now())
             request = replace(request, repeated=True)  # this only asks whether it has the step
         if isinstance(reply, DidaError):
             code = reply.code if reply.code == errors.LINE_TOO_LONG else errors.UNAVAILABLE
@@ -124,6 +142,9 @@ class Dispatcher:
         catalog = self._runs.catalog
         return not catalog.of(run.code).able(step.operator, catalog.with_label(run.label, self._workers.reachable))
 
+    def _is_spared(self, run: RunRecord) -> bool:
+        return self._is_awaited(run.current, run) or self.patience.is_spared(run)
+
     def resume_saved(self, now: float) -> None:
         """Start the runs again that an earlier incarnation has accepted, and that no worker has."""
         runs, workers, begun = self._runs, self._workers, 0
@@ -145,16 +166,15 @@ class Dispatcher:
         lost_at, there = workers.lost_at, workers.there
         recent = now - max(runs.deadline, 2 * LATE_REPORT_WINDOW)
         if losses := len(there) < len(workers) or any(when > recent for when in lost_at.values()):
-            lost = [
-                run for run in recovery.lost_runs(runs, lost_at, there, now) if not self._is_awaited(run.current, run)
-            ]
+            lost = [run for run in recovery.lost_runs(runs, lost_at, there, now) if not self._is_spared(run)]
             held = Counter(run.active_worker for run in lost)
             for run in lost:
                 self._isolated(
                     run, lambda run: recovery.on_lost(runs, run, workers.reachable, now, held[run.active_worker] - 1)
                 )
         if losses or runs.doubts:
-            recovery.doubtful_runs(runs, lost_at, now, lambda run: self._is_awaited(run.current, run))
+            self.patience.resolve_doubts(now)
+            recovery.doubtful_runs(runs, lost_at, now, self._is_spared)
         for run in runs.to_redispatch:
             if run.parent is None or leading:  # an old leader must not restart a step that its successor has cancelled
                 self._isolated(run, self.send)

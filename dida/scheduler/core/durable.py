@@ -65,9 +65,9 @@ class Term:
         """Have the workers report their steps, once the inherited ones are launched."""
         self.ledger.table.effects.append(launched := Acknowledge())
         if (yield from self._election.acknowledged(launched)):
-            self._perform(
-                Introduce(ReportTo(leader.url, life=self._runs.incarnation, term=leader.term, aliases=leader.urls))
-            )
+            report = ReportTo(leader.url, life=self._runs.incarnation, term=leader.term, aliases=leader.urls)
+            has_inherited = any(not run.sealed for run in self._runs.children.values())
+            self._perform(Introduce(report, leader.workers if has_inherited else 0))
 
     def end(self) -> None:
         """Leave the steps to the next leader."""

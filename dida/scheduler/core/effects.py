@@ -114,6 +114,8 @@ class Introduce(Struct):
     """Tell the workers of this scheduler's new role. `all_reported` is false until they have reported their steps."""
 
     report: ReportTo
+    expected: int = 0
+    """The number of workers that may have steps of the last leader. Some may not have registered here yet."""
 
 
 class RefreshCatalog(Struct):

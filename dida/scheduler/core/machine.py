@@ -74,7 +74,7 @@ class SchedulerMachine:
             is_urgent=lambda: self.term is None or self.urgency.is_urgent(self.term.ledger),
         )
         self.election = Election(context, environment, failover, self)
-        self.dispatcher = Dispatcher(context, self._on_run_ended)
+        self.dispatcher = Dispatcher(context, self._on_run_ended, lambda run: self._verifier.is_verifying(run))
         self.plain = PlainRuns(context, self.dispatcher, on_disk)
         self.requests = LedgerRequests(context, self.election, self.plain)
         self.live = LiveRequests(context, self.election, self.requests)
@@ -84,7 +84,7 @@ class SchedulerMachine:
         self.term: Term | None = None
         """Only while this scheduler leads."""
         self._turns = TurnSender(context, self.election)
-        self._verifier = Verifier(context, self._on_run_ended, self.plain.drop)
+        self._verifier: Verifier = Verifier(context, self._on_run_ended, self.plain.drop)
         self._on_disk = on_disk
         runs.began = context.now()
 
@@ -255,6 +255,7 @@ class SchedulerMachine:
     def tick(self) -> None:
         """Look for runs that are late, lost or waiting; call it a few times a second."""
         now, election = self.context.now(), self.election
+        self.dispatcher.patience.hold_deadlines(now, election.state.certain)
         for run in endings.expire(self.runs, now, final=False):
             (self._on_run_ended if run.parent else self.plain.settle)(run)
             if run.queued is not None or self.context.workers.silent:
@@ -269,6 +270,10 @@ class SchedulerMachine:
             self.dispatcher.resume_saved(now)
         self.dispatcher.recover(now, election.state.certain)
         self.plain.save_progress()
+
+    def on_stall(self, seconds: float) -> None:
+        """Note, before a tick, that this process did not run for so long."""
+        self.dispatcher.patience.on_stall(seconds)
 
     def stop(self) -> None:
         """Leave the election, and save how much time the plain runs with a deadline have left."""

@@ -10,16 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dida import errors
-from dida.errors import DidaError
+from dida.errors import DidaError, Unavailable
 from dida.protocols.wire.chains import Ended, Failed
 from dida.protocols.wire.grammar import epoch_in
 from dida.protocols.wire.journal import borne_out
-from dida.protocols.wire.messages import Epoch, Fenced, Ok
+from dida.protocols.wire.messages import DEFAULT_DEADLINE, Epoch, Fenced, Ok
 from dida.protocols.wire.options import MAX_DEADLINE
 from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import FenceRun, Wait
 from dida.scheduler.core.tasks import Work
+from dida.scheduler.ledger.leadership import POLL, TRANSIENT
 from dida.scheduler.runs import epochs
 from dida.scheduler.runs.reported import on_outcome
 from dida.scheduler.runs.run_record import RunRecord
@@ -49,6 +50,10 @@ class Verifier:
         run = self._runs.reported(report.run)
         return self._verify(run, report) if self._is_doubtful(run, report) else self._take(report, report.epoch)
 
+    def is_verifying(self, run: RunRecord) -> bool:
+        """Return True while an outcome of the run waits for the storage."""
+        return run.id in self._verifying
+
     def _is_doubtful(self, run: RunRecord, report: Ended | Failed) -> bool:
         return not run.sealed and run.state == GOING_ON and report.epoch >= run.epoch
 
@@ -71,18 +76,29 @@ class Verifier:
                 break
         return shards
 
+    def _fence_through_outages(self, run: RunRecord, sealed: Epoch) -> Work[list[Fenced] | DidaError]:
+        """Keep a durable step's outcome for as long as the step is open, since a worker drops a refused report."""
+        while True:
+            shards = yield from self._fence(run, sealed)
+            if not (run.parent and run.state == GOING_ON and _is_transient(shards)):
+                return shards
+            yield Wait(seconds=POLL)
+
     def _verify(self, run: RunRecord, report: Ended | Failed) -> Work[Ok]:
         while run.id in self._verifying:
-            yield Wait(("verified", run.id))
+            if not (yield Wait(("verified", run.id), DEFAULT_DEADLINE if run.parent else None)):
+                raise Unavailable("the storage is slow")  # its worker has sent the report again by now
         if not self._is_doubtful(run, report):
             return self._take(report, report.epoch)
         self._verifying.add(run.id)
         sealed, now = epochs.seal(self._runs, run, report.epoch), self._context.now
-        shards = None if self._context.storage.unknown else (yield from self._fence(run, sealed))
+        shards = None if self._context.storage.unknown else (yield from self._fence_through_outages(run, sealed))
         try:
             if isinstance(shards, DidaError) and shards.code == errors.SUPERSEDED:
                 epochs.on_superseded(self._runs, run.id, epoch_in(shards.object), now())
                 return SUPERSEDED
+            if run.parent and _is_transient(shards):  # the term may have ended: the worker keeps it for the next one
+                return Ok()
             if isinstance(shards, DidaError) and shards.code != errors.SESSION_EXPIRED:
                 raise shards
             if isinstance(shards, DidaError) and self._is_outlived(run, report, shards.object.get("last", 0)):
@@ -99,3 +115,7 @@ class Verifier:
         finally:
             self._verifying.remove(run.id)
             self._context.tasks.notify(("verified", run.id))
+
+
+def _is_transient(shards: list[Fenced] | DidaError | None) -> bool:
+    return isinstance(shards, DidaError) and shards.code in TRANSIENT

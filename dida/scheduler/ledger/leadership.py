@@ -82,6 +82,8 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """The newest format that they were all known to understand. Releases before 0.5 leave it out."""
     rates_since: float = 0.0
     """The time of day since which all leaders have stored the starts of slow rates. One that does not drops this."""
+    workers: int = 0
+    """The number of workers that the leader could reach, so that a successor knows how many to wait for."""
 
     @property
     def known_format(self) -> int:
@@ -286,6 +288,7 @@ class Leadership:
             changes["upgraded"] = self._environment.upgraded
             changes["may_postpone"] = self._environment.may_postpone
             changes["format"] = self._environment.scheduler_format
+            changes["workers"] = len(self._environment.workers())
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover

@@ -263,6 +263,15 @@ def next_request(
     runs.confirm_arrival(run, step.position)
     if run.epoch > FIRST and run.epoch.by != runs.incarnation:  # who has begun that one may execute it still
         epochs.start_new_epoch(runs, run)
+    return current_request(runs, run, scheduler, storage, view, now)
+
+
+def current_request(
+    runs: Runs, run: RunRecord, scheduler: str, storage: tuple[str, ...], view: int, now: float
+) -> Execute:
+    """Return the request of the run's current step in its current execution. This changes nothing."""
+    step = run.current
+    assert step is not None
     attempt, failures = run.retry_at(step.position)
     chain = tuple(run.chain)
     if attempt > step.attempt:

@@ -71,6 +71,8 @@ class RunRecord:
     """The seconds that the run may take without extensions. It is 0 until that is known."""
     flexible: bool = True
     """True if the limit is the scheduler's default, which workers extend (`dida.worker.core.budget`)."""
+    is_overdue: bool = False
+    """True if a durable step's default deadline has passed, and `ends` is the end of the wait for its worker."""
     queued: Assignment | None = None
     """The step that was waiting for a thread when its worker last reported."""
     reported_progress: tuple[int, float, float | None] | None = None
@@ -232,8 +234,8 @@ class RunRecord:
 
     def extend(self, left: float, now: float) -> None:
         """Extend a flexible deadline, because a worker has reported that `left` seconds remain."""
-        if self.flexible:
-            self.ends = max(self.ends, now + left + RECOVERY_DELAY)
+        if self.flexible and (ends := now + left + RECOVERY_DELAY) > self.ends:
+            self.ends, self.is_overdue = ends, False
 
     def is_lost(self, lost_at: Mapping[str, float], there: Collection[str], now: float) -> bool:
         """Return True if the current step's worker was lost while it had the step, or is no longer `there`."""

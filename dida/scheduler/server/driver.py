@@ -103,8 +103,8 @@ class Driver:
                 self.schedulers.send(to.host, to.port, request, HOP_TIMEOUT, partial(self.tasks.resume, effect))
             case effects.TellWorkers(request, only):
                 self._workers.tell(request, only)
-            case effects.Introduce(report):
-                self._workers.introduce(report)
+            case effects.Introduce(report, expected):
+                self._workers.introduce(report, expected)
             case effects.RefreshCatalog():
                 self._workers.ask_for_operators()
             case effects.Log(level, text, None):

@@ -46,7 +46,7 @@ from dida.scheduler.core.blobs import named_blobs, result_blobs
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.demand import due_runs, has_waiting_work
 from dida.scheduler.core.effects import NewRole, RunEnded
-from dida.scheduler.core.election import LEADER_CHANGED, NotLeading
+from dida.scheduler.core.election import LEADER_CHANGED, MAX_NAMED, NotLeading
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.runs.run_record import RunRecord
@@ -265,10 +265,17 @@ class SchedulerNode(ClientVerbs):
             dropped=self.runs.dropped,
             notes=self._notes + self.election.notes + self._deploying.notes,
             **({"faults": faults} if (faults := [part for part, fault in self._faults.items() if fault]) else {}),
-            **self.election.status(),
+            **self._election_status(),
             debug=self.machine.plain.debug,
             **self.about_port(),
         )
+
+    def _election_status(self) -> dict[str, Any]:
+        members = self.election.status()
+        if self.machine.term is not None and (late := self.workers.late_reporters):
+            problem = f"durable runs are waiting for {', '.join(late[:MAX_NAMED])} to report to the new leader"
+            members["problems"] = [*members.get("problems", ()), f"{problem}: check the load and the network"]
+        return members
 
     def _needs_workers(self) -> bool:
         return has_waiting_work(self.runs, self.election.state.ledger, self.workers.there)
@@ -420,7 +427,8 @@ class SchedulerNode(ClientVerbs):
     def _tick(self) -> None:
         now = self._now()
         try:
-            self.workers.tick()
+            if stalled := self.workers.tick():
+                self.machine.on_stall(stalled)
             self._warn()
             self._presence.tick(now)
             self._router.tick(now)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol, cast
 
 from attrs import frozen
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -29,14 +30,20 @@ from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import ListOperators
+from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.catalog import NO_BUILD, Catalog
 from dida.scheduler.runs.fleet import Fleet
+from dida.scheduler.runs.roll_call import REPORT_TIMEOUT, RollCall
 from dida.scheduler.runs.scheduling import LeastActive, Load
 
 MAX_WORKERS = 1000
 MAX_DRAINED = 200
 REPORT_PATIENCE = 5.0
-"""Time for a declared worker to report the runs of earlier schedulers, in seconds."""
+"""The seconds for which a worker's report is awaited while it is not connected yet and gives no sign of life."""
+LATE_LISTING = 30.0
+"""The seconds for which a worker's list of its operators is still taken after `Timing.ask_timeout`."""
+SHORTEST_PING = 0.01
+"""The least time that is worth another ping after a stall of the scheduler, in seconds."""
 ASK_EVERY = 10.0
 """Interval between two requests for the operators of a worker, in seconds: files are added."""
 ASK_DEPLOYED = 1.0
@@ -52,8 +59,8 @@ class Timing:
     ping_every: float = 1.0
     ping_timeout: float = 3.0
     """For the reply to a ping; a worker that does not reply gets no more operators."""
-    report_timeout: float = HOP_TIMEOUT
-    """For the reply to `report`."""
+    report_timeout: float = REPORT_TIMEOUT
+    """For the reply to `report`, from a worker that answers pings."""
     ask_timeout: float = 1.0
     """For a worker's list of its operators; one that does not reply may have any."""
     registration: float = 1.5
@@ -77,8 +84,8 @@ class Worker(LinkListener):
         """True for a `dida worker`."""
         self.reached = False
         """True once it was connected."""
-        self.reported = False
-        """True once it has reported the runs of earlier schedulers, or can't know any."""
+        self.announced = workers.awake.read(self.declared)
+        """When it was last named or has last registered, on the clock that leaves out this scheduler's stalls."""
         self.operators_at = 0.0
         """The time of the next request for its operators; infinity while a request is in flight."""
         self.silent = False
@@ -111,6 +118,11 @@ class Worker(LinkListener):
 
     def on_refused(self, link: ReconnectingClient, tried: float) -> None:
         self._workers.has_reported(self)
+
+    @property
+    def reported(self) -> bool:
+        """Return True once it has reported the runs of earlier schedulers, or can't know any."""
+        return self._workers.roll_call.has_reported(self.id)
 
     @property
     def there(self) -> bool:
@@ -186,8 +198,10 @@ class Workers:
         """True once all workers have reported the runs of earlier schedulers, or had the time to do so."""
         self._reactor = reactor
         self._report = report
-        self._reporting = 0
-        """The rounds of `introduce` that are under way."""
+        self.awake = AwakeClock(self._now())
+        self.roll_call = RollCall(timing.report_timeout)
+        self._expected = 0
+        """The number of workers that the last leader had, if it has left steps."""
         self._policy = policy
         self._catalog = catalog
         self._asking: list[Deferred[bool]] = []
@@ -197,11 +211,12 @@ class Workers:
         self._all: dict[str, Worker] = {}
         self.drained: dict[str, float] = {}
         """The Unix time at which each of the last MAX_DRAINED workers began to leave."""
-        self._began = self._now()
+        self._began = 0.0
 
     def start(self) -> None:
         """Connect to the declared workers."""
-        self._began = self._now()
+        self.awake.tick(self._now())
+        self._began = self._awake()
         for worker in self.declared:
             self.add(worker.id, worker.address)
 
@@ -245,7 +260,7 @@ class Workers:
         """
         old = self._all.get(id)
         if old is not None and old.address == address:
-            old.named = old.named or named
+            old.named, old.announced = old.named or named, self._awake()
             if old.leaving:
                 old.leaving = False
                 self.look()
@@ -263,6 +278,7 @@ class Workers:
         if old is not None or other is not None:
             worker.lost = self._now()
         self._policy.on_worker(id)
+        self.roll_call.expect(id, self._awake())
         self.look()
         worker.link.start()
 
@@ -294,18 +310,15 @@ class Workers:
             if worker.there or worker.silent:
                 worker.link.ask(request, HOP_TIMEOUT).addErrback(ignored)
 
-    def introduce(self, report: ReportTo) -> None:
+    def introduce(self, report: ReportTo, expected: int = 0) -> None:
         """Tell the workers of this scheduler's new role, and wait for their reports again."""
-
-        def reported(result: object) -> None:
-            self._reporting -= 1
-            self.look()
-
-        self._report, self.all_reported = report, False
-        self._reporting += 1
+        self._report, self._expected, self.all_reported = report, expected, False
         connected = [worker for worker in self if worker.link.client is not None]
-        asked = {each: each.link.ask(report, self.timing.report_timeout).addErrback(ignored) for each in connected}
-        DeferredList([asked[each] for each in connected if each.there]).addCallback(reported)
+        for worker in connected:  # all at once, or the first reply might be taken for the last
+            self.roll_call.expect(worker.id, self._awake())
+        for worker in connected:
+            self._ask_for_report(worker)
+        self.look()
 
     def look(self) -> None:
         """Work out which workers get operators."""
@@ -318,17 +331,30 @@ class Workers:
         self._listener.on_workers()
 
     def _have_all_reported(self) -> bool:
-        now = self._now()
-        patience = min(REPORT_PATIENCE, self.start_deadline)
-        come = now >= self._began + min(self.timing.registration, self.start_deadline)
-        return (
-            come
-            and not self._reporting
-            and all(worker.reported or worker.declared + patience <= now for worker in self)
-        )
+        now, timing = self._awake(), self.timing
+        patience = timing.registration
+        if len(self) < self._expected:  # the others get as long as a known worker may be silent
+            patience += timing.ping_timeout
+        has_waited = now >= self._began + min(patience, self.start_deadline)
+        return has_waited and not self.roll_call.awaited(self._alive(now), now)
 
-    def tick(self) -> None:
-        """Ping the workers whose time has come, and ask them for their operators."""
+    def _alive(self, now: float) -> list[str]:
+        """Return the workers that reply, and those that have just registered and are not connected yet."""
+        recent = now - min(REPORT_PATIENCE, self.start_deadline)
+        return [each.id for each in self if each.there or (not each.reached and each.announced > recent)]
+
+    @property
+    def late_reporters(self) -> list[str]:
+        """The workers whose reports have been holding up this scheduler for a while."""
+        now = self._awake()
+        return [] if self.all_reported else self.roll_call.awaited(self._alive(now), now, REPORT_PATIENCE)
+
+    def tick(self) -> float:
+        """Ping the workers whose time has come, and ask them for their operators.
+
+        Return the seconds for which this process has not run since the last tick.
+        """
+        stalled = self.awake.tick(self._now())
         now, sooner = self._now(), ASK_EVERY - ASK_DEPLOYED if self._catalog.current else 0.0
         for worker in [each for each in self if self._is_over(each, now)]:
             self._forget(worker)
@@ -340,9 +366,10 @@ class Workers:
             if (client := worker.link.client) is None:
                 continue
             if now >= worker.ping_at and (worker.silent or now >= client.heard_at + self.timing.ping_every):
-                self._ping(worker)
+                self._ping(worker, self.timing.ping_timeout)
             if now >= worker.operators_at - sooner:
                 self._ask_for_operators(worker)
+        return stalled
 
     def ask_for_operators(self) -> Deferred[bool]:
         """Ask all workers for their operators; fires with True when all have replied or timed out since this call."""
@@ -367,15 +394,27 @@ class Workers:
             self._ask_next()
 
     def _ask_for_operators(self, worker: Worker) -> Deferred[None]:
+        """Fire after `ask_timeout` at the latest. A later reply still counts, or a slow worker would get no steps."""
         worker.operators_at = float("inf")
+
+        def is_late() -> None:
+            take(None)
+            done.callback(None)
 
         def answered(result: Reply | Failure) -> None:
             worker.operators_at = self._now() + ASK_EVERY
             if isinstance(result, Failure):
                 ignored(result)
+            if is_in_time := timer.active():
+                timer.cancel()
+            if is_in_time or isinstance(result, Ok):
+                take(result.object if isinstance(result, Ok) else None)
+            if is_in_time:
+                done.callback(None)
+
+        def take(listing: Mapping[str, Any] | None) -> None:
             if self._all.get(worker.id) is not worker:
                 return
-            listing = result.object if isinstance(result, Ok) else None
             if listing is None or listing != worker.listing:
                 self._on_catalog_change(worker)
             self._note_listing(worker, listing)
@@ -391,7 +430,10 @@ class Workers:
             has_databases=bool(deployed and deployed.manifest and deployed.manifest.has_databases),
             deadline=self.timing.ask_timeout,
         )
-        return worker.link.ask(request, request.deadline).addBoth(answered)
+        done: Deferred[None] = Deferred()
+        timer = self._reactor.callLater(request.deadline, is_late)
+        worker.link.ask(request, request.deadline + LATE_LISTING).addBoth(answered)
+        return done
 
     def _on_catalog_change(self, worker: Worker) -> None:
         """Call this whenever the catalog's entries about a worker change."""
@@ -485,6 +527,7 @@ class Workers:
     def _forget(self, worker: Worker) -> None:
         worker.link.stop()
         del self._all[worker.id]
+        self.roll_call.excuse(worker.id)
         self._on_catalog_change(worker)
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0, ())
@@ -505,6 +548,9 @@ class Workers:
         now: float = self._reactor.seconds()
         return now
 
+    def _awake(self) -> float:
+        return self.awake.read(self._now())
+
     def on_up(self, worker: Worker) -> None:
         """Ask a worker that is connected for its operators and its report."""
         worker.reached = True
@@ -518,24 +564,36 @@ class Workers:
         self._catalog.labels.pop(worker.id, None)
         self._catalog.with_runners.discard(worker.id)
         self._ask_for_operators(worker)
-        asked = worker.link.ask(self._report, self.timing.report_timeout)
-        asked.addCallbacks(self._known, self._not_known, callbackArgs=(worker,), errbackArgs=(worker,))
+        self._ask_for_report(worker)
         self.look()
 
-    def _not_known(self, failure: Failure, worker: Worker) -> None:
-        ignored(failure)
-        if cast(DidaError, failure.value).code == errors.TIMED_OUT:  # else it is asked on the next connection
-            self.has_reported(worker)
+    def _ask_for_report(self, worker: Worker) -> None:
+        """Ask once, and wait long: each request makes the worker send all its steps and outcomes again."""
+        report, timeout = self._report, self.timing.report_timeout
+
+        def answered(result: Reply | Failure) -> None:
+            if isinstance(result, Failure):
+                ignored(result)
+                if cast(DidaError, result.value).code != errors.TIMED_OUT:
+                    return  # it is asked on the next connection
+                _log.warn("{id} has not reported its steps within {seconds:g} s", id=worker.id, seconds=timeout)
+            else:
+                self._known(result, worker)
+            if report is self._report and self._all.get(worker.id) is worker:
+                self.has_reported(worker)
+            self.look()
+
+        self.roll_call.expect(worker.id, self._awake())
+        worker.link.ask(replace(report, deadline=timeout), timeout).addBoth(answered)
 
     def has_reported(self, worker: Worker) -> None:
         """Expect no report of a worker any more: where nobody listens, nobody knows a run."""
         if not worker.reported:
-            worker.reported = True
+            self.roll_call.excuse(worker.id)
             self.look()
 
     def _known(self, reply: Reply, worker: Worker) -> None:
-        """Take note of a worker's id and report, or that the node is not a worker."""
-        worker.reported = True
+        """Take note of a worker's id, or that the node is not a worker."""
         if isinstance(reply, Ok) and reply.words:
             worker.name = reply.words[0]
             if storage := reply.object.get("storage"):
@@ -546,7 +604,6 @@ class Workers:
             _log.warn(
                 "{address}, given as {id}, is not a worker: it gets no operators", address=worker.address, id=worker.id
             )
-        self.look()
 
     def on_down(self, worker: Worker) -> None:
         """Give no operators to a worker that is not connected."""
@@ -560,14 +617,22 @@ class Workers:
                 _log.warn("{id} can't be reached", id=worker.id)
         self.look()
 
-    def _ping(self, worker: Worker) -> None:
+    def _ping(self, worker: Worker, timeout: float) -> None:
+        """Only the time in which this scheduler could have read the reply counts against the worker."""
         worker.ping_at = float("inf")
+        client, sent, ends = worker.link.client, self._now(), self._awake() + timeout
 
         def answered(result: Reply | Failure) -> None:
             worker.ping_at = self._now() + self.timing.ping_every
             if isinstance(result, Failure):
                 if result.check(DidaError) and cast(DidaError, result.value).code != errors.TIMED_OUT:
                     return  # the connection broke, which was noted already
+                if client is not None and client.heard_at > sent and not worker.silent:
+                    return  # it is busy with earlier requests, and answers those
+                if (left := ends - self._awake()) > SHORTEST_PING and not worker.silent:
+                    self._ping(worker, left)
+                    return
+                worker.ping_at = self._now()  # it keeps its steps if it is back within RECOVERY_DELAY
                 if not worker.silent:
                     hint = 'if an operator holds the GIL, give it isolation = "process"'
                     _log.warn("{id} does not reply: it gets no operators until it does; " + hint, id=worker.id)
@@ -578,4 +643,4 @@ class Workers:
                 worker.silent = not worker.silent
                 self.look()
 
-        worker.link.ask(Ping(), self.timing.ping_timeout).addBoth(answered)
+        worker.link.ask(Ping(), timeout).addBoth(answered)

@@ -1,0 +1,127 @@
+"""Keeps DIDA's own delay from failing or repeating the step of a durable run.
+
+A new execution supersedes the old one, and a Celery task that has begun then fails. So where a plain run is simply
+sent again, the worker of a durable step is first asked whether it has the step. That worker also enforces the step's
+default deadline, so the scheduler's copy is only for a worker that never reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from dida import errors
+from dida.errors import DidaError
+from dida.protocols.wire.chains import HOP_TIMEOUT, RECOVERY_DELAY, Execute
+from dida.protocols.wire.messages import Ok, Reply
+from dida.protocols.wire.runs import GOING_ON
+from dida.scheduler.core.context import Context
+from dida.scheduler.core.effects import AskWorker, Wait
+from dida.scheduler.core.tasks import Work
+from dida.scheduler.runs import epochs
+from dida.scheduler.runs.run_record import RunRecord
+
+MAX_ASKS = 24
+"""How often a worker that is alive is asked about a step without a reply, each time for HOP_TIMEOUT."""
+LATE_OUTCOME = 30.0
+"""The seconds for which a worker that is alive may be late with the outcome of a step that has ended."""
+
+
+def has_timed_out(reply: Reply | DidaError) -> bool:
+    """Return True if a request got no reply in time, although its connection is intact."""
+    return isinstance(reply, DidaError) and reply.code == errors.TIMED_OUT
+
+
+class Patience:
+    """`request` returns the request of a run's current execution. `is_verifying` tells if its outcome has arrived."""
+
+    def __init__(
+        self, context: Context, request: Callable[[RunRecord], Execute], is_verifying: Callable[[RunRecord], bool]
+    ) -> None:
+        self._context = context
+        self._runs = context.runs
+        self._workers = context.workers
+        self._request = request
+        self._is_verifying = is_verifying
+        self._asking: set[RunRecord] = set()
+        self._ticked = context.now()
+
+    # --- repetition -----------------------------------------------------------------------------
+
+    def is_spared(self, run: RunRecord) -> bool:
+        """Return True if a step is not lost, although its worker cannot be reached from here."""
+        if run.parent is None:
+            return False
+        is_connecting = not self._workers.all_reported and run.active_worker not in self._workers.lost_at
+        return is_connecting or self._is_verifying(run)
+
+    def resolve_doubts(self, now: float) -> None:
+        """Ask about the durable steps that nobody may have, where their worker is there to answer."""
+        lost_at, there = self._workers.lost_at, self._workers.there
+        for run in list(self._runs.children.values()):
+            if run.state != GOING_ON or run.redispatch_reason or (step := run.current) is None:
+                continue
+            loss, doubt = run.doubtful_since(lost_at), self._runs.doubts.get(run.id)
+            if loss is not None and now < loss + RECOVERY_DELAY:
+                loss = None  # a step that was lost with its worker must be counted as that first
+            if loss is None and (doubt is None or now < doubt[1] + RECOVERY_DELAY):
+                continue
+            if step.worker in there and self._workers.has(step):
+                self._runs.doubts.pop(run.id, None)
+                run.handled_loss_at = loss or run.handled_loss_at
+                if run not in self._asking:
+                    self._context.tasks.start(self._ask(run))
+            elif doubt is not None and self.is_spared(run):
+                self._runs.await_confirmation(run, doubt[0], now)
+
+    def _ask(self, run: RunRecord) -> Work[None]:
+        """Ask a worker whether it has a step, and have the step sent again if it has not."""
+        question = replace(self._request(run), repeated=True, ask=False)
+        worker = question.assignment.worker
+
+        def is_open() -> bool:
+            is_same = run.epoch == question.epoch and run.active_worker == worker
+            return run.state == GOING_ON and is_same and not run.redispatch_reason
+
+        self._asking.add(run)
+        for _ in range(MAX_ASKS):
+            reply = yield AskWorker(worker, question, HOP_TIMEOUT)
+            if not (has_timed_out(reply) and is_open() and worker in self._workers.there):
+                break
+        has_ended = isinstance(reply, Ok) and "ended" in reply.object
+        for _ in range(round(LATE_OUTCOME / RECOVERY_DELAY) if has_ended else 0):
+            if is_open():  # its outcome is on the way, unless the worker has passed the step on
+                yield Wait(seconds=RECOVERY_DELAY)
+        self._asking.remove(run)
+        if is_open() and (has_ended or not isinstance(reply, Ok)):
+            if self._is_verifying(run):
+                self._runs.await_confirmation(run, question.next, self._context.now())
+            else:
+                epochs.start_new_epoch(self._runs, run)
+                run.redispatch_reason = "no worker confirmed that it has the step"
+
+    # --- deadlines ------------------------------------------------------------------------------
+
+    def on_stall(self, seconds: float) -> None:
+        """Stop the default deadlines of all durable steps for a time in which this scheduler did not run."""
+        for run in self._runs.children.values():
+            _stand_still(run, seconds)
+        self._ticked += seconds
+
+    def hold_deadlines(self, now: float, is_leading: bool) -> None:
+        """Stop the default deadlines of the steps that have waited for DIDA since the last call."""
+        seconds, self._ticked = max(0.0, now - self._ticked), now
+        is_absent = not (is_leading and self._workers.all_reported)
+        for run in self._runs.children.values():
+            if is_absent or (not run.sealed and self._is_verifying(run)) or (self._asking and run in self._asking):
+                _stand_still(run, seconds)
+            if now >= run.ends and run.flexible and not run.is_overdue and run.active_worker in self._workers.there:
+                run.ends, run.is_overdue = run.ends + LATE_OUTCOME, True
+
+
+def _stand_still(run: RunRecord, seconds: float) -> None:
+    if run.flexible:
+        run.ends += seconds
+    if run.unassigned:  # it has that much longer for a worker with its operator to appear
+        run.started += seconds

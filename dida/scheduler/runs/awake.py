@@ -1,0 +1,24 @@
+"""A clock that stands still while the scheduler gets no CPU, so that it does not blame others for its own delay."""
+
+from __future__ import annotations
+
+MAX_GAP = 0.5
+"""The most seconds that count between two ticks, which are due every quarter of a second."""
+
+
+class AwakeClock:
+    """The seconds for which a process was able to hear its peers. `now` is on the steady clock."""
+
+    def __init__(self, now: float) -> None:
+        self._ticked = now
+        self._seconds = 0.0
+
+    def read(self, now: float) -> float:
+        """Return the seconds since the clock was made, less all stalls."""
+        return self._seconds + min(now - self._ticked, MAX_GAP)
+
+    def tick(self, now: float) -> float:
+        """Note that the process is running. Return the seconds of the stall since the last tick, usually 0."""
+        stalled = max(0.0, now - self._ticked - MAX_GAP)
+        self._seconds, self._ticked = self.read(now), now
+        return stalled
