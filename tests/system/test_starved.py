@@ -106,9 +106,11 @@ def running(process):
 
 @pytest.fixture
 def _spinners():
+    """Each has a session of its own, as each node does, because Linux may share the CPU among sessions."""
+    spin = f"import os\nwhile os.getppid() == {os.getpid()}:\n    sum(range(100_000))"
     with ExitStack() as stack:
         for _ in range(SPINNERS_PER_CORE * len(os.sched_getaffinity(0))):
-            stack.enter_context(running(subprocess.Popen([sys.executable, "-c", "while True: pass"])))
+            stack.enter_context(running(subprocess.Popen([sys.executable, "-c", spin], start_new_session=True)))
         yield
 
 
