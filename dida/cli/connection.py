@@ -20,6 +20,7 @@ from dida.machine.project.locate import (
     locate,
 )
 from dida.machine.project.state import FOLDER, RESTART_LOCAL, running_pid
+from dida.machine.slowdown import stretched
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -62,7 +63,7 @@ def urls_of(given: str | None) -> list[str]:
         if found.source == "profile" and load(root / CONFIG, Project).cluster is None:
             warn(f"this project has no running system: using {found.urls[0]} from {PROFILE}")
         if found.source == "nowhere":
-            _identify([DEFAULT], str(root), IDENTIFY_TIMEOUT, guessed=True)
+            _identify([DEFAULT], str(root), stretched(IDENTIFY_TIMEOUT), guessed=True)
     return found.urls or [DEFAULT]
 
 
@@ -77,7 +78,7 @@ def _own_nodes_first(found: Location, root: Path) -> list[str]:
     """Sort the URLs that a supervisor has recorded. Raises Unavailable if its system is gone."""
     if running_pid(root / FOLDER) is not None:
         own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
-    elif not (own := _identify(found.urls, str(root), IDENTIFY_TIMEOUT)):
+    elif not (own := _identify(found.urls, str(root), stretched(IDENTIFY_TIMEOUT))):
         raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
     return sorted(found.urls, key=lambda url: url not in own)
 
@@ -115,6 +116,15 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
 
 def system(url: str | None, search: bool = True, **options: Any) -> Client:
     """Connect to the system for one command. Without `search` it asks no node yet. `options`: those of `connect`."""
-    from dida.client.sync import connect, unconnected
+    from dida.client.sync import unconnected
+    from dida.protocols.wire.messages import DEFAULT_DEADLINE
 
-    return connect(*urls_of(url), **options) if search else unconnected(urls_of(url), **options)
+    client = unconnected(urls_of(url), **{"deadline": stretched(DEFAULT_DEADLINE), **options})
+    client._talk.probe_time = min(stretched(client._talk.probe_time), DEFAULT_DEADLINE)
+    try:
+        if search:
+            client._drive(client._talk.find())
+    except BaseException:
+        client.close()
+        raise
+    return client

@@ -17,6 +17,7 @@ from dida.cli.output import CONSOLE, say, warn
 from dida.errors import DidaError, Unavailable, plain
 from dida.machine.project.files import StateFolder
 from dida.machine.project.state import FOLDER, no_system_error, read_state, running_pid
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
 from dida.supervisor.draining import Awaited
 from dida.supervisor.stopping import DISCARDED, awaited_by, stop_system
@@ -76,7 +77,7 @@ def down(wait: float | None) -> None:
 def _wait_for_runs(seconds: float) -> list[RunInfo]:
     """Wait until no run is active, or the time is up; return the unfinished ones."""
     give_up = monotonic() + seconds
-    with system(None, deadline=max(QUERY_TIMEOUT, min(seconds, 30.0))) as client:
+    with system(None, deadline=max(stretched(QUERY_TIMEOUT), min(seconds, stretched(30.0)))) as client:
         if seconds and _is_busy(client):
             warn(f"waiting up to {seconds:g} s for runs to finish")
             while monotonic() < give_up and _is_busy(client):

@@ -28,6 +28,7 @@ from dida.errors import (
     NoSuchRun,
     Unconfirmed,
 )
+from dida.machine.slowdown import stretched
 from dida.protocols.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
@@ -185,7 +186,8 @@ def run(
     INPUT can be `-` for standard input, or `@FILE`.
     """
     chain, application = chain_of(operators, app)
-    with system(url, deadline=STARTING if timeout is None else min(STARTING, max(1.0, timeout))) as d:
+    starting = stretched(STARTING)
+    with system(url, deadline=starting if timeout is None else min(starting, max(1.0, timeout))) as d:
         try:
             started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
         except (BadRequest, NoSuchOperator) as problem:

@@ -14,11 +14,7 @@ from dida import errors
 from dida.base.addresses import Address, StorageAddress, entry_address, is_loopback, is_transient
 from dida.base.text import escape_controls
 from dida.base.timestamps import Timestamp
-from dida.client.effects import Ask, Call
-from dida.client.health import Health, health_of, with_the_dead
-from dida.client.operations import (
-    Pause,
-)
+from dida.client.effects import Ask, Call, Pause
 from dida.client.replicas import ReplicaDirectory
 from dida.client.results import NodeInfo
 from dida.client.servers import REFRESH, REFRESH_TIMEOUT, KnownServers
@@ -42,7 +38,7 @@ from dida.protocols.wire.messages import (
 from dida.protocols.wire.whole import KnownNodes
 
 if TYPE_CHECKING:
-    pass
+    from dida.client.health import Health
 
 GRACE = 1.0
 """Time past its deadline in which the error of a node still arrives, in seconds."""
@@ -68,6 +64,12 @@ class Nodes(Struct, eq=False):
     servers: KnownServers = field(default_factory=KnownServers)
 
 
+def is_slow(problem: DidaError) -> bool:
+    """Return True if a node has accepted the connection, and was then late with the handshake or the reply."""
+    is_late = problem.code == errors.TIMED_OUT or isinstance(problem.__context__, TimeoutError)
+    return is_late and not problem.object.get("host_is_down")
+
+
 class Discovery:
     """The state of a conversation, and the calls that find its nodes. `deadline` is the seconds for one call."""
 
@@ -77,6 +79,8 @@ class Discovery:
         """`urls`: of one or more nodes, whichever they are. `session`: a name that no other client has. `now`: a clock
         that does not go back, in seconds."""
         self.deadline = deadline
+        self.probe_time = FIND
+        """Seconds for one node to say what it knows of the system, or of itself."""
         self.seen = CausalContext()
         self.nodes = Nodes(tuple(map(entry_address, urls or ())))
         if urls is not None and not self.nodes.urls:
@@ -89,6 +93,8 @@ class Discovery:
         self.token = ""
         """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
         self._warned: set[str] = set()
+        self._met_slow_node = False
+        """True if a node was too late for the last search."""
         self._shared = False
         """True if the session is shared by many clients, as in a gateway."""
 
@@ -122,16 +128,30 @@ class Discovery:
             self._warned.add(text)
             logging.getLogger("dida").warning("dida: warning: %s", escape_controls(text))
 
-    def find(self, everywhere: bool = False, timeout: float = FIND) -> Call[None]:
+    def find(self, everywhere: bool = False, timeout: float | None = None) -> Call[None]:
         """Ask the nodes for each other, until storage nodes and a scheduler are known, or (`everywhere`) all have.
 
-        Raises unavailable if none replies.
+        Raises unavailable if none replies. Nodes that are there but slow are asked again within the deadline, unless
+        the caller gives its own `timeout` for one node.
         """
+        if timeout is not None:
+            return (yield from self._ask_around(everywhere, timeout))
+        last_round = self._now() + self.deadline - self.probe_time
+        for _ in range(int(self.deadline / self.probe_time) - 1):
+            try:
+                return (yield from self._ask_around(everywhere, self.probe_time))
+            except Unreachable:
+                if not self._met_slow_node or self._now() > last_round:
+                    raise
+        yield from self._ask_around(everywhere, self.probe_time)
+
+    def _ask_around(self, everywhere: bool, timeout: float) -> Call[None]:
         todo = [*self.nodes.urls, *(each.address for each in self.nodes.replicas.living), *self.nodes.schedulers]
         servers = self.nodes.servers
         servers.reload()
         todo = [each for each in (*todo, *servers.pcs) if each.host not in servers.former]
         asked: set[Address] = set()
+        self._met_slow_node = False
         silent: set[Address] = set()
         unreachable: set[str] = set()
         others: dict[str, dict[str, str]] = {}
@@ -149,6 +169,7 @@ class Discovery:
             except DidaError as caught:
                 problem = problem if problem.code in (FORBIDDEN, TLS_REQUIRED) else caught  # a refusal says most
                 silent.add(address)
+                self._met_slow_node |= is_slow(caught)
                 unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
             self._learn_servers(address, nodes)
@@ -232,14 +253,18 @@ class Discovery:
 
     def status(self) -> Call[list[NodeInfo]]:
         """Return the state of every node: its id, role, url and `state`, and what it replies to `status`."""
+        from dida.client.health import with_the_dead  # a sender does without
+
         yield from self.find(everywhere=True)
         found = []
         for each in self.known():
-            found.append((yield from self.state(*each)))  # noqa: PERF401 - a comprehension cannot yield
+            found.append((yield from self.state(*each, self.probe_time)))  # noqa: PERF401 - a comprehension cannot yield
         return list(map(NodeInfo, with_the_dead(found)))
 
     def health(self) -> Call[Health]:
         """Return the verdict on the system."""
+        from dida.client.health import health_of  # a sender does without
+
         return health_of((yield from self.status()))
 
     def known(self) -> list[tuple[str, str, Address]]:

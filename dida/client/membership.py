@@ -13,7 +13,7 @@ import msgspec
 from dida.base import decoding
 from dida.base.addresses import Address
 from dida.client.servers import KnownServers
-from dida.client.sockets import Connection, Connections
+from dida.client.sockets import CONNECT, Connection, Connections
 from dida.errors import (
     DidaError,
     Forbidden,
@@ -26,6 +26,7 @@ from dida.errors import (
     plain,
 )
 from dida.machine.cluster.folder import Machine, MachineFolder
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import time_of_day, utc
 from dida.protocols.security.client import Access, require_tls
 from dida.protocols.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
@@ -66,8 +67,8 @@ def introduction_of(server: Address, token: str) -> Introduction:
 
     pinned = Invitation.parse(token).authority
     try:
-        with closing(Connection(server, Access.trusting_anybody())) as connection:
-            reply = expect_ok(connection.ask(Authority(), TIMEOUT))
+        with closing(Connection(server, Access.trusting_anybody(), stretched(CONNECT))) as connection:
+            reply = expect_ok(connection.ask(Authority(), stretched(TIMEOUT)))
         authority = x509.load_pem_x509_certificate(reply.words[0].encode())
         alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
         said = decoding.convert({**reply.object, "authority": alone}, Introduction)
@@ -124,18 +125,19 @@ def finishing_join() -> Iterator[None]:
 
 def with_time_for_change(request: Request) -> Request:
     """Return the request with a deadline that lets the server say why its list has not changed."""
-    return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + TIMEOUT)
+    return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + stretched(TIMEOUT))
 
 
 def _ask(server: Address, authority: str, request: Request) -> object:
     """Ask a server's PCS without showing a certificate, which may have expired."""
     access = Access.by(authority, "")
     access.kinds = ("pcs",)
-    with closing(Connection(server, access, CONNECT_TIMEOUT)) as connection:
-        if not isinstance(request, JoinCluster):
+    is_join = isinstance(request, JoinCluster)  # a renewal has other servers to turn to
+    with closing(Connection(server, access, stretched(CONNECT) if is_join else CONNECT_TIMEOUT)) as connection:
+        if not is_join:
             return expect_ok(connection.ask(request, TIMEOUT)).object
         with finishing_join():
-            reply = connection.ask(request, LIST_TIMEOUT)
+            reply = connection.ask(request, stretched(LIST_TIMEOUT))
         return expect_ok(reply).object
 
 

@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress, host_and_port, node_id
 from dida.errors import UserError
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import time_of_day
 from dida.protocols.exposition import Exposition
 from dida.protocols.lines import LineServerFactory, NodeCommands
@@ -223,7 +224,7 @@ class NodeOptions(Options):
         if self["wait"] is not None and self.parent is not None and not self.in_background:
             raise usage.UsageError("--wait is for a node in the background: leave out -n")
         if self.parent is not None:
-            patience = END_TIME + float(self.get("drain") or DRAIN)
+            patience = stretched(END_TIME) + float(self.get("drain") or DRAIN)
             self.process = OwnProcess(self.command, self["id"], self.parent, self["wait"], patience, self["log-format"])
 
 

@@ -16,6 +16,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver
 
 from dida.errors import UserError
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
@@ -80,7 +81,7 @@ class OwnProcess:
         outlive_signals()
         raise_descriptor_limit()
         if self._in_background:
-            seconds = BEGIN_TIME if self.wait is None else self.wait
+            seconds = stretched(BEGIN_TIME) if self.wait is None else self.wait
             self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path)
         if self.log_path is not None:
             try:

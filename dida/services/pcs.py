@@ -170,6 +170,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         except UserError as problem:
             fail(options.command, str(problem))
     node = PcsNode(options["id"], processes, options["serves"], options.address, cluster)
+    node.slow_nodes = processes.slow_nodes
     if options["attached"]:
         _attach(reactor, node)
     if options["project"]:

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
-from dida.errors import Unavailable, UserError, plain
+from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome, UserError, plain
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.wire.servers import CHANGE_TIMEOUT
 from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter
 
@@ -17,6 +19,10 @@ POLL_INTERVAL = 0.05
 RETRY_INTERVAL = 1.0
 RETRY_PERIOD = 30.0
 """The seconds for which `dida join` waits for DNS or a firewall to catch up with a new machine."""
+SLOW_ATTEMPT = 1.0
+"""The seconds after which a failed attempt counts as late, and not as refused."""
+UNFINISHED_PERIOD = 120.0
+"""The seconds for which `dida join` repeats a request that a server has taken up, but not finished."""
 
 
 @contextmanager
@@ -45,6 +51,26 @@ def answering(address: str, port: int) -> Iterator[str]:
             thread.join()
 
 
+def retry_while_slow(join: Callable[[], None], reporter: Reporter) -> None:
+    """Repeat a join that has run out of time. Raises DidaError."""
+    notice = WaitingNotice(reporter)
+    first_attempt = monotonic()
+    while True:
+        began = monotonic()
+        try:
+            return join()
+        except (Unavailable, TimedOut, UnknownOutcome) as problem:
+            period = stretched(UNFINISHED_PERIOD if _is_unfinished(problem) else CHANGE_TIMEOUT)
+            is_late = monotonic() - began >= SLOW_ATTEMPT and "waiting_for" not in problem.object
+            if not is_late or monotonic() >= first_attempt + period:
+                raise
+        notice.show(f"for the server, which is slow, for up to {period:g} s in all")
+
+
+def _is_unfinished(problem: DidaError) -> bool:
+    return isinstance(problem, UnknownOutcome) or bool(problem.object.get("pending"))
+
+
 def retry_until_reached(join: Callable[[bool], None], reporter: Reporter) -> None:
     """Repeat a join while the server cannot call back. After `RETRY_PERIOD`, join without the call, and warn.
 
@@ -54,7 +80,7 @@ def retry_until_reached(join: Callable[[bool], None], reporter: Reporter) -> Non
     deadline = None
     while True:
         try:
-            join(True)
+            retry_while_slow(lambda: join(True), reporter)
             return
         except Unavailable as problem:
             awaited = problem.object.get("waiting_for")
@@ -62,7 +88,7 @@ def retry_until_reached(join: Callable[[bool], None], reporter: Reporter) -> Non
             if not awaited:
                 raise
             if monotonic() >= deadline:
-                join(False)
+                retry_while_slow(lambda: join(False), reporter)
                 reporter.warn(f"this machine has joined, but is of no use while {plain(problem)}")
                 return
         notice.show(f"for {awaited}, for up to {RETRY_PERIOD:g} s in all")

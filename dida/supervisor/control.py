@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from dida.base.addresses import Address
-from dida.client.sockets import Connections
+from dida.client.sockets import CONNECT, Connections
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
-from dida.machine.pcs.client import NodeTable, stop_error
+from dida.machine.pcs.client import NodeTable, activity_in, stop_error
 from dida.machine.pcs.messages import (
     HURRIED,
     STOP_DEADLINE,
@@ -22,20 +23,24 @@ from dida.machine.pcs.messages import (
     Tell,
     WatchNodes,
 )
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.progress import Activity, ProgressDeadline
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
-from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout, import_timeout_on_worker
+from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import TryImport
 from dida.protocols.wire.grammar import structure
-from dida.protocols.wire.messages import Error, Ok, Request, expect_ok
-from dida.supervisor.draining import Awaited, DrainWatch
+from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request, Status, expect_ok
+from dida.supervisor.draining import REPORT_TIME, Awaited, DrainWatch
 from dida.supervisor.layout import Layout, Node
-from dida.supervisor.progress import showing_progress
+from dida.supervisor.progress import WaitingNotice, showing_progress
 from dida.supervisor.reporter import Reporter
 
 START = 60.0
-"""Seconds for a node to become ready. A worker also gets the time for importing its application."""
+"""Seconds for a node to become ready, unless it is making progress. A worker also gets the time for its import."""
+WORKER_START = 15.0
+"""Seconds that a restarting worker usually needs at most before its import begins."""
 LOOK_INTERVAL = 0.5
 """Seconds between two looks at a worker that is stopping."""
 LONG_DRAIN = 1.0
@@ -57,10 +62,19 @@ def start_timeout(app: App | None) -> float:
     return START + import_timeout_on_worker(app, 0)
 
 
-class Control:
-    """A client of one PCS. Its methods raise DidaError."""
+def restart_timeout(app: App | None) -> float:
+    """Return the seconds for which a worker counts as restarting, and not as missing, once it has stopped."""
+    return START if app is None else import_limit(app, import_timeout_on_worker(app, 0)) + stretched(WORKER_START)
 
-    def __init__(self, pcs: Address, certificate: str, reporter: Reporter) -> None:
+
+class Control:
+    """A client of one PCS. Its methods raise DidaError.
+
+    A restart gives `back_within`: the seconds in which each worker that it stops, and does not forget, should be back.
+    """
+
+    def __init__(self, pcs: Address, certificate: str, reporter: Reporter, back_within: float | None = None) -> None:
+        self._back_within = back_within
         self._pcs = pcs
         self._connections = Connections(Access.given(certificate) if certificate else Access())
         self._reporter = reporter
@@ -72,7 +86,28 @@ class Control:
 
     def ask(self, request: Request) -> dict[str, Any]:
         """Return the object of the PCS's reply."""
-        return dict(expect_ok(self._connections.ask(self._pcs, request, request.deadline + GRACE)).object)
+        return dict(expect_ok(self._deliver(request, request.deadline + stretched(GRACE))).object)
+
+    def _deliver(self, request: Request, timeout: float) -> Reply:
+        """Return the PCS's reply. A connection that is made too slowly has carried nothing, and is tried again."""
+        give_up = monotonic() + stretched(2 * CONNECT)
+        while True:
+            try:
+                return self._connections.ask(self._pcs, request, timeout)
+            except Unreachable as problem:
+                if not isinstance(problem.__context__, TimeoutError) or monotonic() >= give_up:
+                    raise
+            timeout = max(timeout, CONNECT)
+
+    def _activity_of(self, ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
+        """Return the joint activity of nodes. `cpu_seconds` keeps the share of those that have become ready."""
+        try:
+            reported = activity_in(self.ask(Status()))
+        except DidaError:
+            return Activity()
+        found = {id: reported[id] for id in ids if id in reported}
+        cpu_seconds |= {id: each.cpu_seconds for id, each in found.items()}
+        return Activity(sum(cpu_seconds.values()), any(each.runnable for each in found.values()))
 
     def _ask_patiently(self, request: Start | WatchNodes) -> dict[str, Any]:
         """Like `ask`, but outlast a stall of the PCS. A request to start a node is never delivered twice."""
@@ -95,7 +130,9 @@ class Control:
         A caller that polls, and must not be held up by a stalled PCS, is not `patient`.
         """
         request = WatchNodes(after, deadline=seconds)
-        return structure(self._ask_patiently(request) if patient else self.ask(request), NodeTable)
+        if patient:
+            return structure(self._ask_patiently(request), NodeTable)
+        return structure(expect_ok(self._connections.ask(self._pcs, request, seconds + GRACE)).object, NodeTable)
 
     def start(self, layout: Layout, nodes: Iterable[Node], options: Sequence[str]) -> None:
         """Start nodes without waiting for them."""
@@ -103,12 +140,18 @@ class Control:
             self._ask_patiently(layout.request(node, options))
 
     def await_ready(
-        self, nodes: Sequence[Node], optional: Collection[str] = (), patience: float = 0.0, app: App | None = None
+        self,
+        nodes: Sequence[Node],
+        optional: Collection[str] = (),
+        patience: float = 0.0,
+        app: App | None = None,
+        strict: bool = True,
     ) -> list[Node]:
         """Wait for nodes that were just started, and name each. Raises Unavailable if one fails.
 
         Nodes of the `optional` roles get only `patience` seconds after the others. Those that need more are returned.
-        `app` is the application that the workers import.
+        `app` is the application that the workers import. If it is `strict`, a late node is awaited while it makes
+        progress, and is an error after that. Otherwise it is named in a warning, and left to finish its start.
         """
         waiting = {node.id: node for node in nodes}
         if not any(node.role == "worker" for node in nodes):
@@ -119,20 +162,42 @@ class Control:
             workers = [node.id for node in nodes if node.role == "worker" and node.id in waiting]
             return f"{', '.join(workers)} to import the application" if workers else ""
 
+        def required() -> list[str]:
+            return [node.id for node in waiting.values() if node.role not in optional]
+
+        began, notice = monotonic(), WaitingNotice(self._reporter)
+        used: dict[str, float] = {}
+        limit = None if strict else seconds
+        deadline = ProgressDeadline(lambda: self._activity_of(required(), used), seconds, began, limit)
+
+        def is_time_up() -> bool:
+            now = monotonic()
+            if deadline.passed(now):
+                return True
+            if now > began + seconds + LOOK_INTERVAL and not awaited():
+                notice.show(f"for {', '.join(required())}: the start is slow, but is making progress")
+            return False
+
         with showing_progress(app, awaited, self._reporter):
-            self._remove_ready(waiting, seconds, optional, patience)
-        if late := [node for node in waiting.values() if node.role not in optional]:
-            entry = next(entry for entry in self.table().nodes if entry.id == late[0].id)
-            last = "".join(f": {line}" for line in self.ask(Output(entry.id, 1))["lines"])
-            advice = f"; if the application is slow to import, {RAISE_IMPORT_TIMEOUT}" * (app is not None)
-            raise Unavailable(f"{entry.id} is not ready after {seconds:g} s (see {entry.log}){last}{advice}")
+            self._remove_ready(waiting, is_time_up, optional, patience)
+        waited = max(seconds, int(monotonic() - began))
+        for entry in self.table().nodes if required() else ():
+            if entry.id in required() and entry.state != "ready":
+                text = f"{entry.id} is not ready after {waited:g} s (see {entry.log})"
+                if strict:
+                    last = "".join(f": {line}" for line in self.ask(Output(entry.id, 1))["lines"])
+                    advice = f"; if the application is slow to import, {RAISE_IMPORT_TIMEOUT}" * (app is not None)
+                    raise Unavailable(f"{text}{last}{advice}")
+                self._reporter.warn(f"warning: {text}; it goes on starting, and dida status shows when it is ready")
         return list(waiting.values())
 
-    def _remove_ready(self, waiting: dict[str, Node], limit: float, optional: Collection[str], patience: float) -> None:
+    def _remove_ready(
+        self, waiting: dict[str, Node], is_time_up: Callable[[], bool], optional: Collection[str], patience: float
+    ) -> None:
         """Take each node out of `waiting` when it is ready, until the time is up."""
         began, number = monotonic(), None
-        ends, rest_is_ready, width = began + limit, False, max([6, *map(len, waiting)])
-        while waiting and monotonic() < ends:
+        ends, rest_is_ready, width = began, False, max([6, *map(len, waiting)])
+        while waiting and (monotonic() < ends if rest_is_ready else not is_time_up()):
             table = self.table(number, 0.5)
             number = table.number
             lacks_storage = any(it.role in optional and it.state != "ready" for it in table.nodes if it.id in waiting)
@@ -161,11 +226,14 @@ class Control:
         A worker keeps its latest outcomes for the next leader. If it stopped earlier, those steps would run again.
         """
         workers = [each for each in self.table().nodes if each.role == "worker" and each.state == "ready"]
-        give_up = monotonic() + TAKEOVER_TIMEOUT
-        while workers and (status := self.status_of(scheduler)) and monotonic() < give_up:
-            has_leader = "leader_silent" not in status or status.get("leader", status["url"]) != status["url"]
-            term = status.get("term", 0)
-            if has_leader and all(each.id in status["alive"] and self._knows_term(each, term) for each in workers):
+        give_up = monotonic() + stretched(TAKEOVER_TIMEOUT)
+        while workers and monotonic() < give_up:
+            if status := self.status_of(scheduler):
+                has_leader = "leader_silent" not in status or status.get("leader", status["url"]) != status["url"]
+                term = status.get("term", 0)
+                if has_leader and all(each.id in status["alive"] and self._knows_term(each, term) for each in workers):
+                    return
+            elif not any(each.id == scheduler.id and each.state == "ready" for each in self.table().nodes):
                 return
             sleep(0.1)
 
@@ -180,11 +248,13 @@ class Control:
         The worker does it because its environment may differ from this command's. Raises BadRequest if the import
         fails. The result is False if the worker has no working code to lose, is too old, or does not answer.
         """
-        seconds = start_timeout(app)
+        seconds = stretched(START) + import_limit(app, import_timeout_on_worker(app, 0))
         line = grammar.encode(TryImport(tuple(labels), deadline=seconds)).decode().strip()
+        ping = grammar.encode(Ping(deadline=START)).decode().strip()
         try:
             with showing_progress(app, lambda: f"{worker.id} to try the import", self._reporter):
-                reply = self._connections.ask(self._pcs, Tell(worker.id, line, deadline=seconds), seconds + GRACE)
+                self.ask(Tell(worker.id, ping, deadline=START))  # a frozen worker is not worth the import's time
+                reply = self._deliver(Tell(worker.id, line, deadline=seconds), seconds + GRACE)
         except DidaError:
             return False
         if isinstance(reply, Error) and reply.code == BAD_REQUEST:
@@ -196,7 +266,7 @@ class Control:
 
         It is given a moment, since the problem no longer counts once a scheduler has told it of a deployment.
         """
-        give_up = monotonic() + DEPLOYMENT_TIMEOUT
+        give_up = monotonic() + stretched(DEPLOYMENT_TIMEOUT)
         while problem := (self.status_of(node) or {}).get("app_problem"):
             if monotonic() >= give_up:
                 raise Unavailable(f"{node.id} cannot import the application: {problem}")
@@ -249,20 +319,24 @@ class Control:
     def _await_stop(
         self, entry: NodeEntry, awaited: Awaited, forget: bool, on_long_drain: Callable[[], None] | None
     ) -> None:
-        if entry.role != "worker" or entry.state != "ready":
-            is_hurried = entry.role == "worker" and awaited is not Awaited.ALL
-            self.ask(Stop(id=entry.id, within=HURRIED if is_hurried else None, forget=forget))
-            return
         began = monotonic()
         patience = STOP_DEADLINE + entry.drain  # it is silent while its runners end
-        give_up = began + patience
-        watch = self.draining[entry.pid] = DrainWatch(entry, awaited, self._reporter.say, began)
+        back_within = self._back_within if entry.role == "worker" and not forget else None
+        stop = partial(Stop, id=entry.id, forget=forget, back_within=back_within)
+        look = partial(self._activity_of, [entry.id], {})
+        if entry.role != "worker" or entry.state != "ready":
+            is_hurried = entry.role == "worker" and awaited is not Awaited.ALL
+            self._stop_without_drain(stop(within=HURRIED if is_hurried else None), look)
+            return
+        deadline = ProgressDeadline(look, patience, began)
+        watch = DrainWatch(entry, awaited, self._reporter.say, began, report_time=stretched(REPORT_TIME))
+        self.draining[entry.pid] = watch
         within = HURRIED if awaited is Awaited.NONE else None
         was_hurried = False
         try:
-            while not self._has_stopped(Stop(id=entry.id, within=within, forget=forget)):
-                if monotonic() >= give_up:
-                    raise TimedOut(f"it is still running after {patience:g} s")
+            while not self._has_stopped(stop(within=within)):
+                if deadline.passed(monotonic()):
+                    raise TimedOut(f"it is still running after {monotonic() - began:.0f} s")
                 watch.on_status(self.status_of(entry), monotonic())
                 within = None
                 if (watch.must_hurry or self.is_interrupted) and not was_hurried:
@@ -271,15 +345,25 @@ class Control:
                     if on_long_drain is not None and monotonic() - began >= LONG_DRAIN:
                         on_long_drain()
                         on_long_drain = None
-                    give_up = monotonic() + patience
+                    deadline = ProgressDeadline(look, patience, monotonic())
         finally:
             del self.draining[entry.pid]
             if self.is_interrupted:
                 watch.name_interrupted("a second signal has ended the wait")
 
+    def _stop_without_drain(self, request: Stop, look: Callable[[], Activity]) -> None:
+        deadline = ProgressDeadline(look, request.deadline, monotonic())
+        while True:
+            try:
+                self.ask(request)
+                return
+            except TimedOut:
+                if look() == Activity() or deadline.passed(monotonic()):  # the former: its PCS is silent too
+                    raise
+
     def _has_stopped(self, request: Stop) -> bool:
         try:
-            expect_ok(self._connections.ask(self._pcs, request, LOOK_INTERVAL))
+            expect_ok(self._deliver(request, LOOK_INTERVAL))
         except TimedOut:
             return False
         return True

@@ -10,6 +10,7 @@ from dida.client.declared import Declared, missing_operators_warning
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome
 from dida.machine.project.config import CONFIG
 from dida.machine.project.locate import SystemState
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
 from dida.supervisor.control import START
 from dida.supervisor.duties import Duty
@@ -22,7 +23,7 @@ REFUSAL_PAUSE = 10.0
 
 def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
     """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError."""
-    give_up = monotonic() + START
+    give_up = monotonic() + stretched(START)
     while True:
         try:
             return _apply(declared, state, reporter)

@@ -42,6 +42,7 @@ class DrainWatch:
     """True if the last status showed steps that are awaited."""
     must_hurry: bool = False
     """True once the worker is held up only by work that is not awaited."""
+    _report_time: float = REPORT_TIME
     _last_waited: float | None = None
     _running: list[str] = Factory(list)
     _has_named_limit: bool = False
@@ -83,8 +84,8 @@ class DrainWatch:
 
     def _hurries_at(self, has_plain_steps: bool) -> float:
         if self._last_waited is not None:
-            return self._last_waited + REPORT_TIME
-        return self._began + (HURRIED if has_plain_steps else REPORT_TIME)
+            return self._last_waited + self._report_time
+        return self._began + (HURRIED if has_plain_steps else self._report_time)
 
     def _name_limit(self, steps: list[str], seconds: int) -> None:
         if self._has_named_limit:

@@ -23,6 +23,7 @@ from dida.machine.cluster.standing import Action, Standing, standing_of
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import of_profile
 from dida.machine.project.state import running_pid
+from dida.machine.slowdown import stretched
 from dida.protocols.security.client import Access
 from dida.protocols.security.files import write
 from dida.protocols.wire.cluster import WITH_NODES, LeaveCluster, RemoveMember, UnlistServer
@@ -48,7 +49,7 @@ class AdminPeers:
         """Return a server's reply. Raises DidaError."""
         access = Access.given(self._folder.certificate(self._folder.machine.client_id))
         with closing(Connections(membership.renewing(access))) as connections:
-            connections.ask(address, Ping(), membership.TIMEOUT)  # a hung server gets less time than a change
+            connections.ask(address, Ping(), stretched(membership.TIMEOUT))  # a hung server gets less than a change
             return connections.ask(address, request, timeout)
 
 
@@ -120,7 +121,9 @@ def _ask_servers(folder: MachineFolder, peers: Peers, request: Request, but: str
 
     def ask(server: Address) -> Ok | DidaError:
         try:
-            return expect_ok(peers.ask(server, membership.with_time_for_change(request), membership.LIST_TIMEOUT))
+            return expect_ok(
+                peers.ask(server, membership.with_time_for_change(request), stretched(membership.LIST_TIMEOUT))
+            )
         except DidaError as problem:
             return problem
 

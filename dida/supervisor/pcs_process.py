@@ -25,7 +25,9 @@ from dida.machine.pcs.launch import command_line
 from dida.machine.pcs.log_folder import LOCK
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.pcs.processes import is_running
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.security.client import Access
 from dida.protocols.wire.cluster import ProbeMachine
 from dida.protocols.wire.messages import DRAIN, Ping, Status
@@ -33,12 +35,13 @@ from dida.protocols.wire.servers import MAX_SERVERS
 from dida.supervisor.control import Control
 from dida.supervisor.draining import Awaited
 from dida.supervisor.layout import Node
+from dida.supervisor.progress import await_end
 from dida.supervisor.reporter import Reporter
 
 PCS_START = 30.0
-"""Seconds for a PCS to start."""
+"""Seconds for a PCS to start, unless it is making progress."""
 PCS_END = DRAIN + 8.0
-"""Seconds for a PCS to end its nodes and itself."""
+"""Seconds for a PCS to end its nodes and itself, unless they are making progress."""
 RETRY_AFTER = 2.0
 """Seconds between two attempts to replace a PCS."""
 MAX_PROBLEM_LENGTH = 2000
@@ -81,8 +84,8 @@ class PcsProcess:
             )
         self._published = []
         self._unsent = b""
-        ends, why = monotonic() + PCS_START, ""
-        while process.poll() is None and monotonic() < ends:
+        deadline, why = ProgressDeadline(lambda: activity(process.pid, children=False), PCS_START, monotonic()), ""
+        while process.poll() is None and not deadline.passed(monotonic()):
             sleep(0.03)
             try:
                 if self.control.ask(Status(deadline=1))["pid"] == process.pid:
@@ -174,9 +177,7 @@ class PcsProcess:
                 errors = self.control.stop_all(awaited)
         self.control.close()
         self._close_input()
-        try:
-            self._process.wait(PCS_END)
-        except subprocess.TimeoutExpired:
+        if not await_end(self._process, PCS_END):
             self._process.kill()
             errors.append(f"the nodes did not stop in time: see the logs in {self._logs}")
         end_leftovers(self._logs)
@@ -267,7 +268,7 @@ def _is_copied(entry: NodeEntry, logs: Path) -> bool:
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
-    ends = monotonic() + seconds
+    ends = monotonic() + stretched(seconds)
     while not (holds := condition()) and monotonic() < ends:
         sleep(0.05)
     return holds

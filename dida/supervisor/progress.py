@@ -1,12 +1,15 @@
-"""Tells the user what a command is waiting for."""
+"""Waits for slow processes, and tells the user what a command is waiting for."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from subprocess import Popen
 from threading import Event, Thread
+from typing import Any
 
-from dida.protocols.clock import monotonic
+from dida.protocols.clock import monotonic, sleep
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.wire.app import App
 from dida.supervisor.reporter import Reporter
 
@@ -41,6 +44,16 @@ def showing_progress(app: App | None, awaited: Callable[[], str], reporter: Repo
         ended.set()
         if app is not None:
             thread.join(1)
+
+
+def await_end(process: Popen[Any], seconds: float) -> bool:
+    """Wait for a child to end, for longer than `seconds` if it makes progress. Return False if it still runs."""
+    deadline = ProgressDeadline(lambda: activity(process.pid), seconds, monotonic())
+    while process.poll() is None:
+        if deadline.passed(monotonic()):
+            return False
+        sleep(0.02)
+    return True
 
 
 class WaitingNotice:

@@ -24,7 +24,7 @@ from dida.machine.project.locate import SystemState, read_state
 from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.app import App
-from dida.supervisor.control import Control
+from dida.supervisor.control import Control, restart_timeout
 from dida.supervisor.declaring import declare
 from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine, option_prefix
 from dida.supervisor.layout import in_cluster as cluster_layout
@@ -70,7 +70,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {STOP_AND_START}")
     review(project, Path(CONFIG), reporter)
     declared = Declared(project, folder.parent / CONFIG)
-    control = Control(Address.parse(state.pcs), state.tls, reporter)
+    control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
     files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
     with alone_in(files.logs), closing(control):
         entries = {entry.id: entry for entry in control.table().nodes}
@@ -113,7 +113,8 @@ def restart_workers(
     """
     files = StateFolder(folder)
     files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
-    with alone_in(files.logs), closing(Control(Address.parse(state.pcs), state.tls, reporter)) as control:
+    control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
+    with alone_in(files.logs), closing(control):
         if files.workers.exists():
             saved = decoding.decode(files.workers.read_bytes(), type=WorkerSettings)
             project = structs.replace(project, worker_nodes=saved.count, workers=saved.reserved)

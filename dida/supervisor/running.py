@@ -25,6 +25,7 @@ from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
 from dida.machine.project.reserved import reserved_queues
 from dida.machine.project.state import generation_of
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import sleep, time_of_day
 from dida.protocols.security.files import write
 from dida.protocols.security.variables import take_secret
@@ -203,11 +204,13 @@ class Supervisor:
                 await_majority(folder, pcs, first[0].id, each_turn, self._reporter)
             pcs.control.start(layout, [node for node in layout.nodes if node not in first], self._options)
             self._follow_work(state, layout)
-            pcs.control.await_ready(layout.nodes, ["storage"], STORAGE_PATIENCE, self._project.app)
+            # Neither a slow start nor a slow import may stop this machine, which the others need.
+            patience = stretched(STORAGE_PATIENCE)
+            late = pcs.control.await_ready(layout.nodes, ["storage"], patience, self._project.app, strict=False)
             if machine.role == "server":
                 self._watch_storage(folder)
-            # A slow import must not stop this machine, which the others need.
-            self._warnings = pcs.control.check_imports(layout.nodes, self._project.app, strict=False)
+            ready = [node for node in layout.nodes if node not in late]
+            self._warnings = pcs.control.check_imports(ready, self._project.app, strict=False)
             upkeep.check()
             self._declare_changes(machine, state)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}

@@ -12,6 +12,7 @@ from threading import Thread
 
 from dida.errors import DidaError, UserError
 from dida.supervisor.layout import Layout
+from dida.supervisor.progress import await_end
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.stopping import STOP_TIMEOUT
 
@@ -89,9 +90,7 @@ class Puppetmaster:
         self._process.send_signal(signal.SIGTERM)
         reader = Thread(target=self._pass_on, args=(errors,), daemon=True)
         reader.start()
-        try:
-            self._process.wait(STOP_TIMEOUT - 5)
-        except subprocess.TimeoutExpired:
+        if not await_end(self._process, STOP_TIMEOUT - 5):
             self._process.kill()
             errors.append(f"the nodes did not stop in time: see the logs in {logs}")
         reader.join(2)

@@ -15,6 +15,7 @@ from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.locate import SystemState, recorded_system
 from dida.machine.project.state import running_pid
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.draining import Awaited, DrainWatch
 from dida.supervisor.reporter import Reporter
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from dida.supervisor.control import Control
 
 STOP_TIMEOUT = 120.0
-"""Seconds for a system to stop: longer than its nodes and its PCS may take, one after the other."""
+"""Seconds for a system to stop, unless it is making progress: longer than its nodes and its PCS take in turn."""
 DISCARDED = "this system was memory-only: its records and runs are discarded"
 
 
@@ -101,14 +102,19 @@ def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> N
     signalled = False
     last_progress = monotonic()
     next_look = monotonic() + 1
+
+    def new_deadline() -> ProgressDeadline:
+        return ProgressDeadline(lambda: activity(running_pid(folder)), STOP_TIMEOUT, monotonic())
+
+    deadline = new_deadline()
     while (pid := running_pid(folder)) is not None:
         if onlooker is not None and monotonic() > next_look:
             if onlooker.is_waiting(is_time_up=monotonic() >= drain_until):
-                last_progress = monotonic()
+                last_progress, deadline = monotonic(), new_deadline()
             next_look = monotonic() + 1
         timeout = STOP_TIMEOUT + (onlooker.longest_drain if onlooker else 0)
-        if monotonic() > last_progress + timeout:
-            raise Unavailable(f"process {pid} has not ended after {timeout:g} s")
+        if deadline.passed(monotonic()) and monotonic() > last_progress + timeout:
+            raise Unavailable(f"process {pid} has not ended after {monotonic() - last_progress:.0f} s")
         if pid and not signalled:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)

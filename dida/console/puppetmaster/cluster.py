@@ -1,7 +1,7 @@
 """The running system as the puppetmaster sees it: nodes that PCSs start, watch and end.
 
 A node is settled once it is ready and the nodes that need to know it do, or once it certainly will not be ready; that
-takes no longer than the deadline. When a command is executed is not decided here
+takes no longer than the deadline, unless it is making progress. When a command is executed is not decided here
 (`dida.console.puppetmaster.script_runner`), nor which PCS starts a node (`dida.console.puppetmaster.pcs_directory`).
 Requests to nodes: `dida.console.puppetmaster.node_calls`.
 """
@@ -14,7 +14,8 @@ from contextlib import suppress
 from copy import copy
 from typing import Any, Protocol
 
-from twisted.internet.defer import Deferred, DeferredList, DeferredLock, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredLock, succeed
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from dida.base.addresses import HERE, Address, NodeAddress, StorageAddress
@@ -28,11 +29,16 @@ from dida.console.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, START
 from dida.console.puppetmaster.pcs_directory import PcsDirectory
 from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
 from dida.errors import DidaError, UserError, plain
-from dida.machine.pcs.client import Pcs
+from dida.machine.pcs.client import Pcs, activity_in
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
+from dida.machine.slowdown import stretched
+from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
 from dida.protocols.wire.messages import Ok, Request, Slow, Status
 from dida.protocols.wire.whole import whole
+
+PROGRESS_TIME = 10.0
+"""Seconds in which a node that has missed its deadline must show progress."""
 
 _log = Logger("dida.puppetmaster.cluster")
 
@@ -155,8 +161,9 @@ class Cluster:
             self._look(node)
         node.state = STARTING
         began = self.reactor.seconds()
-        late = self.reactor.callLater(self.deadline, self._too_late, node)
-        node.answered.wait().addCallback(lambda result: late.cancel() if late.active() else None)
+        late = Deferred.fromCoroutine(self._limit_start(node))
+        late.addCallbacks(lambda result: self._too_late(node), lambda failure: failure.trap(CancelledError))
+        node.answered.wait().addCallback(lambda result: late.cancel())
         introduction = Deferred.fromCoroutine(self._introduce(node, began))
         introduction.addErrback(lambda failure: _log.failure("cannot introduce {id}", failure, id=node.id))
         try:
@@ -290,7 +297,24 @@ class Cluster:
             text = f"note: for {away[0].host}, {here[0]} means that host itself: use this machine's name in that URL"
             self._listener.trouble(text)
 
+    async def _limit_start(self, node: Node) -> None:
+        """Return after the deadline, once the node's PCS sees it make no progress."""
+        await deferLater(self.reactor, self.deadline)
+        seen: Activity | None = None
+        limit = (STRETCH - 1) * self.deadline
+        deadline = ProgressDeadline(lambda: seen or Activity(), PROGRESS_TIME, self.reactor.seconds(), limit)
+        while (seen := await self._activity_of(node)) is not None and not deadline.passed(self.reactor.seconds()):
+            await deferLater(self.reactor, max(0.0, deadline.due - self.reactor.seconds()))
+
+    async def _activity_of(self, node: Node) -> Activity | None:
+        if node.pcs is not None and node.pid and node.pcs.answers:
+            with suppress(DidaError):
+                return activity_in((await node.pcs.ask(Status(deadline=PROGRESS_TIME))).object).get(node.id)
+        return None
+
     def _too_late(self, node: Node) -> None:
+        if node.answered.happened:
+            return
         if node.pcs is None or not node.pid:
             node.become(FAILED, f"not started within {self.deadline:g} s: no PCS has answered for {node.address.host}")
             if node.pcs_sought is not None:
@@ -471,7 +495,7 @@ class Cluster:
             silent = {node.pcs for node in left if node.pcs and not node.pcs.answers}
             batch = [node for node in living if node.role in roles]
             left += [node for node in batch if node.pcs in silent]
-            left += await self._stop_all([node for node in batch if node.pcs not in silent], seconds)
+            left += await self._stop_all([node for node in batch if node.pcs not in silent], stretched(seconds))
         return [node for node in living if node in left]
 
     async def _stop_all(self, nodes: list[Node], seconds: float) -> list[Node]:

@@ -21,10 +21,11 @@ from dida.errors import DidaError, UserError
 from dida.machine.pcs.client import Pcs
 from dida.machine.pcs.launch import command_line
 from dida.machine.pcs.processes import how_it_ended, listens
+from dida.protocols.progress import Activity, ProgressDeadline, ProgressTimer, activity
 from dida.protocols.wire.messages import DRAIN, Status
 
 PCS_DEADLINE = 15.0
-"""Time-out for the start of the PCS, in seconds."""
+"""Time-out for the start of the PCS, in seconds, unless it is making progress."""
 PORTS_TRIED = 3
 """Attempts to get a free port, which another process may take first."""
 PROBE_INTERVAL = 0.03
@@ -32,7 +33,7 @@ PROBE_INTERVAL = 0.03
 PROBE_TIMEOUT = 2.0
 """Time-out for one of them, in seconds."""
 STOP_DEADLINE = DRAIN + 8.0
-"""Time-out for the PCS to end its nodes and itself before it is killed, in seconds."""
+"""Time-out for the PCS to end its nodes and itself before it is killed, in seconds, unless they are making progress."""
 
 
 class LocalPcs:
@@ -184,13 +185,16 @@ class PcsProcess(ProcessProtocol):
 
     async def until_ready(self) -> None:
         """Return when it answers; UserError when it ends before, or takes too long."""
-        ends = self.reactor.seconds() + PCS_DEADLINE
-        while self.running and self.reactor.seconds() < ends:
+        deadline = ProgressDeadline(self._activity, PCS_DEADLINE, self.reactor.seconds())
+        while self.running and not deadline.passed(self.reactor.seconds()):
             await deferLater(self.reactor, PROBE_INTERVAL)
             if await listens(self.reactor, self.address, PROBE_TIMEOUT) and await self._answers():
                 self._was_ready = True
                 return
         raise UserError(f"no PCS could be started at {self.address}: {self._last_line()}")
+
+    def _activity(self) -> Activity:
+        return activity(cast(Any, self.transport).pid)
 
     async def _answers(self) -> bool:
         pcs = Pcs(self.reactor, self.address)
@@ -222,8 +226,8 @@ class PcsProcess(ProcessProtocol):
     async def stop(self) -> None:
         """End the process."""
         if self.running:
-            cast(Any, self.transport).signalProcess("TERM")
-            kill = self.reactor.callLater(STOP_DEADLINE, cast(Any, self.transport).signalProcess, "KILL")
+            send = cast(Any, self.transport).signalProcess
+            send("TERM")
+            kill = ProgressTimer(self.reactor, self._activity, STOP_DEADLINE, lambda: send("KILL"))
             await self._gone
-            if kill.active():
-                kill.cancel()
+            kill.cancel()

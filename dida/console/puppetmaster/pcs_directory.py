@@ -19,6 +19,7 @@ from dida.console.puppetmaster.refusals import no_pcs
 from dida.errors import DidaError, UserError
 from dida.machine.pcs.client import Pcs, PcsListener
 from dida.machine.pcs.messages import Elsewhere, Know
+from dida.machine.slowdown import stretched
 from dida.protocols.wire.messages import Status
 
 PING_TIMEOUT = 3.0
@@ -113,7 +114,7 @@ class PcsDirectory:
     async def _status_of(self, address: Address) -> Mapping[str, Any]:
         pcs = Pcs(self.reactor, address)
         try:
-            return (await pcs.ask(Status(deadline=PING_TIMEOUT))).object
+            return (await pcs.ask(Status(deadline=stretched(PING_TIMEOUT)))).object
         finally:
             await pcs.close()
 

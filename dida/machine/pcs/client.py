@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from attrs import frozen
@@ -24,6 +25,7 @@ from dida.machine.pcs.messages import (
 )
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.progress import Activity
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request
 
@@ -57,6 +59,11 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
     errors = _LOGGED_ERROR.findall("\n".join(lines))
     reason = f": {''.join(errors[-1])}" if errors else ""
     return f"{entry.role} {entry.id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
+
+
+def activity_in(status: Mapping[str, Any]) -> dict[str, Activity]:
+    """Return the activity of each node that is slow to start or to stop, from the status of its PCS."""
+    return {id: Activity(*each) for id, each in status.get("activity", {}).items()}
 
 
 class PcsListener(Protocol):

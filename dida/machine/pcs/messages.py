@@ -131,6 +131,8 @@ class Stop(Request, frozen=True):
     """Seconds until a second signal ends the node at once; None: its `--drain` holds."""
     forget: bool = False
     """The node is not needed any more, so it does not count as dead."""
+    back_within: Seconds | None = None
+    """The stop is part of a restart, which may take this long once the process has ended."""
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
 

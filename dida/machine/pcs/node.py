@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
@@ -29,7 +29,9 @@ from dida.machine.pcs.messages import (
     Tell,
     WatchNodes,
 )
+from dida.machine.pcs.planned_restarts import PlannedRestarts
 from dida.machine.pcs.table import Processes
+from dida.protocols.clock import monotonic
 from dida.protocols.gate import Visit
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.wire import grammar
@@ -97,6 +99,9 @@ class PcsNode(NodeCommands):
         """Set if it belongs to the project of a `dida up`."""
         self.supervisor_problems: list[str] = []
         """The lasting errors of the supervisor's duties."""
+        self.slow_nodes: Callable[[], Mapping[str, object]] = dict
+        """Returns the activity of the processes that are slow to start or to stop."""
+        self._restarts = PlannedRestarts(monotonic)
         self.id = id
         self.url = url
         self.table = table
@@ -122,6 +127,8 @@ class PcsNode(NodeCommands):
             "failed": grammar.unstructure(
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
             ),
+            "activity": self.slow_nodes(),
+            "restarting": self._restarts.under_way(entries),
             "retired": list(self.table.retired),
             "data_loss": self.table.data_loss.reports,
             "data_losses": self.table.data_loss.count,
@@ -185,11 +192,15 @@ class PcsNode(NodeCommands):
         return _when_done(self.table.crash(request.id))
 
     def cmd_stop(self, request: Stop) -> Answer:
+        for entry in self.table.entries():
+            if request.id in (None, entry.id):
+                self._restarts.on_stop(entry, request.back_within if request.id and entry.state != "ended" else None)
         if request.forget and (id := request.id) is not None:
             alive = any(entry.id == id and entry.state != "ended" for entry in self.table.entries())
             stopped = self.table.stop(id, request.within) if alive else succeed(None)
             return _when_done(stopped.addCallback(lambda _: self.table.forget(id)))
-        return _when_done(self.table.stop(request.id, request.within))
+        stopped = self.table.stop(request.id, request.within)
+        return _when_done(stopped.addCallback(lambda _: self._restarts.on_stopped(request.id or "")))
 
     @property
     def _membership(self) -> ClusterPort:

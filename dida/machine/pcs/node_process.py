@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -16,15 +16,20 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.addresses import Address
-from dida.errors import DidaError
+from dida.errors import TIMED_OUT, DidaError
 from dida.machine.pcs.gateway_link import link_to
 from dida.machine.pcs.kept_table import KeptEntry
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.pcs.processes import AdoptedProcess, Child, OutputFile, is_running, listens, start_time
+from dida.protocols.progress import Activity, ProgressDeadline, activity
 from dida.protocols.wire.messages import DRAIN, Ok, Status
 
 PROBE_INTERVAL = 0.03
 """Time between two probes of a starting node, in seconds."""
+SLOW_START = 5.0
+"""Seconds after which a start or a stop counts as slow."""
+SLOW_PROBE_INTERVAL = 0.25
+"""Time between two probes from then on, so that answering them does not look like progress."""
 SILENCE = 1.0
 """Time after which a starting node is probed though it has printed nothing, in seconds."""
 PROBE_TIMEOUT = 2.0
@@ -60,7 +65,7 @@ class NodeListener(Protocol):
 class NodeProcess:
     """One node, with its row of the table. `words` is its command line, `drain` its `--drain` in seconds.
 
-    A node that is shutting down is killed `grace` seconds after its `--drain`.
+    A node that is shutting down is killed `grace` seconds after its `--drain`, unless it is making progress.
     """
 
     def __init__(
@@ -93,12 +98,22 @@ class NodeProcess:
         self._ended: list[Deferred[None]] = []
         self._probe: Deferred[None] | None = None
         self._talks: Deferred[None] = Deferred()
-        self._asked = False
+        self._asked_at: float | None = None
 
     @property
     def alive(self) -> bool:
         """Whether the process runs."""
         return self.entry.state != "ended"
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it has been starting or stopping for a while."""
+        began = self.since if self.entry.state == "starting" else self._asked_at
+        return self.alive and began is not None and self.reactor.seconds() - began >= SLOW_START
+
+    def activity(self) -> Activity:
+        """Return what the process and its children are doing."""
+        return activity(self.entry.pid)
 
     def set(self, **changes: Any) -> None:
         """Change the node's row."""
@@ -157,7 +172,7 @@ class NodeProcess:
                     break
             except DidaError:
                 pass
-            await deferLater(self.reactor, PROBE_INTERVAL)
+            await self._between_probes()
         self.status = reply.object
         self.set(state="ready")
         if "public_name" in self.status:
@@ -175,7 +190,10 @@ class NodeProcess:
             self._talks.addTimeout(SILENCE, self.reactor, lambda result, seconds: None)
         await self._talks
         while not await listens(self.reactor, self.address, PROBE_TIMEOUT):
-            await deferLater(self.reactor, PROBE_INTERVAL)
+            await self._between_probes()
+
+    async def _between_probes(self) -> None:
+        await deferLater(self.reactor, SLOW_PROBE_INTERVAL if self.is_slow else PROBE_INTERVAL)
 
     # --- signals, and the end -------------------------------------------------------------------
 
@@ -204,32 +222,57 @@ class NodeProcess:
         if not self.alive:
             return succeed(None)
         gone = self._gone()
-        if not self._asked:  # a second TERM would end it at once
-            self._asked = True
+        if self._asked_at is None:  # a second TERM would end it at once
+            self._asked_at = self.reactor.seconds()
             self._signal("TERM")
             self._signal("CONT")  # a paused process takes no other signal
-            self._later(gone, self.drain + self.grace, "KILL")
+            self._until(gone, self._kill_when_stuck())
         if within is not None:
-            self._later(gone, within, "TERM")
+            self._until(gone, self._hurry(within))
         return gone
 
-    def _later(self, gone: Deferred[None], seconds: float, signal: str) -> None:
-        forcing = Deferred.fromCoroutine(self._force(seconds, signal))
+    def _until(self, gone: Deferred[None], work: Coroutine[Any, Any, None]) -> None:
+        forcing = Deferred.fromCoroutine(work)
         forcing.addErrback(lambda failure: failure.trap(CancelledError))
         gone.addBoth(lambda result: forcing.cancel())
 
-    async def _force(self, seconds: float, signal: str) -> None:
+    async def _hurry(self, seconds: float) -> None:
         await deferLater(self.reactor, seconds)
-        looks_left = LAST_LOOKS if await self._must_finish() else 0
+        await self._await_unrepeatable()
+        self._signal("TERM")
+
+    async def _kill_when_stuck(self) -> None:
+        await deferLater(self.reactor, self.drain)
+        await self._await_standstill()
+        if await self._await_unrepeatable():
+            await self._await_standstill()
+        self._signal("KILL")
+
+    async def _await_standstill(self) -> None:
+        deadline = ProgressDeadline(self.activity, self.grace, self.reactor.seconds())
+        while not deadline.passed(self.reactor.seconds()):
+            await deferLater(self.reactor, max(0.0, deadline.due - self.reactor.seconds()))
+
+    async def _await_unrepeatable(self) -> bool:
+        """Wait while a worker has steps that cannot run again. Return True if it had any."""
+        if not await self._must_finish():
+            return False
+        looks_left = LAST_LOOKS
         while looks_left:
             await deferLater(self.reactor, 1.0)
             looks_left = LAST_LOOKS if await self._must_finish() else looks_left - 1
-        self._signal(signal)
+        return True
 
     async def _must_finish(self) -> bool:
-        if self.entry.role == "worker" and self.entry.state == "ready":
-            with suppress(DidaError):
+        """A worker that is too busy to answer is asked again."""
+        pid = self.entry.pid
+        deadline = ProgressDeadline(lambda: activity(pid, children=False), PROBE_TIMEOUT, self.reactor.seconds())
+        while self.entry.role == "worker" and self.entry.state == "ready":
+            try:
                 return "unrepeatable" in (await self.link.ask(Status(), PROBE_TIMEOUT)).object
+            except DidaError as problem:
+                if problem.code != TIMED_OUT or deadline.passed(self.reactor.seconds()):
+                    break
         return False
 
     def _gone(self) -> Deferred[None]:

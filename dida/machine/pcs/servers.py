@@ -17,6 +17,8 @@ from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
 
 ASK_TIMEOUT = 1.0
+"""Seconds for a storage node's reply. It grows to `MAX_ASK_TIMEOUT` while none serves in time."""
+MAX_ASK_TIMEOUT = 4.0
 ASK_AGAIN = 0.1
 NO_MAJORITY = (
     "the servers cannot change while no majority of them is serving: start the others and repeat this command,"
@@ -36,6 +38,8 @@ async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeSer
                 folder.learn(servers)
                 if request.is_done_in(servers):
                     return
+            else:
+                request = replace(request, deadline=min(2 * request.deadline, MAX_ASK_TIMEOUT))
             if reactor.seconds() >= ends:
                 break
             await deferLater(reactor, ASK_AGAIN)
@@ -51,7 +55,7 @@ async def change_servers(reactor: Any, folder: MachineFolder, request: ChangeSer
 async def _ask_storage(pool: ConnectionPool, folder: MachineFolder, request: ChangeServers) -> ServerList | None:
     """Return the newest list that a storage node reports, or None if none is serving."""
     nodes = [address for _, address in folder.machine.settings.on_servers("storage")]
-    asked = [pool.ask(each.host, each.port, request, ASK_TIMEOUT) for each in nodes]
+    asked = [pool.ask(each.host, each.port, request, request.deadline) for each in nodes]
     lists = []
     for _, reply in await DeferredList(asked, consumeErrors=True):
         if isinstance(reply, Error) and reply.code == BAD_REQUEST:

@@ -46,7 +46,7 @@ class Timing:
     """How long a PCS waits, in seconds."""
 
     grace: float = 3.0
-    """After a node's `--drain`, until a node that is shutting down is killed."""
+    """After a node's `--drain`, until a node that is shutting down and makes no progress is killed."""
     orphaned: float = 5.0
     """After the end of an owner's last `own`, until its nodes are ended."""
     hurried: float = 1.0
@@ -257,6 +257,10 @@ class Processes:
     def entries(self) -> list[NodeEntry]:
         """Return all nodes, in the order of their start."""
         return [node.entry for node in self._nodes.values()]
+
+    def slow_nodes(self) -> dict[str, list[float]]:
+        """Return the `Activity` of each node that is slow to start or to stop."""
+        return {id: list(node.activity()) for id, node in self._nodes.items() if node.is_slow}
 
     def gateway_status(self, id: str) -> dict[str, Any]:
         """Return the release and the problems of a gateway, to whose port clients may have no access."""

@@ -18,8 +18,10 @@ import msgspec
 from dida.base import decoding
 from dida.base.addresses import Address, entry_address
 from dida.base.timestamps import Timestamp, merge_into
+from dida.client.discovery import is_slow
 from dida.client.sockets import Connections
 from dida.errors import DidaError, Forbidden, SpeaksHttp, TimedOut, Unavailable, UnknownVerb, UserError, plain
+from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory, BackupRecords, BackupSetup, Secrets, Setup
 from dida.protocols.wire.cluster import Roster
@@ -37,7 +39,7 @@ FAILOVER_TIMEOUT = 15.0
 
 
 def _despite_failover(attempt: Callable[[], T]) -> T:
-    ends = monotonic() + FAILOVER_TIMEOUT
+    ends = monotonic() + stretched(FAILOVER_TIMEOUT)
     while True:
         try:
             return attempt()
@@ -72,10 +74,19 @@ class Source:
         request = msgspec.structs.replace(request, deadline=timeout)
         return expect_ok(self._connections.ask(node, request, timeout)).object
 
+    def _probe(self, node: Address, request: Request) -> Mapping[str, Any]:
+        """Ask a node that may be gone. If it has taken the connection but is late, it gets a second try."""
+        try:
+            return self.ask(node, request, PROBE_TIMEOUT)
+        except DidaError as problem:
+            if not is_slow(problem):
+                raise
+        return self.ask(node, request, stretched(PROBE_TIMEOUT))
+
     def ask_all(self, nodes: Iterable[Address], request: Request) -> Answers:
         """Return the replies of the nodes that give one."""
         with ThreadPoolExecutor(32) as threads:
-            asked = {node: threads.submit(self.ask, node, request, PROBE_TIMEOUT) for node in sorted(nodes, key=str)}
+            asked = {node: threads.submit(self._probe, node, request) for node in sorted(nodes, key=str)}
         answers = {}
         for node, reply in asked.items():
             try:
@@ -137,7 +148,7 @@ class Source:
         for position in positions.values():
             merge_into(after, position["after"])
         node = list(positions)[-1]  # the first one usually coordinates the commits
-        self.ask(node, ListRecords(limit=1, after=after), FAILOVER_TIMEOUT)
+        self.ask(node, ListRecords(limit=1, after=after), stretched(FAILOVER_TIMEOUT))
         begun = self.ask(node, BackupRecords("begin", id))
         if (begun["lineage"], begun["view"]) not in views:
             raise Unavailable("the storage's members keep changing")

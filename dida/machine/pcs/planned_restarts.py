@@ -1,0 +1,48 @@
+"""The nodes that were stopped in order to be started again, so that the status can tell a restart from an outage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+
+from attrs import define
+
+from dida.machine.pcs.messages import NodeEntry
+
+
+@define
+class _Restart:
+    old_pid: int
+    seconds: float
+    ends: float = inf
+
+
+class PlannedRestarts:
+    """A restart lasts until the new process is ready or has failed, or its time is up."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._restarts: dict[str, _Restart] = {}
+
+    def on_stop(self, entry: NodeEntry, back_within: float | None) -> None:
+        """Note a request to stop a node. One without `back_within` calls off its restart."""
+        if back_within is None:
+            self._restarts.pop(entry.id, None)
+        else:
+            self._restarts[entry.id] = _Restart(entry.pid, back_within)
+
+    def on_stopped(self, id: str) -> None:
+        """Start the time of a restart, since the old process has ended."""
+        if restart := self._restarts.get(id):
+            restart.ends = min(restart.ends, self._now() + restart.seconds)
+
+    def under_way(self, entries: Iterable[NodeEntry]) -> list[str]:
+        """Return the ids of the nodes that are restarting."""
+        self._restarts = {each.id: self._restarts[each.id] for each in entries if self._is_restarting(each)}
+        return list(self._restarts)
+
+    def _is_restarting(self, entry: NodeEntry) -> bool:
+        restart = self._restarts.get(entry.id)
+        if restart is None or self._now() >= restart.ends:
+            return False
+        return entry.pid == restart.old_pid or (entry.state == "starting" and not entry.failures)
