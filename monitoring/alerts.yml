@@ -1,4 +1,6 @@
 # What a person should look at. The names are documented in docs/reference/metrics.md.
+# Page someone when the status is `down`: `dida status --check` exits with 3, and /v1/health has that verdict.
+# `degraded`, as during a planned restart of workers, can wait. Of these alerts, NoLeader and QueueAgeHigh deserve a page.
 groups:
   - name: dida
     interval: 15s

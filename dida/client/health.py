@@ -56,6 +56,7 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
     """Return the nodes together with those that their PCS reports as dead, which get the state `dead`.
 
     Gateways get what they have told their PCS. A `dida worker` that no scheduler can reach either is left out.
+    A worker in a planned restart gets the member `restarting`, and counts as `starting` while it is away.
     """
     alive = {id for node in nodes if node["role"] == "scheduler" for id in node.get("alive", ())}
     nodes = [node for node in nodes if node["state"] != "silent" or node["id"] in alive or not is_transient(node["id"])]
@@ -79,6 +80,13 @@ def with_the_dead(nodes: Sequence[Node]) -> list[Node]:
                 known if known and "pid" in known else {"id": entry["id"], "role": entry["role"], "url": entry["url"]}
             )
             found[key] = {**base, "state": "starting", "problem": _cause(entry)}
+    for pcs in (node for node in nodes if node["role"] == "pcs"):
+        for id in pcs.get("restarting", ()):
+            known = found.get(("worker", id))
+            if known is None or known["state"] in ("dead", "silent"):
+                url = known["url"] if known else pcs["url"]  # until it registers, only its machine is known
+                known = {"id": id, "role": "worker", "url": url, "state": "starting"}
+            found["worker", id] = {**known, "restarting": True}
     return sorted(found.values(), key=lambda node: _ROLES.index(node["role"]))
 
 
@@ -130,7 +138,7 @@ def _outages(nodes: Sequence[Node]) -> Iterator[str]:
             continue
         some = [node for node in nodes if node["role"] == role]
         needed = bool(some) or (role == "worker" and any(node["role"] == "scheduler" for node in nodes))
-        if needed and not any(node["state"] == "ready" and not node.get("draining") for node in some):
+        if needed and not any(_serves(node) or node.get("restarting") for node in some):
             yield text
         if role == "storage":
             yield from stalled_storage(nodes)
@@ -140,6 +148,10 @@ def _outages(nodes: Sequence[Node]) -> Iterator[str]:
         yield f"no storage node of group {group} is serving"
     yield from split_storage(nodes)
     yield from failed_election(nodes)
+
+
+def _serves(node: Node) -> bool:
+    return node["state"] == "ready" and not (node.get("draining") or node.get("import_overdue"))
 
 
 def _problems(nodes: Sequence[Node]) -> Iterator[str]:
@@ -175,7 +187,9 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
 def _problems_of(node: Node, is_presumed_dead: bool, places: Mapping[str, str]) -> Iterator[str]:
     """`places` has the storage nodes of a cluster by their ids, each with its machine."""
     id, state, problem = node["id"] or node["url"], node["state"], node.get("problem", "")
-    if state == "dead":
+    if node["role"] == "worker" and node.get("restarting"):
+        yield f"{id} is restarting"
+    elif state == "dead":
         yield f"{id} is dead ({problem})"
     elif state == "silent":
         yield f"{id} is dead" if is_presumed_dead else f"{id} does not answer"
@@ -192,7 +206,8 @@ def _problems_of(node: Node, is_presumed_dead: bool, places: Mapping[str, str]) 
     for engine, condition in node.get("engines", {}).items():
         if not condition.startswith("connected"):
             yield f"{id} cannot use the engine {engine}: {condition}"
-    if node["role"] == "worker" and node.get("schedulers") and "registered" not in node["schedulers"].values():
+    must_register = node["role"] == "worker" and node.get("schedulers") and not node.get("restarting")
+    if must_register and "registered" not in node["schedulers"].values():
         yield f"{id} is registered at no scheduler"
     yield from node.get("data_loss", ())
     for text in node.get("problems", ()):  # those of a PCS name their machine already
