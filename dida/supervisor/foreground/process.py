@@ -143,7 +143,7 @@ class WorkerProcess:
         app = self._node.versions.app
         assert app is not None
         app.start()
-        while not app.ready:  # the import has its own deadline
+        while not app.ready or app.runners.loading or app.runners.expects_import:  # each try has its own deadline
             await deferLater(self._reactor, POLL_INTERVAL)
         _check_import(app.problem)
         for text in app.manifest.warnings:

@@ -12,7 +12,7 @@ from typing import Any, cast
 from dida.errors import UserError
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.budget import Budget
-from dida.worker.hosts.group import NotLoaded, RunnerSettings
+from dida.worker.hosts.group import ImportPostponed, NotLoaded, RunnerSettings
 from dida.worker.hosts.parent import ParentProcess
 from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.process import RunnerProcess
@@ -57,6 +57,7 @@ class ForkedPool(Pool):
         self.size = self._settings.pool_size(wanted) if manifest.pooled else 0
         self._started = 0
         self.problem = ""
+        self.slow_imports = 0
 
     def fill(self) -> None:
         """Fork the processes that are missing."""
@@ -71,6 +72,11 @@ class ForkedPool(Pool):
 
     def _start(self, runner: RunnerProcess) -> None:
         self._owner.fork(runner, "pool")
+
+    def _check_import(self) -> None:
+        if self._has_just_failed() and self._owner.expects_import:
+            raise ImportPostponed(self.problem, self._retry_at - self._reactor.seconds())
+        super()._check_import()
 
     def _replace(self, runner: RunnerProcess) -> None:
         runner.spares_programs = True

@@ -18,7 +18,7 @@ from dida.errors import UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
-from dida.protocols.wire.app import import_timeout_on_worker
+from dida.protocols.wire.app import import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import RunnerLost, StepFailed
 from dida.worker.hosts.process import KILL_MARGIN, RunnerProcess
@@ -34,6 +34,10 @@ IMPORT_MARGIN = 5
 """The seconds by which an import may take longer than an operator."""
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
+MAX_IMPORT_PAUSE = 60.0
+"""That pause doubles with each import in a row that was too slow, up to so many seconds."""
+MAX_SLOW_IMPORTS = 3
+"""Without `import-timeout`, steps wait until so many imports in a row have been too slow."""
 ANNOUNCEMENT_TIMEOUT = 1.0
 """The seconds for which a worker without steps waits until its runners have announced its shutdown."""
 TICK = 0.5
@@ -47,6 +51,14 @@ class NotLoaded(StepFailed):
 
     def __init__(self, why: str) -> None:
         super().__init__(f"could not be loaded: {why}", kind=FailureKind.IMPORT)
+
+
+class ImportPostponed(StepFailed):
+    """An import was too slow, and is tried again in `pause` seconds. Work should wait for that."""
+
+    def __init__(self, why: str, pause: float) -> None:
+        super().__init__(f"could not be loaded yet: {why}", kind=FailureKind.IMPORT)
+        self.pause = pause
 
 
 @frozen
@@ -102,7 +114,9 @@ class RunnerGroup:
         self._deadlines = Deadlines(self._reactor)
         self._all: list[RunnerProcess] = []
         self._waiting: list[Deferred[None]] = []
-        self._failed_at = float("-inf")
+        self.slow_imports = 0
+        """How many imports in a row have been too slow."""
+        self._retry_at = float("-inf")
         self._lack = ""
         """What the worker lacked to start the last runner."""
         self._told: set[RunnerProcess] | None = None
@@ -120,6 +134,11 @@ class RunnerGroup:
         """The seconds that one of its processes may take to import the code."""
         own = max(self._settings.timeout + IMPORT_MARGIN, MIN_IMPORT_TIMEOUT)
         return import_timeout_on_worker(self.source.app, own)
+
+    @property
+    def expects_import(self) -> bool:
+        """True if the last import was too slow, but there is still hope for the next one."""
+        return 0 < self.slow_imports < MAX_SLOW_IMPORTS and not import_timeout(self.source.app, 0)
 
     def close(self) -> None:
         """Close all runners. Later work would start new ones."""
@@ -161,7 +180,7 @@ class RunnerGroup:
             runner.end_by(ends)
 
     def _has_just_failed(self) -> bool:
-        return bool(self.problem) and self._reactor.seconds() < self._failed_at + RETRY_IMPORT_AFTER
+        return bool(self.problem) and self._reactor.seconds() < self._retry_at
 
     def _check_import(self) -> None:
         """Raise StepFailed if a runner has just failed to start."""
@@ -169,6 +188,8 @@ class RunnerGroup:
             return
         if self._lack:
             raise lacking(self._lack)
+        if self.expects_import:
+            raise ImportPostponed(self.problem, self._retry_at - self._reactor.seconds())
         if self.source.deployment:
             raise CodeLacking(self.source.deployment, self.problem)
         raise NotLoaded(self.problem)
@@ -223,11 +244,15 @@ class RunnerGroup:
         """Return True while the passing of time alone can call for an action."""
         return True
 
-    def _on_failed(self, why: str) -> None:
+    def _on_failed(self, why: str, was_too_slow: bool = False) -> None:
+        if not self._has_just_failed():  # processes that fail together count once
+            self.slow_imports = self.slow_imports + 1 if was_too_slow else 0
         if (why := self.explain(why)) != self.problem:
             what = f"deployment {self.source.deployment}" if self.source.deployment else "the application"
             _log.warn("{what} cannot be imported: {why}", what=what, why=why)
-        self.problem, self._failed_at = why, self._reactor.seconds()
+        pause = min(RETRY_IMPORT_AFTER * 2 ** min(max(0, self.slow_imports - 1), 10), MAX_IMPORT_PAUSE)
+        self.problem = why
+        self._retry_at = self._reactor.seconds() + pause
 
     def _next_change(self) -> Deferred[None]:
         """Return a Deferred that fires when a runner has loaded the code or has ended."""
@@ -238,12 +263,13 @@ class RunnerGroup:
         if not runner.ended:
             self.manifest = runner.manifest
             self.problem = ""
+            self.slow_imports = 0
             if self._told is not None:
                 self.announce_stop()
         else:
             self._all.remove(runner)
             if runner.manifest is None and not runner.was_closed:
-                self._on_failed(runner.ended)
+                self._on_failed(runner.ended, runner.was_too_slow)
             if not self._all and self._ticks.running:
                 self._ticks.stop()
         self._announce_change()
@@ -256,7 +282,8 @@ class RunnerGroup:
 
     def _tick(self) -> None:
         for runner in list(self._all):
-            if runner.is_overdue(KILL_MARGIN if runner.was_closed else CLOSE_TIMEOUT + KILL_MARGIN):
+            runner.end_if_stalled()
+            if runner.is_overdue(KILL_MARGIN):
                 runner.kill_late()
             else:
                 self._review(runner)

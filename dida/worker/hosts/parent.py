@@ -55,6 +55,7 @@ class ParentProcess(RunnerProcess):
         transport = _Transport(self._reactor, runner, lambda errno: None, self._send_pipes())
         self._children[runner] = transport
         runner.launch = replace(runner.launch, parent=self.pid)
+        runner.await_fork()
         runner.makeConnection(transport)
         self.ask(lambda id: m.Fork(id, role)).addBoth(self._on_child_ended, runner)
 
@@ -86,16 +87,19 @@ class ParentProcess(RunnerProcess):
 
     def kill_if_blocked(self) -> None:
         """Kill the process if a child has waited for longer than an import may take, to be forked or reaped."""
-        if self.usable and any(
-            child.is_overdue(self.launch.import_timeout if child.pid else 0) for child in self._children
-        ):
+        if self.usable and any(map(self._keeps_waiting, list(self._children))):
             self.on_violation(BLOCKED)
+
+    def _keeps_waiting(self, child: RunnerProcess) -> bool:
+        if child.pid:
+            return child.is_overdue(self.launch.import_timeout)
+        return child.is_overdue(0) or (child.has_stalled() and not child.pid)
 
     def on_message(self, message: m.ToWorker) -> None:
         if isinstance(message, m.Loaded):
             self.policies = message.policies
             for child in self._children:
-                child.began = self.heard
+                child.await_fork()
         super().on_message(message)
 
     def on_exit(self, status: int) -> None:
@@ -112,6 +116,7 @@ class ParentProcess(RunnerProcess):
         if isinstance(answer, m.Refused):
             runner.on_violation(answer.why)
         elif self.manifest is None:
+            runner.was_too_slow = self.was_too_slow
             runner.on_violation(self.ended)
         else:
             runner.has_lost_parent = True

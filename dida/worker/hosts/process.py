@@ -16,6 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.functions.resources import CLOSE_TIMEOUT
+from dida.protocols.progress import STRETCH, Activity, ProgressDeadline, activity
 from dida.protocols.wire import grammar
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import RunnerLost, StepFailed
@@ -24,7 +25,14 @@ from dida.worker.hosts.connection import AttachedTurn, Connection
 from dida.worker.runner import messages as m
 from dida.worker.runner.policy import finite
 from dida.worker.runner.printing import MAX_LOGGED
-from dida.worker.runner.process.crashes import ending, failed_import, place_in
+from dida.worker.runner.process.crashes import (
+    STALL_SIGNAL,
+    ending,
+    failed_import,
+    has_timed_out,
+    import_deadline,
+    place_in,
+)
 from dida.worker.runner.process.interpreter import python_command
 from dida.worker.runner.process.table import resident_memory
 
@@ -32,6 +40,8 @@ STUCK_AFTER = 2.0
 """The seconds past its timeout after which a step counts as stuck."""
 SILENT_AFTER = 5.0
 """The seconds without a message after which a runner counts as blocked."""
+BUSY_AFTER = 1.0
+"""The CPU seconds after which a silent runner has had every chance to send a message."""
 KILL_MARGIN = 1.0
 """The seconds between a runner's time to end and its kill."""
 
@@ -72,7 +82,9 @@ class RunnerProcess(ChildProcess):
         """The seconds that it gets after it was closed. One that is stuck or has a step gets at most CLOSE_TIMEOUT."""
         self.on_closing: Callable[[], None] = lambda: None
         """This is called when its time to end begins."""
-        self.used = self.heard = self.began = reactor.seconds()
+        self.was_too_slow = False
+        """True if it was ended because its import took too long."""
+        self.used = self.heard = reactor.seconds()
         self._reactor = reactor
         self._on_change = on_change
         self._log = log
@@ -87,6 +99,10 @@ class RunnerProcess(ChildProcess):
         self._stuck = False
         self._closed: float | None = None
         self._was_killed = False
+        self._stalled_at: float | None = None
+        self._silence: tuple[Activity, Activity] | None = None
+        """Its activity at the first and at the latest look since it was last heard."""
+        self.begin_import()
 
     def start(self, variables: Mapping[str, str]) -> None:
         """Start the process, with these variables besides the worker's. Raises OSError."""
@@ -122,6 +138,18 @@ class RunnerProcess(ChildProcess):
             return False
         self.take_rest(m.TO_WORKER)  # it may be this worker that was paused
         return bool(self._reactor.seconds() >= self.heard + seconds)
+
+    def is_blocked(self, seconds: float = SILENT_AFTER) -> bool:
+        """Like `is_silent`, but False while it is merely waiting for a core. Call this at every tick."""
+        if not self.is_silent(seconds / 2):
+            self._silence = None
+            return False
+        seen = activity(self.pid, children=False)
+        first, last = self._silence or (seen, None)
+        self._silence = first, seen
+        is_trying = last is None or seen.runnable or seen.cpu_seconds > last.cpu_seconds
+        is_starved = is_trying and seen.cpu_seconds < first.cpu_seconds + BUSY_AFTER
+        return self.is_silent(STRETCH * seconds if is_starved else seconds)
 
     def is_stuck(self) -> bool:
         """Return True if it has a thread that may never end, or if a step has blocked its loop."""
@@ -207,12 +235,38 @@ class RunnerProcess(ChildProcess):
         self._closed = self._reactor.seconds()
         self.on_closing()
 
+    def begin_import(self) -> None:
+        """Let the time for its import begin now."""
+        app, seconds = self.launch.source.app, self.launch.import_timeout
+        self._import = import_deadline(lambda: activity(self.pid), app, seconds, self._reactor.seconds())
+
+    def await_fork(self) -> None:
+        """Give its parent as much time to fork it as an import gets."""
+        look = partial(activity, self.launch.parent, children=False)
+        self._import = ProgressDeadline(look, self.launch.import_timeout, self._reactor.seconds())
+
+    def has_stalled(self) -> bool:
+        """Return True if it has not imported the code in its time, and is not making progress either."""
+        if self.manifest is not None or self.was_closed or not self._import.passed(self._reactor.seconds()):
+            return False
+        self.take_rest(m.TO_WORKER)  # it may be this worker that was paused
+        return self.manifest is None
+
+    def end_if_stalled(self) -> None:
+        """Have a stalled import say where it is, and end. A process that does not will soon be overdue."""
+        if self.pid and self._stalled_at is None and self.has_stalled():
+            self.retired = self.was_too_slow = True
+            self._stalled_at = self._reactor.seconds()
+            if m.CRASH_DUMP in self._pipes:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.kill(self.pid, STALL_SIGNAL)
+
     def is_overdue(self, seconds: float) -> bool:
-        """Return True if it is so late with its end, or with its import."""
+        """Return True if it is so late with its end."""
         now = self._reactor.seconds()
         if self._closed is not None:
             return bool(now >= self._closed + self.time_to_end + seconds)
-        return self.manifest is None and bool(now >= self.began + self.launch.import_timeout + seconds)
+        return self._stalled_at is not None and bool(now >= self._stalled_at + seconds)
 
     def end_by(self, ends: float) -> None:
         """Block until it has ended, and kill it at the time `ends` or when it is overdue."""
@@ -262,6 +316,7 @@ class RunnerProcess(ChildProcess):
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         if childFD == m.TO_WORKER:
             self.heard = self._reactor.seconds()
+            self._silence = None
         super().childDataReceived(childFD, data)
 
     def on_message(self, message: m.ToWorker) -> None:
@@ -276,7 +331,7 @@ class RunnerProcess(ChildProcess):
             self._stuck = message.stuck
         elif isinstance(message, m.Forked):
             self._pid = message.pid
-            self.began = self.heard
+            self.begin_import()
             if self.retired:
                 self.kill()
         elif isinstance(message, m.Loaded):
@@ -307,6 +362,7 @@ class RunnerProcess(ChildProcess):
         self.retired = True
         if status or self.steps or (self.launch.source.app and not self.spares_programs):
             self.kill_group()  # what it has started would stay for ever, or go on beside the steps that run again
+        self.was_too_slow |= has_timed_out(self.dump)
         self.ended = self._why(status)
         is_orderly = self.was_closed and not (status or self.steps)  # a parent may end before its children are reaped
         is_unexpected = not is_orderly and (self.busy or not (self.was_closed or self.steps))
@@ -328,5 +384,6 @@ class RunnerProcess(ChildProcess):
         if self.manifest is not None:
             place = place_in(self.dump, self.launch.source.directory)
             return f"ended its process ({ending(status)}){place and f' at {place}'}"
-        text = failed_import(self.dump, self.launch.source, status, self.launch.import_timeout)
+        own_status = None if self.was_too_slow else status
+        text = failed_import(self.dump, self.launch.source, own_status, self.launch.import_timeout)
         return text if self.dump or not self._last_line else f"{text}: {self._last_line}"

@@ -15,7 +15,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 
 SILENT_AFTER = 10.0
-"""The seconds without a message after which the process is killed."""
+"""The seconds without a message after which the process is killed, unless it is waiting for a core."""
 MAX_STUCK_BEATS = 60
 """It is also killed after so many heartbeats, a second apart, during which a database's relay has made no progress."""
 STABLE_BEATS = 5
@@ -75,7 +75,7 @@ class RelayHost(RunnerGroup):
         if runner.stuck_beats >= MAX_STUCK_BEATS:
             self._trouble = "has hung or failed for a minute: check the database, its locks and the network"
             runner.on_violation(self._trouble)
-        elif runner.is_silent(SILENT_AFTER):
+        elif runner.is_blocked(SILENT_AFTER):
             runner.on_violation("has stopped answering")
         elif runner.good_beats >= STABLE_BEATS:
             self._has_died = False

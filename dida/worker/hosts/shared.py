@@ -15,12 +15,14 @@ from tempfile import mkdtemp
 from typing import Any
 
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred, DeferredLock, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succeed
 from twisted.internet.defer import TimeoutError as Overdue
+from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError, Unavailable
+from dida.protocols.progress import ProgressTimer, activity
 from dida.protocols.wire.bundles import app_in
 from dida.protocols.wire.flows import Turn
 from dida.worker.core.budget import Budget
@@ -88,6 +90,7 @@ class Runners(RunnerGroup):
         self._policies: dict[tuple[str, str], ExecutionPolicy] = {}
         self._files: dict[str, bytes] | None = None
         self._copy = ""
+        self._retry: IDelayedCall | None = None
         self._has_limits = bool(settings.limits.steps or settings.limits.memory)
 
     @property
@@ -110,7 +113,7 @@ class Runners(RunnerGroup):
         runner = await self._take(budget)
         try:
             seconds = self._settings.timeout
-            answer = await self._ask(runner, lambda id: m.Find(id, name, file, seconds), seconds + 5)
+            answer = await self._ask_patiently(runner, lambda id: m.Find(id, name, file, seconds), seconds + 5)
         except Overdue:
             raise RunnerLost(
                 "could not be loaded in time: its runner does not answer", kind=FailureKind.IMPORT
@@ -195,6 +198,19 @@ class Runners(RunnerGroup):
         if isinstance(answer, TimedOut):
             raise Overdue
         return answer
+
+    async def _ask_patiently(self, runner: RunnerProcess, question: Callable[[int], m.Message], seconds: float) -> Any:
+        """Do the same, but wait longer while the runner makes progress."""
+        asked = runner.ask(question)
+        timer = ProgressTimer(self._reactor, lambda: activity(runner.pid), seconds, asked.cancel)
+        try:
+            return await asked
+        except CancelledError:
+            if timer.active():
+                raise
+            raise Overdue from None
+        finally:
+            timer.cancel()
 
     # --- flows ------------------------------------------------------------------------------------
 
@@ -298,9 +314,23 @@ class Runners(RunnerGroup):
         if self._shared is None and not self._has_just_failed():
             self._shared = self._spawn()
 
+    def _on_failed(self, why: str, was_too_slow: bool = False) -> None:
+        super()._on_failed(why, was_too_slow)
+        self._cancel_retry()
+        if self.slow_imports:  # unlike an error in the code, this may pass by itself
+            self._retry = self._reactor.callLater(self._retry_at - self._reactor.seconds(), self._import_again)
+
+    def _import_again(self) -> None:
+        self._retry_at = float("-inf")
+        self.warm_up()
+
+    def _cancel_retry(self) -> None:
+        if self._retry is not None and self._retry.active():
+            self._retry.cancel()
+
     async def try_import(self, seconds: float) -> str:
         """Start the shared runner, and return why it cannot import the code; empty if that is not known in time."""
-        self._failed_at = float("-inf")
+        self._retry_at = float("-inf")
         started = Deferred.fromCoroutine(self._imported())
         try:
             await within(self._deadlines, started, seconds)
@@ -377,7 +407,7 @@ class Runners(RunnerGroup):
             runner.close()
         elif runner.is_stuck():
             self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
-        elif runner is self._shared and runner.is_silent():
+        elif runner is self._shared and runner.is_blocked():
             self._retire(runner, "does not answer")
         else:
             self._retire_if_used_up(runner)
@@ -410,6 +440,7 @@ class Runners(RunnerGroup):
 
     def close(self) -> None:
         self._shared = self._for_turns = None
+        self._cancel_retry()
         super().close()
         self.pool.close()
         if self.forks is not None:

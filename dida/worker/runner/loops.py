@@ -117,6 +117,7 @@ class Loop:
         self.longest_delay = 0.0
         """The most seconds that it has taken to answer `probe`."""
         self._probed_at: float | None = None
+        self._excused = 0.0
         self._leftovers: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._is_stopped = False
 
@@ -165,6 +166,7 @@ class Loop:
     def probe(self) -> None:
         """Begin to measure how long the loop takes to react. Call this when one of its steps is cancelled."""
         if self._probed_at is None:
+            self._excused = 0.0
             self._probed_at = monotonic()
             _call_soon(self.asyncio, self._answer_probe)
 
@@ -172,11 +174,17 @@ class Loop:
         self.longest_delay = max(self.longest_delay, self.delay)
         self._probed_at = None
 
+    def excuse(self, seconds: float) -> None:
+        """Do not count so many seconds, in which the whole process had no core, as a delay of the loop."""
+        self.longest_delay = max(0.0, self.longest_delay - seconds)
+        if (since := self._probed_at) is not None:
+            self._excused = min(self._excused + seconds, monotonic() - since)
+
     @property
     def delay(self) -> float:
         """The seconds for which it has left `probe` unanswered."""
         since = self._probed_at
-        return 0.0 if since is None else monotonic() - since
+        return 0.0 if since is None else monotonic() - since - self._excused
 
     def wait(self, work: Coroutine[Any, Any, Any]) -> object:
         """Run a coroutine on the loop from another thread, and return its result."""

@@ -13,6 +13,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from threading import Lock, Thread
+from time import process_time
 from typing import Any, NoReturn
 
 from twisted.internet.defer import Deferred
@@ -80,6 +81,7 @@ class SharedRunner:
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
+        self._last_look = monotonic(), process_time()
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
         """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
@@ -171,7 +173,13 @@ class SharedRunner:
 
     def _decline_if_blocked(self) -> None:
         """Hand back the attempts that wait for a blocked loop, so that a new runner can take them."""
-        if self._loop is not None and self._loop.delay > BLOCKED_AFTER:
+        if self._loop is None:
+            return
+        (then, used), self._last_look = self._last_look, (monotonic(), process_time())
+        without_core = self._last_look[0] - then - m.BEAT_INTERVAL - (self._last_look[1] - used)
+        if without_core > m.BEAT_INTERVAL:  # this thread was late too, so no step is to blame
+            self._loop.excuse(without_core)
+        if self._loop.delay > BLOCKED_AFTER:
             for attempt in list(self._loop.waiting):
                 if self._loop.waiting.pop(attempt, None) is not None:
                     self._finish(m.Declined(attempt.start.id))

@@ -6,23 +6,26 @@ import os
 from base64 import b64decode
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from tempfile import mkdtemp
 from typing import Any, TypeVar
 
 from attrs import Factory, define
 from msgspec import to_builtins
 from msgspec.structs import replace
-from twisted.internet.defer import DeferredLock
+from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from dida.base.addresses import Address, is_loopback
-from dida.errors import BadRequest, DidaError, Forbidden, Unavailable
+from dida.errors import BadRequest, DidaError, Forbidden, Unavailable, advised
 from dida.protocols import tls
 from dida.protocols.clock import time_of_day
+from dida.protocols.deadlines import Deadlines
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.shortage import Lacking
-from dida.protocols.wire.app import APP_FILE, import_timeout_on_worker
+from dida.protocols.wire.app import APP_FILE, import_limit, import_timeout, import_timeout_on_worker
 from dida.protocols.wire.bundles import app_in, unpack, version_of
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import MAX_PARTS, Build, Download, Inspect, Manifest
@@ -37,7 +40,7 @@ from dida.worker.runner.code.temporary import own_folder, remove
 from dida.worker.runner.code.unpacked import write_files
 from dida.worker.runner.failures import CodeLacking
 from dida.worker.runner.process.inspection import inspect_code
-from dida.worker.runner.threads import Threads, TimedOut
+from dida.worker.runner.threads import Threads, TimedOut, within
 
 MAX_IDLE = 5
 """The most versions that are kept beside the current one while no step uses them."""
@@ -68,6 +71,10 @@ class Version:
     lock: DeferredLock = Factory(DeferredLock)
     users: int = 0
     used: float = 0.0
+    check: Deferred[None] | None = None
+    """The inspection of its code, while that goes on. It may outlast the request that has begun it."""
+    checked: Manifest | Failure | None = None
+    """The outcome of the inspection, until a request has taken it."""
 
     @property
     def ready(self) -> Runners | None:
@@ -76,8 +83,8 @@ class Version:
 
     @property
     def busy(self) -> bool:
-        """True while it is used, or its requirements are being installed."""
-        return bool(self.users) or (self.environment is not None and self.environment.is_installing())
+        """True while it is used or inspected, or its requirements are being installed."""
+        return bool(self.users or self.check) or (self.environment is not None and self.environment.is_installing())
 
 
 class Bundles:
@@ -108,6 +115,7 @@ class Bundles:
         self._leader = leader
         self._install_timeout = install_timeout
         self._threads = Threads(reactor, 4)
+        self._deadlines = Deadlines(reactor)
         self._versions: dict[str, Version] = {}
         self._closing: list[Runners] = []
         """Those of removed versions, until their processes have ended."""
@@ -257,15 +265,11 @@ class Bundles:
 
     async def inspect(self, request: Inspect) -> Ok:
         """Check a bundle, and reply with its manifest. Raises DidaError."""
-        engines = list(self._settings.engines)
         ends, version = self._reactor.seconds() + 0.8 * request.deadline, self.enter(request.version)
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
-            allowed = import_timeout_on_worker(runners.source.app, self._settings.timeout + 5)
-            seconds = min(allowed, 0.8 * request.deadline)
-            within = ends - self._reactor.seconds() + 0.1 * request.deadline  # the last tenth is for the reply
-            check = partial(_inspected, runners.source, version.environment, engines, seconds, self.project, within)
-            found = await self._in_thread(check, request.deadline)
+            left = ends - self._reactor.seconds() + 0.1 * request.deadline  # the last tenth is for the reply
+            found = await self._inspection(version, runners.source, request.deadline, left)
             runners.warm_up()  # so that the first runs need not wait for the import
             if runners.source.app and (why := await runners.try_import(max(0.0, ends - self._reactor.seconds()))):
                 raise BadRequest(why.replace(runners.source.directory + os.sep, "")[:1000])
@@ -277,6 +281,35 @@ class Bundles:
             self.leave(version)
         found = _with_late_tasks(found, runners.manifest or found)
         return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
+
+    async def _inspection(self, version: Version, source: CodeSource, deadline: float, left: float) -> Manifest:
+        """Inspect a version in a process of its own, within the seconds that are `left` of a request's `deadline`.
+
+        Without `import-timeout`, an import that is making progress goes on after that, for the next request.
+        """
+        seconds = min(import_timeout_on_worker(source.app, self._settings.timeout + 5), 0.8 * deadline)
+        inspect = partial(_inspected, source, version.environment, list(self._settings.engines), seconds, self.project)
+        if import_timeout(source.app, 0):
+            return await self._in_thread(partial(inspect, left), deadline)
+
+        def keep(outcome: Manifest | Failure) -> None:
+            version.check, version.checked, version.used = None, outcome, self._reactor.seconds()
+            ended.callback(None)
+
+        if version.check is None and version.checked is None:
+            ended = version.check = Deferred()
+            limit = deadline + import_limit(source.app, seconds)
+            Deferred.fromCoroutine(self._in_thread(partial(inspect, inf), limit)).addBoth(keep)
+        if version.check is not None:
+            await within(self._deadlines, version.check, left)
+        if version.check is not None:
+            raise advised(Unavailable, "the code is still being imported", "try again", importing=True)
+        outcome = version.checked
+        assert outcome is not None
+        self._reactor.callLater(0, setattr, version, "checked", None)  # other requests may be waiting for it too
+        if isinstance(outcome, Failure):
+            outcome.raiseException()
+        return outcome
 
     def on_deployed(self, code: str, since: float, edit: tuple[float, str]) -> tuple[float, str] | None:
         """Note which version is current, and since when. Return the time and the warning of a later edit.
@@ -353,9 +386,9 @@ def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
 
 
 def _inspected(
-    source: CodeSource, environment: Environment | None, engines: list[str], seconds: float, project: str, within: float
+    source: CodeSource, environment: Environment | None, engines: list[str], seconds: float, project: str, limit: float
 ) -> Manifest:
-    found = inspect_code(source, engines, seconds, project, within)
+    found = inspect_code(source, engines, seconds, project, limit)
     if environment is None:
         return found
     return replace(found, warnings=(*found.warnings, *environment.warnings()), installer=environment.installer())

@@ -70,8 +70,10 @@ def _import_problem(origin: AppOrigin, labels: tuple[str, ...], own_timeout: flo
     """Import the application in a process of its own, and return why that fails, if it does. This blocks."""
     app = _configured(origin)
     source = CodeSource(origin.directory, app, search_path=search_path(app), labels=labels)
-    seconds = min(import_timeout_on_worker(app, own_timeout), within)
-    found = check_code(source, Check(only_import=True), seconds, origin.directory)
+    seconds = import_timeout_on_worker(app, own_timeout)
+    if app.import_timeout:
+        seconds = min(seconds, within)
+    found = check_code(source, Check(only_import=True), seconds, origin.directory, within)
     return located(found, origin.config) if isinstance(found, str) else ""
 
 
@@ -133,7 +135,8 @@ class OwnApp:
     def status(self) -> dict[str, object]:
         """Return what the worker's `status` says about it."""
         if self.problem:
-            return {"app_problem": self.problem}
+            is_overdue = self.runners.slow_imports and self.runners.manifest is None
+            return {"app_problem": self.problem, **({"import_overdue": True} if is_overdue else {})}
         if self.manifest.warnings and not self._shadowed:
             return {"app_warnings": self.manifest.warnings}
         return {}
@@ -281,7 +284,7 @@ class OwnApp:
         names = names_in_manifest(
             current.runners.manifest or self._manifest, self._settings.engines, self._settings.labels
         )
-        loading = current.runners.loading and current.runners.manifest is None
+        loading = (current.runners.loading or current.runners.expects_import) and current.runners.manifest is None
         if problem := self._invalid or current.runners.problem:
             names.unable[APP] = problem
         return evolve(names, details=details, loading=loading)

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList
+from twisted.internet.task import deferLater
 
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
@@ -19,7 +20,7 @@ from dida.protocols.wire.messages import No, Ok, Reply
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import StepFailed
-from dida.worker.hosts.group import NotLoaded, RunnerGroup
+from dida.worker.hosts.group import ImportPostponed, NotLoaded, RunnerGroup
 from dida.worker.hosts.shared import Runners
 from dida.worker.runner.turns import Turns
 from dida.worker.server.bundles import Bundles
@@ -82,7 +83,24 @@ class Versions:
             each.stop(ends)
 
     async def run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
-        """Do some work in the runners of a deployment, which the scheduler at `url` has, or of the application."""
+        """Do some work in the runners of a deployment, which the scheduler at `url` has, or of the application.
+
+        A step, which has a `budget`, waits for the next try of an import that was too slow.
+        """
+        while True:
+            try:
+                return await self._run(code, url, budget, work)
+            except ImportPostponed as postponed:
+                if budget is None:
+                    raise
+                pause = postponed.pause
+            budget.set_queued(True, self._reactor.seconds())
+            try:
+                await deferLater(self._reactor, pause)
+            finally:
+                budget.set_queued(False, self._reactor.seconds())
+
+    async def _run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
         if code:
             version = self.bundles.enter(code)
             try:
@@ -115,7 +133,8 @@ class Versions:
                 members = await self._turns.take(turn, self._operators.folder)
         except StepFailed as problem:
             is_new = not turn.number and len(turn.events) < 2
-            if problem.lack or not is_new:  # a flow that is under way waits until the code is repaired
+            # A flow that is under way waits until the code is repaired.
+            if problem.lack or not is_new or isinstance(problem, ImportPostponed):
                 raise Unavailable(f"it {problem}") from None
             members = {"problem": str(problem)}
         return self.reply_to(turn, members)

@@ -23,6 +23,7 @@ import msgspec
 from dida.errors import BadRequest, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.wire.bundles import app_in, unpack
 from dida.worker.engines import subtasks
 from dida.worker.runner.code.environments import Environment
@@ -32,7 +33,7 @@ from dida.worker.runner.code.unpacked import write_files
 from dida.worker.runner.engine.bundles import CodeVersion
 from dida.worker.runner.messages import Launch
 from dida.worker.runner.policy import DEFAULT_TIMEOUT
-from dida.worker.runner.process.crashes import MAX_DUMP, failed_import
+from dida.worker.runner.process.crashes import MAX_DUMP, failed_import, import_deadline, slow_import
 from dida.worker.runner.process.interpreter import python_command
 
 MAX_RUNNERS = 8
@@ -84,7 +85,7 @@ class _Runner:
         self._source: CodeSource | None = None
         self._environment: Environment | None = None
         self._child: tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]] | None = None
-        self._import_ends = 0.0
+        self._import: ProgressDeadline | None = None
         self._loaded = False
 
     def is_lost(self) -> bool:
@@ -142,7 +143,7 @@ class _Runner:
                 pass_fds=[launch.control, launch.dump],
                 start_new_session=True,
             )
-        self._import_ends = monotonic() + self._code.import_timeout + CLOSE_TIMEOUT
+        self._import = import_deadline(lambda: activity(process.pid), source.app, common.import_timeout, monotonic())
         control.settimeout(TICK)
         return process, control, dump
 
@@ -159,8 +160,8 @@ class _Runner:
         if (status := process.poll()) is not None:
             dump.seek(0)
             self.problem = failed_import(dump.read(MAX_DUMP), source, status, self._code.import_timeout)
-        elif monotonic() >= self._import_ends:
-            self.problem = "its process does not start"
+        elif self._import is not None and self._import.passed(monotonic()):
+            self.problem = slow_import(source.app, self._code.import_timeout)
 
     def execute(self, task: str) -> None:
         """Return when the child has ended a step. Raises NotStarted if the child has ended first."""

@@ -9,17 +9,32 @@ import faulthandler
 import os
 import re
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_timeout
+from dida.protocols.progress import Activity, ProgressDeadline
+from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, import_timeout
 from dida.worker.runner.code.roots import is_own_file
 from dida.worker.runner.code.source import CodeSource
 
 MAX_DUMP = 256 * 1024
 """The most bytes of a dump that are read."""
+START_MARGIN = 5.0
+"""The seconds that a process gets for its own start, before the import."""
+STALL_SIGNAL = signal.SIGVTALRM
+"""It makes a process write where its import has stalled, and end. Applications have little use for this signal."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in', re.MULTILINE)
+
+
+def import_deadline(look: Callable[[], Activity], app: App | None, seconds: float, now: float) -> ProgressDeadline:
+    """Return the deadline by which a process that starts now must have imported code that usually gets `seconds`.
+
+    With `import-timeout` the process ends itself, and counts from the start of the import. The deadline is then only
+    for a process that does not get that far.
+    """
+    limit = None if import_timeout(app, 0) else import_limit(app, seconds)
+    return ProgressDeadline(look, seconds + START_MARGIN, now, limit)
 
 
 @contextmanager
@@ -34,6 +49,7 @@ def watched_import(descriptor: int, seconds: float) -> Iterator[None]:
 
     os.set_inheritable(descriptor, False)
     faulthandler.enable(descriptor, all_threads=False)
+    faulthandler.register(STALL_SIGNAL, descriptor, all_threads=False, chain=True)
     faulthandler.dump_traceback_later(seconds, exit=True, file=descriptor)
     os._exit = dump_and_exit
     try:
@@ -63,10 +79,15 @@ def ending(status: int) -> str:
     return f"signal {-status}"
 
 
-def failed_import(dump: bytes, source: CodeSource, status: int, seconds: float) -> str:
-    """Return why a process has ended during `watched_import`."""
+def has_timed_out(dump: bytes) -> bool:
+    """Return True if `watched_import` has ended the process that wrote this."""
+    return dump.startswith(b"Timeout")
+
+
+def failed_import(dump: bytes, source: CodeSource, status: int | None, seconds: float) -> str:
+    """Return why a process has ended during `watched_import`. It has no `status` if it was ended for being late."""
     place = (place := place_in(dump, source.directory)) and f"{place}: "
-    if dump.startswith(b"Timeout"):
+    if status is None or has_timed_out(dump):
         return place + slow_import(source.app, seconds)
     return f"{place}importing the code ended its process ({ending(status)})"
 

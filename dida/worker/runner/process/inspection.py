@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json  # unlike msgspec, it takes file names that are not UTF-8
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -20,7 +21,9 @@ from dida.base import decoding
 from dida.base.adapters import database_library_warnings, declared_databases
 from dida.errors import BadRequest, InvalidValue, UserError
 from dida.functions.definition import Definition
-from dida.protocols.wire.app import APP
+from dida.protocols.clock import monotonic
+from dida.protocols.progress import activity
+from dida.protocols.wire.app import APP, import_limit, import_timeout
 from dida.protocols.wire.deployments import Manifest, bounded_warnings
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.app import AppCode
@@ -32,7 +35,7 @@ from dida.worker.runner.code.source import Code, CodeSource, file_variables
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, policy_of
 from dida.worker.runner.printing import Streams
 from dida.worker.runner.process.children import end_children_with_this_process
-from dida.worker.runner.process.crashes import MAX_DUMP, failed_import, slow_import, watched_import
+from dida.worker.runner.process.crashes import MAX_DUMP, STALL_SIGNAL, failed_import, import_deadline, watched_import
 from dida.worker.runner.process.interpreter import python_command
 from dida.worker.runner.programs import watch_programs
 
@@ -72,8 +75,8 @@ def inspect_code(
 ) -> Manifest:
     """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError.
 
-    `project` is the directory with the `env-file`. The import gets `seconds`, and the whole process gets `within`,
-    which includes the time that Python takes to start.
+    `project` is the directory with the `env-file`. The import usually gets `seconds` (see `import_deadline`). The whole
+    process gets `within`, which includes the time that Python takes to start.
     """
     found = _ask(_Question(source, 0, seconds, engines), os.curdir, project, within)
     if isinstance(found, str):
@@ -81,9 +84,12 @@ def inspect_code(
     return found
 
 
-def check_code(source: CodeSource, check: Check, seconds: float, directory: str) -> Manifest | str:
-    """Return what some code or one of its files has, or what is wrong. The imports run in that working `directory`."""
-    found = _ask(_Question(source, 0, seconds, check=check), directory, directory)
+def check_code(source: CodeSource, check: Check, seconds: float, directory: str, within: float = inf) -> Manifest | str:
+    """Return what some code or one of its files has, or what is wrong. The imports run in that working `directory`.
+
+    Raises TimeoutError if an import without `import-timeout` has neither ended nor stalled `within` so many seconds.
+    """
+    found = _ask(_Question(source, 0, seconds, check=check), directory, directory, within)
     return found.replace(source.directory + os.sep, "") if isinstance(found, str) else found
 
 
@@ -93,30 +99,45 @@ def _ask(question: _Question, directory: str, project: str, within: float = inf)
         variables = file_variables(source.app, project)
     except UserError as problem:
         return str(problem)
-    status: int | None
-    with TemporaryFile() as result, TemporaryFile() as dump:
-        try:
-            status = subprocess.run(  # noqa: S603
-                python_command(source.python, __name__),
-                input=_encode(msgspec.structs.replace(question, dump=dump.fileno())),
-                stdout=result,
-                cwd=directory,
-                env={**variables, **os.environ},
-                pass_fds=[dump.fileno()],
-                timeout=min(question.seconds + 5, within),
-                check=False,
-                start_new_session=True,
-            ).returncode
-        except subprocess.TimeoutExpired:
-            status = None
+    with TemporaryFile() as given, TemporaryFile() as result, TemporaryFile() as dump:
+        given.write(_encode(msgspec.structs.replace(question, dump=dump.fileno())))
+        given.seek(0)
+        with subprocess.Popen(  # noqa: S603
+            python_command(source.python, __name__),
+            stdin=given,
+            stdout=result,
+            cwd=directory,
+            env={**variables, **os.environ},
+            pass_fds=[dump.fileno()],
+            start_new_session=True,
+        ) as process:
+            try:
+                status = _wait_for(process, question, within)
+            finally:
+                process.send_signal(signal.SIGKILL)
         result.seek(0)
         with suppress(ValueError):
             found: Manifest | str = decoding.convert(json.load(result), Manifest | str)
             return found
         dump.seek(0)
-        if status is None:
-            return slow_import(source.app, question.seconds)
         return failed_import(dump.read(MAX_DUMP), source, status, question.seconds)
+
+
+def _wait_for(process: subprocess.Popen[bytes], question: _Question, within: float) -> int | None:
+    """Return the exit status of the process, or None if it is late. Raises TimeoutError."""
+    app, ends = question.source.app, monotonic() + within
+    deadline = import_deadline(lambda: activity(process.pid), app, question.seconds, monotonic())
+    while not deadline.passed(monotonic()):
+        with suppress(subprocess.TimeoutExpired):
+            return process.wait(max(0.0, min(deadline.due, ends) - monotonic()))
+        if monotonic() >= ends:
+            if not import_timeout(app, 0):
+                raise TimeoutError(f"it is still going on after {within:.0f} s")
+            break
+    process.send_signal(STALL_SIGNAL)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(1)
+    return None
 
 
 def _encode(message: object) -> bytes:
@@ -293,7 +314,7 @@ def main() -> None:
             _imitate_runner()
         found: Manifest | str
         try:
-            with watched_import(question.dump, question.seconds):
+            with watched_import(question.dump, import_limit(question.source.app, question.seconds)):
                 code = question.source.open()
                 if isinstance(code, AppCode):
                     found = _inspect_app(code, question.check)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dida.functions.resources import CLOSE_TIMEOUT, close_resources
 from dida.protocols import tracing
+from dida.protocols.wire.app import import_limit
 from dida.protocols.wire.deployments import Manifest, bounded_warnings
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.app import AppCode
@@ -78,8 +79,9 @@ def load_code(
     A forked runner has `inherited` the code, and only prepares it for its role.
     """
     watch_programs()
+    seconds = import_limit(launch.source.app, launch.import_timeout)
     try:
-        with watched_import(dump, launch.import_timeout) if launch.import_timeout else nullcontext():
+        with watched_import(dump, seconds) if seconds else nullcontext():
             code = inherited or launch.source.open()
             if role != "single step" and isinstance(code, AppCode):
                 if inherited is None:

@@ -96,7 +96,7 @@ def check(sandbox: str, operators: str, secrets: str | None) -> None:
 
 def _try(command: list[str]) -> None:
     try:
-        done = subprocess.run([*command, "true"], capture_output=True, text=True, timeout=10, check=False)  # noqa: S603
+        done = subprocess.run([*command, "true"], capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
         problem = done.stderr.strip() or f"exit status {done.returncode}" if done.returncode else ""
     except (OSError, subprocess.TimeoutExpired) as failed:
         problem = str(failed)
