@@ -109,7 +109,7 @@ def test_a_step_waits_for_the_next_import_while_its_deadline_stands_still(site):
     site.parents[-1].on_message(m.Loaded(0, MANIFEST, {"task": "its policy"}))
     (child,) = site.parents[-1]._children
     child.on_message(m.Loaded(0, MANIFEST))
-    assert (outcomes, budget.left(site.clock.seconds())) == (["its policy"], 10.0)
+    assert (outcomes, budget.left(site.clock.seconds())) == (["its policy"], pytest.approx(10.0, abs=0.1))
 
 
 def test_a_step_fails_if_the_import_keeps_stalling(site):

@@ -17,7 +17,7 @@ from dida.worker.hosts.process import RunnerProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.process.table import kill_with_descendants
-from dida.worker.runner.threads import TimedOut, within
+from dida.worker.runner.threads import TimedOut
 
 TIMEOUT_GRACE = 0.5
 """The seconds in which an adapter's step may unwind after its own time limit."""
@@ -120,7 +120,7 @@ class Pool(RunnerGroup):
 
         connection.on_timeout_change = set_timeout
         try:
-            done: m.Done | TimedOut = await within(self._deadlines, process.begin(connection), connection.seconds)
+            done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, process.begin(connection))
             if isinstance(done, TimedOut):
                 raise connection.timed_out()
             return done

@@ -154,7 +154,10 @@ class RunnerProcess(ChildProcess):
     def is_stuck(self) -> bool:
         """Return True if it has a thread that may never end, or if a step has blocked its loop."""
         now = self._reactor.seconds()
-        return self._stuck or any(self._is_given_up(id) and now >= self._due[id] + STUCK_AFTER for id in self.steps)
+        return self._stuck or any(
+            self._is_given_up(id) and now >= self._due[id] + step.waited + STUCK_AFTER
+            for id, step in self.steps.items()
+        )
 
     def memory(self) -> int:
         """Return the bytes of its resident memory, or 0 if they are not known."""

@@ -144,7 +144,7 @@ class Runners(RunnerGroup):
             left = budget.granted
             try:
                 if connection.policy.asynchronous or connection.abort:
-                    ending = await within(self._deadlines, self._begin(runner, connection), connection.seconds)
+                    ending = await connection.within_timeout(self._deadlines, self._begin(runner, connection))
                 else:
                     begin = partial(self._begin, runner, connection)
                     ending = await threads.run(begin, connection.limit, left, budget, remote=True)

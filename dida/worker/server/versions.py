@@ -6,6 +6,7 @@ That is a deployment, the worker's own application, or its own folder. Only the 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredList
@@ -26,7 +27,7 @@ from dida.worker.runner.turns import Turns
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.execution import Operators
 from dida.worker.server.listing import OperatorNames
-from dida.worker.server.own_app import OwnApp
+from dida.worker.server.own_app import Generation, OwnApp
 from dida.worker.server.relays import Relays
 
 T = TypeVar("T")
@@ -94,11 +95,8 @@ class Versions:
                 if budget is None:
                     raise
                 pause = postponed.pause
-            budget.set_queued(True, self._reactor.seconds())
-            try:
+            with budget.waiting("an import", self._reactor.seconds):
                 await deferLater(self._reactor, pause)
-            finally:
-                budget.set_queued(False, self._reactor.seconds())
 
     async def _run(self, code: str, url: str, budget: Budget | None, work: Callable[[Runners], Awaitable[T]]) -> T:
         if code:
@@ -113,7 +111,7 @@ class Versions:
         assert self.app is not None
         reloads = 0
         while True:
-            generation = self.app.enter() or await self.app.wait()
+            generation = self.app.enter() or await self._wait_for_room(self.app, budget)
             try:
                 if self._is_stopping:
                     generation.runners.announce_stop()
@@ -123,6 +121,10 @@ class Versions:
                     raise
             finally:
                 self.app.leave(generation)
+
+    async def _wait_for_room(self, app: OwnApp, budget: Budget | None) -> Generation:
+        with budget.waiting("an import", self._reactor.seconds) if budget else nullcontext():
+            return await app.wait()
 
     async def answer(self, turn: Turn) -> Reply:
         """Run a turn. Raises Unavailable."""
