@@ -108,6 +108,12 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The queue of its run. A leader before format 6 leaves it out."""
     paced: bool = False
     """True if its key or its operator has a rate. Its retries then wait in the ledger, where they hold no slot."""
+    lines: bool = False
+    """True if its leader lets an atomic step wait for its turn after a conflict (`dida.base.conflicts`)."""
+    held_keys: tuple[str, ...] = ()
+    """The keys on which it has that turn."""
+    reserved_keys: tuple[str, ...] = ()
+    """The keys that have a line. An atomic step that would write one out of turn joins that line."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

@@ -42,6 +42,8 @@ TASKS_FORMAT = 4
 DECISIONS_FORMAT = 5
 SHARING_FORMAT = 6
 """The format that fair queues, the rates of keys and operators, and reserved workers need of every scheduler."""
+NO_ROOM = {"full": True}
+"""The members of a leader's `unavailable` if it lacks room for a record. Unlike an outage, that fails a step."""
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
 OTHER_ARGUMENTS = (
     "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"

@@ -16,6 +16,7 @@ from dida.protocols.wire.live import (
     DELIVERED,
     IGNORED,
     IN_DOUBT,
+    NO_ROOM,
     OTHER_ARGUMENTS,
     ROLLED_BACK,
     Emit,
@@ -148,7 +149,9 @@ class Attempts:
             self._began_after.get(run, {}).pop(request.name, None)
         elif self._total_bytes >= MAX_TOTAL_BYTES:  # refused now, since the function has not been called yet
             limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
-            raise Unavailable(f"the results of ctx.once in all runs take {limit}: run fewer such steps at once")
+            raise Unavailable(
+                f"the results of ctx.once in all runs take {limit}: run fewer such steps at once", object=NO_ROOM
+            )
         return True, request.value
 
     def _record_doubt(self, job: Job, request: Once) -> tuple[bool, str | None]:
@@ -174,7 +177,9 @@ class Attempts:
 
     def _record(self, run: str, row: OnceRecord, has_room: bool) -> None:
         if not has_room:
-            raise Unavailable("the storage is nearly full, so ctx.once records nothing: raise --max-memory")
+            raise Unavailable(
+                "the storage is nearly full, so ctx.once records nothing: raise --max-memory", object=NO_ROOM
+            )
         if len(self._records.get(run, ())) >= MAX_RECORDS or self._bytes.get(run, 0) + len(row.value) > MAX_BYTES:
             limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
             raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")

@@ -7,13 +7,15 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from dida import errors
+from dida.base.conflicts import is_conflict
+from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError
 from dida.functions.texts import bounded
-from dida.protocols.wire.chains import HOP_TIMEOUT, Execute, Permit, Postponement
+from dida.protocols.wire.chains import HOP_TIMEOUT, TRANSIENT, Execute, Permit, Postponement
 from dida.protocols.wire.grammar import epoch_in
 from dida.protocols.wire.journal import History, Hole, resume
 from dida.protocols.wire.live import NEEDS_FORMAT
-from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.records import versions_after
 from dida.protocols.wire.runs import CallInfo
@@ -32,10 +34,13 @@ from dida.worker.core.effects import (
     StepSuperseded,
     Work,
 )
+from dida.worker.core.outages import outlast_outage
 from dida.worker.core.state import WorkerState
 
 SETTLE_SECONDS = 15.0
 """The least time for finding out whether an atomic step has committed."""
+FENCE_SECONDS = 10.0
+"""The time for one try at fencing the older executions of a durable step."""
 FREE_LOSSES = 2
 """How often a step that loses its runner runs again without using its retries: once shared, and once alone."""
 LONG_PAUSE = 1.0
@@ -43,7 +48,7 @@ LONG_PAUSE = 1.0
 MAX_ERROR = 200
 """The most characters of an error that the scheduler shows during a retry."""
 PERMIT_TRIES = 600
-"""How often a worker asks for a permit, a second apart, while no scheduler leads."""
+"""How often a worker asks for a permit, a second apart, while a scheduler refuses it. An absent one is awaited."""
 PERMIT_HORIZON = 2.0
 """Seconds ahead that a permit is reserved. Until then the worker asks every second, so a new rate applies to it."""
 
@@ -124,6 +129,9 @@ class Attempts:
     def _pause(self, failed: StepFailed) -> Work[None]:
         """Wait for the next attempt. Raise the failure if there is none, or if the step is to wait in the ledger."""
         budget = self._budget
+        if is_conflict(failed.awaited):  # it is no failure, but the ledger must keep count of the earlier ones
+            failed.postponement = Postponement(0.0, "", budget.failures, budget.runners_lost)
+            raise failed
         seconds = self._backoff(failed) if failed.retry_after is None else self._requested(failed, failed.retry_after)
         error = bounded(str(failed), MAX_ERROR)
         self._worker.counts["retried"] += 1
@@ -177,24 +185,36 @@ class Attempts:
 
     def _await_permit(self, run: str) -> Work[None]:
         self._budget.set_exempt(True, self._worker.now())
-        unanswered = 0
-        while unanswered < PERMIT_TRIES:
-            unanswered += 1
+        refusals = 0
+        while refusals < PERMIT_TRIES:
             with suppress(DidaError):
-                if isinstance(reply := (yield Ask(Permit(run, PERMIT_HORIZON), HOP_TIMEOUT)), Ok):
+                reply = yield Ask(Permit(run, PERMIT_HORIZON), HOP_TIMEOUT)
+                if isinstance(reply, Ok):
                     if not reply.object.get("again"):
                         yield Pause(float(reply.words[0]))
                         return
-                    unanswered = 0
+                    refusals = 0
+                elif not (isinstance(reply, Error) and reply.code in TRANSIENT):
+                    refusals += 1
             if self._budget.stopping:
                 raise StepFailed("was stopped while it waited for its rate limit")
+            if not self._budget.may_wait(self._worker.now()):
+                raise StepFailed("was not retried: the run is past its deadline", kind=FailureKind.TIMEOUT)
             yield Pause(1.0)
         raise StepFailed("was not retried: no scheduler was there to enforce its rate limit")
 
     def _fence(self, least: float = 0.0) -> Work[History]:
         """Fence older executions, and return the step's calls as the journal has them."""
+        budget, now = self._budget, self._worker.now
+
+        def fence() -> Fence:
+            seconds = budget.left(now())
+            if self.request.parent:
+                seconds = FENCE_SECONDS if budget.flexible else min(seconds, FENCE_SECONDS)
+            return Fence(replace(self.request, left=max(least, seconds)))
+
         try:
-            shards = yield Fence(replace(self.request, left=max(least, self._budget.left(self._worker.now()))))
+            shards = yield from outlast_outage(fence, budget, now)
             request, known = resume(replace(self.request, chain_bytes=0), shards)
         except DidaError as problem:
             if problem.code == errors.SUPERSEDED:

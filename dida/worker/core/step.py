@@ -35,13 +35,14 @@ from dida.worker.core.effects import (
     Work,
 )
 from dida.worker.core.handoff import Handoff, NotHandedOn
+from dida.worker.core.outages import outlast_outage
 from dida.worker.core.reports import LineTooLong
 from dida.worker.core.state import WorkerState, superseded
 
 MAX_PASSES = 50
 """The most executions of a step that workers may pass on because they lack something."""
 SECURE_SECONDS = 15.0
-"""Time-out for copying what a run has written to a second storage node, in seconds."""
+"""Time-out for copying what a run has written to a second storage node, in seconds. A durable step tries again."""
 
 
 class StepMachine:
@@ -199,7 +200,7 @@ class StepMachine:
         written = {each.version.replica: each.key for step in steps for each in step.records if each.how == "written"}
         try:
             if written:
-                yield Secure(done, written, min(self._budget.granted, SECURE_SECONDS))
+                yield from self._secure(done, written)
                 done = self._now(done)
             ended = self._worker.outcomes.ended(done, self._printed(), outcome.stop, outcome.result)
             if done.parent and done.parent.turn and done.left > 4 * TURN_WAIT and not self._budget.stopping:
@@ -214,6 +215,16 @@ class StepMachine:
             failed = StepFailed(f"was executed, but the outcome of its run has {problem}")
         failed.mark = done.assignment.mark
         raise failed
+
+    def _secure(self, done: Execute, written: dict[int, str]) -> Work[None]:
+        budget, now = self._budget, self._worker.now
+
+        def secure() -> Secure:
+            if done.parent and budget.flexible:
+                return Secure(done, written, SECURE_SECONDS)
+            return Secure(done, written, min(budget.granted, SECURE_SECONDS))
+
+        yield from outlast_outage(secure, budget, now)
 
     def _with_turn(self, ended: Ended, attached: Turn) -> Work[Ended]:
         """Give the step's result to its flow, and return the report with the flow's next commands."""

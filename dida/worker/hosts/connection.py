@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from random import uniform
 from typing import Any
 
@@ -15,6 +16,7 @@ from dida.client.verbs import decode_call, encode_result
 from dida.errors import BadRequest, DidaError
 from dida.functions.warnings import add_warning
 from dida.protocols.deadlines import Deadlines
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.journal import History
@@ -25,7 +27,7 @@ from dida.worker.core.budget import Budget, Timeout, link_arguments
 from dida.worker.core.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.worker.runner import messages as m
 from dida.worker.runner.failures import UnawaitedCalls
-from dida.worker.runner.policy import ExecutionPolicy
+from dida.worker.runner.policy import DEFAULT_TIMEOUT, ExecutionPolicy
 from dida.worker.runner.printing import Printed
 from dida.worker.runner.storage import ENDED
 from dida.worker.runner.threads import within
@@ -43,6 +45,8 @@ JITTER = 0.25
 Host = Callable[["Connection"], Awaitable[m.Done]]
 """Has an attempt executed somewhere. It opens the connection, and raises StepFailed if no `Done` comes in time."""
 
+_IMPORT = "import"
+"""The key of an attempt's wait for its import."""
 _log = Logger()
 
 
@@ -95,6 +99,7 @@ class Connection:
         """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
         self._now = storage.now
         self._waited_before = 0.0
+        self._import: ProgressDeadline | None = None
         self._has_begun = False
         self._id = 0
         self._send: Callable[[m.Message], object] = _drop
@@ -116,9 +121,24 @@ class Connection:
 
     def within_timeout(self, deadlines: Deadlines, work: Deferred[Any]) -> Deferred[Any]:
         """Return the result of the attempt's work, or TimedOut. The timeout begins now."""
-        now, seconds = self._now, self.seconds
-        timeout = Timeout(self.budget, seconds, now())
-        return within(deadlines, work, seconds, lambda: timeout.extension(now()))
+        seconds = self.seconds
+        timeout = Timeout(self.budget, seconds, self._now())
+        return within(deadlines, work, seconds, partial(self._extension, timeout))
+
+    def _extension(self, timeout: Timeout) -> float:
+        now = self._now()
+        if self._import is not None and self._import.passed(now):
+            self.budget.end_wait(_IMPORT, now)
+        return timeout.extension(now)
+
+    def _on_importing(self, message: m.Importing) -> None:
+        """An import stops the clock once in an attempt, and only while its process makes progress."""
+        now = self._now()
+        if message.is_over:
+            self.budget.end_wait(_IMPORT, now)
+        elif self._import is None and not self.interruption:
+            self._import = ProgressDeadline(partial(activity, message.pid), DEFAULT_TIMEOUT, now)
+            self.budget.begin_wait(_IMPORT, "an import", now)
 
     def open(self, id: int, send: Callable[[m.Message], object], transport: m.Transport) -> m.Start:
         """Return the message that begins the attempt. `send` gets all further ones."""
@@ -169,6 +189,8 @@ class Connection:
             self.budget.is_repeatable = message.is_repeatable
             if message.timeout and self.on_timeout_change is not None:
                 self.on_timeout_change(message.timeout)
+        elif isinstance(message, m.Importing):
+            self._on_importing(message)
         elif isinstance(message, m.Print):
             self.printed.keep(message.data)
             self.printed.skip(message.skipped)

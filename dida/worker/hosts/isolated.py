@@ -20,8 +20,10 @@ from dida.base.failure_kinds import FailureKind
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.functions.texts import MAX_REASON, bounded
 from dida.protocols.deadlines import Deadlines
+from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.shortage import lack_of
 from dida.protocols.wire.app import import_timeout
+from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import StepFailed
 from dida.worker.hosts.child import ChildProcess
 from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
@@ -33,6 +35,7 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.code.temporary import own_folder, remove
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.log_lines import LevelReader
+from dida.worker.runner.policy import DEFAULT_TIMEOUT
 from dida.worker.runner.process.crashes import slow_import
 from dida.worker.runner.process.interpreter import python_command
 from dida.worker.runner.process.sandbox import entrance
@@ -189,8 +192,7 @@ class IsolatedHost:
             raise connection.found_none_free("thread", left, self.slots.size, "--threads")
         process = self._start(source, variables, forks or self._forks, connection)
         try:
-            if seconds := import_timeout(source.app, 0):
-                await self._wait_for_import(process, connection, seconds)
+            await self._wait_for_import(process, connection)
             done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, connection.done)
             if isinstance(done, TimedOut):
                 raise connection.timed_out()
@@ -208,7 +210,7 @@ class IsolatedHost:
         try:
             confinement = m.Confinement(
                 self.bounds.memory,
-                connection.limit + import_timeout(source.app, 0) + CLOSE_TIMEOUT,
+                connection.limit + import_timeout(source.app, DEFAULT_TIMEOUT) + CLOSE_TIMEOUT,
                 self.bounds.sandbox,
                 mkdtemp(dir=own_folder()),
                 further_variables(variables, connection.policy.pass_env),
@@ -237,14 +239,23 @@ class IsolatedHost:
         del self._processes[connection]
         self.slots.release()
 
-    async def _wait_for_import(self, process: IsolatedProcess, connection: Connection, seconds: float) -> None:
-        """With `import-timeout`, the import counts as a wait for a thread, and the step's timeout starts after it."""
-        budget = connection.budget
-        budget.set_queued(True, self._reactor.seconds())
-        limit = seconds if budget.flexible else min(seconds, budget.granted)
-        if not isinstance(await within(self._deadlines, process.loaded, limit), TimedOut):
-            budget.set_queued(False, self._reactor.seconds())
-        elif budget.flexible:
+    async def _wait_for_import(self, process: IsolatedProcess, connection: Connection) -> None:
+        """The import counts as a wait for a thread. Without `import-timeout` it gets more time while it progresses."""
+        budget, now = connection.budget, self._reactor.seconds
+        budget.set_queued(True, now())
+        given = import_timeout(process.launch.source.app, 0)
+        seconds = given or DEFAULT_TIMEOUT
+        progress = ProgressDeadline(lambda: activity(process.pid), seconds, now(), given or None)
+
+        def time_left() -> float:
+            if progress.passed(now()):
+                return 0.0
+            left = max(progress.due - now(), MIN_EXTENSION)
+            return float(left if budget.flexible else min(left, budget.left(now())))
+
+        if not isinstance(await within(self._deadlines, process.loaded, time_left(), time_left), TimedOut):
+            budget.set_queued(False, now())
+        elif budget.flexible or budget.left(now()) > 0:
             raise StepFailed(
                 f"could not be loaded: {slow_import(process.launch.source.app, seconds)}", kind=FailureKind.IMPORT
             )

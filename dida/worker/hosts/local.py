@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from math import inf
 from threading import get_ident
 from typing import Any
 
@@ -125,7 +126,8 @@ class LocalHost:
 
     async def find(self, folder: OperatorFolder, name: str, budget: Budget) -> Operator:
         """Return an operator of the folder. Raises StepFailed."""
-        target = folder.known(name) or await self._loader.find(name, budget.left(self._reactor.seconds()), folder)
+        left = inf if budget.flexible else budget.left(self._reactor.seconds())
+        target = folder.known(name) or await self._loader.find(name, left, folder)
         self.resources.look()
         operator = self._operators[name] = operator_in(folder, name, target, self._loader.timeout)
         return operator

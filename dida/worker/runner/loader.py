@@ -4,20 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from threading import get_native_id
 from typing import Any
 
 from twisted.internet.defer import Deferred
 
 from dida.base.failure_kinds import FailureKind
 from dida.functions.definition import Target
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
 from dida.protocols.shortage import Lacking
+from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.source import Code
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.finding import find_target
 from dida.worker.runner.imports import imports
 from dida.worker.runner.policy import finite
-from dida.worker.runner.threads import Threads, TimedOut
+from dida.worker.runner.thread_times import thread_times
+from dida.worker.runner.threads import Threads, TimedOut, within
 
 STUCK_IMPORTS = 50
 """The most imports that may never end. Beyond that, no further file is loaded."""
@@ -28,6 +33,10 @@ class Loader:
 
     def __init__(self, reactor: Any, timeout: float | None) -> None:
         self.timeout = timeout
+        self._now: Callable[[], float] = reactor.seconds
+        self._deadlines = Deadlines(reactor)
+        self._extended_until = 0.0
+        """Until this time, the latest import that has taken long counts as making progress."""
         self.threads = Threads(reactor, 1, spare=STUCK_IMPORTS)
 
     def run(self, load: Callable[[], object]) -> Deferred[Any]:
@@ -36,14 +45,45 @@ class Loader:
 
     async def find(self, name: str, left: float, code: Code, deployment: str = "") -> Target:
         """Return the class or the function of that name, within `left` seconds. Raises StepFailed."""
-        limit = min(left, finite(self.timeout))
         try:
-            found: Target | TimedOut = await self.threads.run(
-                partial(find_target, code, name, deployment), limit, limit
-            )
+            found: Target | TimedOut = await self._while_progressing(partial(find_target, code, name, deployment), left)
         except Lacking as problem:
             raise lacking(problem.what) from None
         if isinstance(found, TimedOut):
             text = "its file, or another one, takes too long to import; fix it and restart this worker"
             raise StepFailed(f"could not be loaded in time: {text}", kind=FailureKind.IMPORT)
         return found
+
+    async def _while_progressing(self, load: Callable[[], Target], left: float) -> Target | TimedOut:
+        """An import gets more than the timeout while its thread is busy, and so do those that wait behind it."""
+        seconds = finite(self.timeout)
+        ends = self._now() + min(left, STRETCH * seconds)
+        progress: ProgressDeadline | None = None
+
+        def call() -> Target:
+            nonlocal progress
+            progress = ProgressDeadline(partial(_activity, get_native_id()), seconds, self._now())
+            return load()
+
+        def extension() -> float:
+            if progress is None:  # its thread has had no core yet
+                return MIN_EXTENSION
+            if progress.passed(self._now()):
+                return 0.0
+            self._extended_until = progress.due + seconds / 2  # the next one looks only after so long
+            return max(progress.due - self._now(), MIN_EXTENSION)
+
+        def may_go_on() -> float:
+            """Without this, each step that waits for a stuck file would use up a timeout in turn."""
+            return seconds / 2 if self._now() <= self._extended_until else 0.0
+
+        running = self.threads.run(call, seconds / 2, ends - self._now(), extension=extension)
+        try:
+            found: Target | TimedOut = await within(self._deadlines, running, seconds, may_go_on)
+        finally:
+            running.cancel()
+        return found
+
+
+def _activity(native_id: int) -> Activity:
+    return Activity(sum(thread_times(native_id)))

@@ -175,6 +175,13 @@ class Begun(Message):
     is_repeatable: bool
 
 
+class Importing(Message):
+    """Says that the process begins or has ceased to import the operator's file, which is not the step's time."""
+
+    is_over: bool
+    pid: int = 0
+
+
 class Settled(Message):
     """Answers `Settle`."""
 
@@ -343,7 +350,7 @@ class Beat(Message):
 
 
 ToAttempt = Result | Settle | StopSoon | End
-FromAttempt = Begun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+FromAttempt = Begun | Importing | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
 ToRunner = (
     Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Stopping | Replace
 )

@@ -17,6 +17,7 @@ from threading import Thread, main_thread
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from dida.functions.definition import Target
 from dida.functions.resources import close_resources, open_resources
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.effects import StepFailed
@@ -124,11 +125,20 @@ class SingleRunner:
         """The files of a worker's own folder may have changed since the last attempt."""
         operator = self._operators.get(start.name)
         if operator is None or code.known(start.name) is not operator.target:
-            target = find_target(code, start.name, module=start.module)
+            target = self._import(code, start)
             operator = self._operators[start.name] = operator_in(code, start.name, target, self._launch.timeout)
             self.close_resources(outdated_only=True)
         operator.policy.check_combination()
         return operator
+
+    def _import(self, code: Code, start: m.Start) -> Target:
+        if isinstance(code, AppCode):  # it was imported as a whole
+            return find_target(code, start.name, module=start.module)
+        self._channel.send(m.Importing(start.id, is_over=False, pid=os.getpid()))
+        try:
+            return find_target(code, start.name, module=start.module)
+        finally:
+            self._channel.send(m.Importing(start.id, is_over=True))
 
     def _run_on_loop(self, attempt: Attempt, operator: Operator) -> m.Done:
         from dida.worker.runner.loops import Loop  # an isolated process need not import asyncio

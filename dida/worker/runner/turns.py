@@ -30,6 +30,7 @@ from dida.functions.flows.replay import Replay
 from dida.functions.flows.sessions import Sessions
 from dida.protocols.links import ignored
 from dida.protocols.wire.flows import TURN_SECONDS, Turn, Turned
+from dida.worker.core.budget import MIN_EXTENSION
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.source import Code
@@ -37,6 +38,7 @@ from dida.worker.runner.finding import check_origin
 from dida.worker.runner.interrupts import Blocked
 from dida.worker.runner.loader import Loader
 from dida.worker.runner.printing import FlowPrinted
+from dida.worker.runner.thread_times import Starvation, StarvationMeter
 from dida.worker.runner.threads import Threads, TimedOut
 
 T = TypeVar("T")
@@ -46,7 +48,8 @@ STALL = 1.0
 """Seconds by which a timeout must be late for the worker to blame itself, and not the flow."""
 MAX_CONVERTING = 25.0
 """The most seconds of a turn that count as encoding and decoding. The turn must still meet its deadline."""
-MIN_EXTENSION = 0.05
+MIN_STARVATION = 0.25
+"""The seconds without a core from which a turn gets that time back: a busy machine must not fail a flow."""
 _UNTIMED = nullcontext()
 
 
@@ -80,6 +83,7 @@ class Turns:
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._transfers = Threads(reactor, THREADS, spare=THREADS)
         self._sessions = Sessions()
+        self._meter = StarvationMeter()
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""
         self._attached: dict[Replay, tuple[int, float]] = {}
@@ -192,15 +196,20 @@ class Turns:
 
     async def _bounded(self, replay: Replay, work: Callable[[], Any], deadline: float) -> Turned:
         converting = _Stopwatch(self._now)
+        starvation: Starvation | None = None
 
         def time_left() -> float:
             began = self._running.get(replay, (0, -inf))[1]
-            return began + self._limit + min(converting.seconds, MAX_CONVERTING) - self._now()
+            starved = starvation.seconds if starvation is not None else 0.0
+            excused = min(converting.seconds, MAX_CONVERTING) + (starved if starved > MIN_STARVATION else 0.0)
+            return began + self._limit + excused - self._now()
 
         def extension() -> float:
             return max(left, MIN_EXTENSION) if (left := time_left()) > 0 else 0.0
 
         def call() -> Any:
+            nonlocal starvation
+            starvation = self._meter.start(self._now())
             replay.converting = converting
             self._running[replay] = get_ident(), self._now()
             try:

@@ -237,6 +237,8 @@ class Operators:
         storage.live = live
         storage.budget = budget
         storage.contender = self._contention.contender(request.start, limit)
+        if request.parent is not None and request.parent.lines:
+            storage.contender.use_lines(request.parent.held_keys, request.parent.reserved_keys)
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
         connection = Connection(request, policy, storage, limit, budget, printed)

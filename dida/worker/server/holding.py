@@ -1,4 +1,4 @@
-"""Tells schedulers which steps are queued or running long, so that they extend those runs' default deadlines.
+"""Tells schedulers which steps are waiting or running long, so that they extend those runs' default deadlines.
 
 Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. Steps that start at once and
 have no limits of their own are never mentioned.
@@ -6,6 +6,7 @@ have no limits of their own are never mentioned.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -28,8 +29,8 @@ SHORT_DEADLINE = 5.0
 """The seconds left to a run below which its deadline is extended at once, since a snapshot may come too late."""
 STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
-LEADER_TIMEOUT = 60.0
-"""Seconds for which a durable step waits for a leader to record its defaults."""
+LONG_WAIT = 10.0
+"""The seconds after which a wait for the storage or the leader is a problem in the worker's status."""
 ENTRY_BYTES = 2000
 """The most that one step adds to a line."""
 
@@ -70,7 +71,6 @@ class HeldSteps:
 
         A plain run goes on without its scheduler, so it then keeps them here alone. A durable one waits for a leader.
         """
-        ends = self._reactor.seconds() + (LEADER_TIMEOUT if request.parent else 0.0)
         while not budget.defaults:
             to, message = self._leader.address_of(request), Defaults(request.meta.run, text, request.next)
             try:
@@ -78,11 +78,22 @@ class HeldSteps:
             except DidaError as problem:
                 if not request.parent or problem.code == UNKNOWN_VERB:
                     budget.defaults = text
-                elif self._reactor.seconds() >= ends:
+                elif budget not in self._steps or not budget.may_wait(self._reactor.seconds()):
                     raise
                 else:
                     await deferLater(self._reactor, INTERVAL)
         return budget.defaults
+
+    def problems(self) -> list[str]:
+        """Describe the steps that have been waiting for the storage or the leader for a long time."""
+        since = self._reactor.seconds() - LONG_WAIT
+        waits = (budget.oldest_wait for budget in self._steps)
+        counts = Counter(what for began, what in filter(None, waits) if began <= since)
+        return [
+            f"{count} {'step has' if count == 1 else 'steps have'} been waiting for {what} for over {LONG_WAIT:g} s"
+            for what, count in sorted(counts.items())
+            if what in ("the storage", "the leader")
+        ]
 
     def stop(self) -> None:
         """Send no more snapshots."""
@@ -125,7 +136,10 @@ class HeldSteps:
     def _snapshot(self, steps: list[tuple[Budget, Execute]]) -> Holding:
         times, progress, retries, failures = [], [], [], {}
         for budget, request in steps:
-            times.append((request.meta.run, round(max(budget.allowance, budget.left(self._looked)), 3), budget.queued))
+            left = max(budget.allowance, budget.left(self._looked))
+            if budget.flexible and budget.oldest_wait:
+                left = max(left, SHORT_DEADLINE)  # its clock stands still, even if the next snapshot is late
+            times.append((request.meta.run, round(left, 3), budget.queued))
             if budget.progress:
                 progress.append((request.meta.run, request.next, *budget.progress))
             if budget.retry:

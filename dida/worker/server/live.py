@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from threading import Lock
-from typing import Any
+from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
@@ -14,13 +16,17 @@ from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.functions.live import RecordOnce
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Execute
+from dida.protocols.wire.live import NO_ROOM
 from dida.protocols.wire.messages import Error, No, Reply, Request
+from dida.worker.core.budget import Budget
 from dida.worker.core.effects import StepFailed
 from dida.worker.core.leader import KnownLeader
 from dida.worker.core.outbox import Outbox
 
-LEADER_TIMEOUT = 60.0
-"""Seconds for which a step's outcome waits for its last items to be stored."""
+T = TypeVar("T")
+
+LEADER_TIMEOUT = 10.0
+"""Seconds for which a step's outcome waits for its last items to be stored, before it checks that it may wait on."""
 LINGER = 0.1
 """Seconds after a message in which further items gather, unless the step is waiting. Each message costs a commit."""
 RETRY_INTERVAL = 0.1
@@ -30,7 +36,10 @@ REFUSALS = (errors.BAD_REQUEST, errors.LINE_TOO_LONG, errors.FORBIDDEN)
 class LiveChannel:
     """Of one attempt. Any thread may `emit`; the rest runs on the reactor."""
 
-    def __init__(self, reactor: Any, pool: ConnectionPool, leader: KnownLeader, request: Execute) -> None:
+    def __init__(
+        self, reactor: Any, pool: ConnectionPool, leader: KnownLeader, request: Execute, budget: Budget
+    ) -> None:
+        self._budget = budget
         self._reactor = reactor
         self._pool = pool
         self._leader = leader
@@ -104,7 +113,7 @@ class LiveChannel:
             if reply.code in REFUSALS:
                 raise BadRequest(*reply.words)
             if self._reactor.seconds() + RETRY_INTERVAL >= ends:
-                raise Unavailable(*reply.words)
+                raise Unavailable(*reply.words, object=reply.object)
             await deferLater(self._reactor, RETRY_INTERVAL)
 
     async def _stored(self, seconds: float) -> None:
@@ -121,6 +130,18 @@ class LiveChannel:
 
     async def once(self, call: RecordOnce, seconds: float) -> str | None:
         """Return the first record under a name. One is stored only after the items that were emitted before it."""
+        return await self._outlast_outage(partial(self._once, call, seconds))
+
+    async def _outlast_outage(self, work: Callable[[], Awaitable[T]]) -> T:
+        while True:
+            try:
+                return await work()
+            except Unavailable as problem:
+                if problem.object == NO_ROOM or self._closed or not self._budget.may_wait(self._reactor.seconds()):
+                    raise
+            await deferLater(self._reactor, RETRY_INTERVAL)
+
+    async def _once(self, call: RecordOnce, seconds: float) -> str | None:
         ends = self._reactor.seconds() + seconds
         await self._stored(seconds)
         if isinstance(reply := await self._ask(self._outbox.once(call), ends), No):
@@ -130,8 +151,11 @@ class LiveChannel:
 
     async def finish(self) -> None:
         """Wait until the attempt's last items are stored. Raises StepFailed."""
+        if not (self._outbox.emitted or self._problem):
+            return
         try:
-            await self._stored(LEADER_TIMEOUT)
+            with self._budget.waiting("the leader", self._reactor.seconds):
+                await self._outlast_outage(partial(self._stored, LEADER_TIMEOUT))
         except DidaError as problem:
             self._closed = True
             raise StepFailed(f"was executed, but what it has emitted cannot be stored: {plain(problem)}") from None

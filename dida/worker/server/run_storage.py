@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
+from dida.base.conflicts import IN_LINE
 from dida.base.records import Access, Committed, Record
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
@@ -190,7 +191,10 @@ class RunStorage(AsyncStorage):
     def _pause(self, seconds: float) -> Deferred[None]:
         if self.contender is None:
             return deferLater(self._storage_client.reactor, seconds)
-        return self.contender.pause(seconds, self.deadline / 2)  # like any call, it ends within the deadline
+        if self.contender.awaited:
+            self.awaited = self.contender.awaited
+            return fail(DidaError(IN_LINE, f"it had {self.contender.summary}, and waits for its turn"))
+        return self.contender.pause(seconds)
 
     async def _any_deleted(self, request: AnyDeleted) -> bool:
         if self._history.has_updates_ahead:
@@ -208,8 +212,7 @@ class RunStorage(AsyncStorage):
 
     def _read(self, request: Read, key: str, version: Version | None) -> Deferred[Record]:
         """Return the record: that version, or the one that the run has seen, or the newest."""
-        if self.contender is not None:
-            self.contender.on_read()
+        turn = self.contender.on_read() if self.contender is not None else None
         first = key not in self._versions or version not in (None, self._versions[key])
         call = self._made("r", key, *(() if version is None else (str(version),)))
         if call.answered:
@@ -217,8 +220,15 @@ class RunStorage(AsyncStorage):
         known = self._seen.known(key, version)
         if known is not None:
             return self._really(call, succeed(known), self._has_read)
-        asked = maybeDeferred(self._ask, self._in_flight(), request)
+        if turn is None:
+            asked = maybeDeferred(self._ask, self._in_flight(), request)
+        else:
+            asked = Deferred.fromCoroutine(self._read_in_turn(turn, request))
         return self._really(call, asked, self._has_read_first if first else self._has_read)
+
+    async def _read_in_turn(self, turn: Deferred[None], request: Read) -> Any:
+        await self._as_wait(turn, "a turn")
+        return await self._ask(self._in_flight(), request)
 
     def _has_read_first(self, call: Call, record: Record) -> None:
         self._history.read(call, record.value, record.version)
@@ -283,7 +293,7 @@ class RunStorage(AsyncStorage):
 
         def note(call: Call, result: Committed) -> None:
             if self.contender is not None:
-                self.contender.on_commit(commit, overtaken or result.stale)
+                self.contender.on_commit(commit, overtaken or result.stale, is_atomic=bool(outcome))
             unpinned = self._has_committed(commit, call, result)
             if result and commit.writes:
                 shards = len(self._storage_client.replicas.groups)

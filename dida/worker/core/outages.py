@@ -1,0 +1,28 @@
+"""How a step gets through an outage of the storage, before and after its attempts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dida import errors
+from dida.errors import DidaError
+from dida.worker.core.budget import Budget
+from dida.worker.core.effects import Fence, Pause, Secure, Work
+
+OUTAGE = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT)
+"""The errors of a storage that is away or slow."""
+RETRY_PAUSE = 0.2
+"""The seconds before a request is repeated."""
+
+
+def outlast_outage(effect: Callable[[], Fence | Secure], budget: Budget, now: Callable[[], float]) -> Work[Any]:
+    """Return the result of an effect, which is repeated for as long as the step may wait. Raises DidaError."""
+    with budget.waiting("the storage", now):
+        while True:
+            try:
+                return (yield effect())
+            except DidaError as problem:
+                if problem.code not in OUTAGE or not budget.may_wait(now()):
+                    raise
+            yield Pause(RETRY_PAUSE)
