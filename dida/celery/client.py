@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
-from msgspec.structs import replace
 
 from dida.base.addresses import entry_address
+from dida.client.shared import TIMEOUT_IN_TASK as TIMEOUT_IN_TASK
 from dida.client.shared import Destination, shared_client
 from dida.errors import DidaError, UserError, plain
-from dida.functions.warnings import collector
+from dida.functions.warnings import collector as collector
 from dida.protocols.clock import monotonic
 from dida.protocols.security.client import entry_urls
 
@@ -27,8 +27,6 @@ URL_PREFIX = f"{TRANSPORT}+"
 """Names the transport within the URL, which kombu allows before its version 5.7."""
 TIMEOUT = 15.0
 """The default for the seconds of one call, which outlasts the election of a new leader."""
-TIMEOUT_IN_TASK = 600.0
-"""The least for a call from a task. If that failed, the task's result or the rest of its canvas would be lost."""
 
 
 def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: str) -> Destination:
@@ -60,8 +58,6 @@ def broker_of(app: Any) -> Destination:
 @contextmanager
 def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
-    if collector.get(None) is not None:
-        destination = replace(destination, timeout=max(destination.timeout, TIMEOUT_IN_TASK), retry_connecting=True)
     try:
         with shared_client(destination, monotonic() + destination.timeout + wait, action) as client:
             yield client

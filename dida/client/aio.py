@@ -13,21 +13,24 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import ssl
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, TypeVar
 
 from dida.base.addresses import Address
 from dida.client.awaited import Client
+from dida.client.connecting import find_system
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
 from dida.client.membership import renewing
-from dida.client.sockets import connection_errors, refused
+from dida.client.sockets import after_handshake, connection_errors, refused, slow_handshake
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.machine.project.locate import locate
 from dida.protocols.clock import monotonic
 from dida.protocols.security.client import Access
 from dida.protocols.security.identity import Identity
+from dida.protocols.security.pinning import HandshakeTimeout
 from dida.protocols.security.proofs import token_for
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Auth, Error, Reply, Request
@@ -35,7 +38,7 @@ from dida.protocols.wire.messages import DEFAULT_DEADLINE, Auth, Error, Reply, R
 T = TypeVar("T")
 
 CONNECT = 3.0
-"""Time-out for a connection, in seconds."""
+"""Seconds for a host to accept a connection, and the least for its handshake."""
 
 
 class _Connection(asyncio.Protocol):
@@ -128,12 +131,15 @@ class _Driver(Driver):
             pool = _Connections(self._access)
             self._pools[key] = pool, _closing(pool)
             await anext(self._pools[key][1])
-        connection = await self._pools[key][0].connected(step.address)
-        return await connection.ask(step.request, step.timeout)
+        began = monotonic()
+        connection = await self._pools[key][0].connected(step.address, step.timeout)
+        return await connection.ask(step.request, after_handshake(step.timeout, monotonic() - began))
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
         reader = asyncio.StreamReader()
-        transport, _ = await _open(address, self._access, asyncio.StreamReaderProtocol(reader), is_gateway=True)
+        transport, _ = await _open(
+            address, self._access, asyncio.StreamReaderProtocol(reader), timeout, is_gateway=True
+        )
         try:
             with connection_errors(address, timeout):
                 transport.write(data)
@@ -165,12 +171,12 @@ class _Connections:
         self._access = access
         self._open: dict[Address, asyncio.Task[_Connection]] = {}
 
-    async def connected(self, address: Address) -> _Connection:
-        """Return the connection to a node; many calls may wait for the same one."""
+    async def connected(self, address: Address, timeout: float = CONNECT) -> _Connection:
+        """Return the connection to a node; many calls may wait for the same one. `timeout` is for a handshake."""
         task = self._open.get(address)
         if task is None or _is_lost(task):
             self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
-            task = self._open[address] = asyncio.create_task(_connect(address, self._access))
+            task = self._open[address] = asyncio.create_task(_connect(address, self._access, max(CONNECT, timeout)))
         return await asyncio.shield(task)
 
     async def close(self) -> None:
@@ -192,16 +198,20 @@ def _is_lost(task: asyncio.Task[_Connection]) -> bool:
 
 
 async def _open(
-    address: Address, access: Access, protocol: asyncio.Protocol, is_gateway: bool = False
+    address: Address, access: Access, protocol: asyncio.Protocol, timeout: float, is_gateway: bool = False
 ) -> tuple[asyncio.Transport, Identity | None]:
     """Connect, and check who is at the other end."""
     if access.pin:
         try:
-            await asyncio.to_thread(access.learn_authority, address, CONNECT)
+            await asyncio.to_thread(access.learn_authority, address, CONNECT, timeout)
+        except HandshakeTimeout:
+            raise slow_handshake(address, timeout) from None
         except OSError as problem:
             raise refused(address, problem) from None
     context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
-    made = asyncio.get_running_loop().create_connection(lambda: protocol, address.host, address.port, ssl=context)
+    made = asyncio.get_running_loop().create_connection(
+        asyncio.Protocol if context else lambda: protocol, address.host, address.port
+    )
     try:
         transport, _ = await asyncio.wait_for(made, CONNECT)
         if not transport.is_closing():  # a node may vanish with its address
@@ -211,6 +221,8 @@ async def _open(
     except OSError as problem:
         raise refused(address, problem) from None
     try:
+        if context:
+            transport = await _shake_hands(address, transport, protocol, context, timeout)
         node = access.check(address.host, transport.get_extra_info("peercert"), is_gateway) if context else None
     except BaseException:
         transport.abort()
@@ -218,12 +230,30 @@ async def _open(
     return transport, node
 
 
-async def _connect(address: Address, access: Access) -> _Connection:
+async def _shake_hands(
+    address: Address, plain: asyncio.Transport, protocol: asyncio.Protocol, context: ssl.SSLContext, timeout: float
+) -> asyncio.Transport:
+    if plain.is_closing():
+        raise Unreachable(f"cannot connect to {address}: closed by the node")
+    started = asyncio.get_running_loop().start_tls(plain, protocol, context, server_hostname=address.host)
+    try:
+        secured = await asyncio.wait_for(started, timeout)
+    except TimeoutError:
+        raise slow_handshake(address, timeout) from None
+    except OSError as problem:
+        raise refused(address, problem) from None
+    if secured is None:
+        raise Unreachable(f"cannot connect to {address}: closed by the node")
+    protocol.connection_made(secured)  # start_tls leaves that out
+    return secured
+
+
+async def _connect(address: Address, access: Access, timeout: float) -> _Connection:
     connection = _Connection(address)
-    _, node = await _open(address, access, connection)
+    _, node = await _open(address, access, connection, timeout)
     try:
         if access.token:
-            reply = await connection.ask(Auth(token_for(node, access.token)), CONNECT)
+            reply = await connection.ask(Auth(token_for(node, access.token)), timeout)
             if isinstance(reply, Error):
                 raise DidaError(reply.code, *reply.words)
     except BaseException:
@@ -243,7 +273,7 @@ async def connect(
     talk = Conversation(found.urls, uuid.uuid4().hex[:16], monotonic, deadline)
     connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token), talk.nodes.servers))
     try:
-        await connections.drive(talk.find())
+        await connections.drive(find_system(talk))
     except BaseException:
         await connections.close()
         raise

@@ -94,7 +94,10 @@ class GatewayStore(BlobStore):
         if chunks is not None:
             headers += ("Content-Type: application/octet-stream", "Transfer-Encoding: chunked", "Expect: 100-continue")
         head = relay.head(self._gateway, line, self._token, *headers)
-        with closing(Connection(self._gateway, self._access, auth=False)) as connection, connection.incoming() as reply:
+        with (
+            closing(Connection(self._gateway, self._access, TIMEOUT, auth=False)) as connection,
+            connection.incoming() as reply,
+        ):
             with self._errors():
                 connection.send(head, timeout)
                 is_welcome = chunks is not None and reply.peek(12)[9:12] == b"100"

@@ -13,14 +13,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from dida.client.connecting import RECONNECT_SECONDS as RECONNECT_SECONDS
+from dida.client.connecting import find_system
 from dida.client.conversation import Conversation
 from dida.client.effects import Ask
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
 from dida.client.sync_driver import Driver
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnconfirmedUnavailable, UnknownOutcome
+from dida.functions.warnings import collector
 from dida.machine.project.locate import locate, project_near
-from dida.protocols.clock import monotonic, sleep
+from dida.protocols.clock import monotonic
 from dida.protocols.security.client import Access
 from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
 from dida.protocols.wire.durable import NO_QUEUE, ChangeQueue
@@ -34,7 +37,8 @@ if TYPE_CHECKING:
 
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
-RECONNECT_SECONDS = 0.5
+TIMEOUT_IN_TASK = 600.0
+"""The least for a call from a task. If that failed, the task's result or the rest of its canvas would be lost."""
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -50,7 +54,7 @@ class Destination(msgspec.Struct, frozen=True):
     directory: str = ""
     """A place in which to look for the project, besides the current directory."""
     retry_connecting: bool = False
-    """True if the first connection is retried until the timeout. Otherwise each node is tried once."""
+    """True if the first connection is retried until the timeout. Otherwise only a slow node is tried again."""
 
 
 class _Call(msgspec.Struct):
@@ -136,11 +140,16 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str) -> Iterator[Client]:
     """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
 
+    Inside a task, `ends` is put off until the timeout is at least TIMEOUT_IN_TASK.
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
         yield local
         return
+    if collector.get(None) is not None:
+        timeout = max(destination.timeout, TIMEOUT_IN_TASK)
+        ends += timeout - destination.timeout
+        destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
     token = _call.set(call := _Call(ends))
     try:
         talk, drive = _systems.get(destination) or _share(destination, _connect(destination))
@@ -237,14 +246,7 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
 
 
 def _find_nodes(talk: Conversation, drive: Driver, timeout: float, retry: bool) -> None:
-    while True:
-        try:
-            drive(talk.find(timeout=timeout))
-            return
-        except Unavailable:
-            if not retry:
-                raise
-        sleep(_call.get().left(RECONNECT_SECONDS))
+    drive(find_system(talk, timeout, retry))
 
 
 def _check_owner(owner: str | None, project: str | Path) -> None:

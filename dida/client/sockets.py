@@ -13,13 +13,15 @@ from io import BufferedReader
 from dida.base.addresses import Address
 from dida.client.forks import PerProcess
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable, Untrusted
+from dida.protocols.clock import monotonic
 from dida.protocols.security.client import Access
+from dida.protocols.security.pinning import HandshakeTimeout
 from dida.protocols.security.proofs import token_for
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Auth, Error, Reply, Request
 
 CONNECT = 3.0
-"""Time-out for a connection, in seconds."""
+"""Seconds for a host to accept a connection. Its kernel does that even while the node gets no CPU time."""
 SPARE = 8
 """Connections to one node that are kept for the next requests."""
 
@@ -37,6 +39,16 @@ def refused(address: Address, problem: OSError, connecting: bool = False) -> Unr
     )
 
 
+def slow_handshake(address: Address, timeout: float) -> Unreachable:
+    """Return the error for a node that has accepted a connection, but has not finished the TLS handshake."""
+    return Unreachable(f"cannot connect to {address}: no TLS handshake within {timeout:g} s", object={"is_slow": True})
+
+
+def after_handshake(timeout: float, spent: float) -> float:
+    """Return the seconds for a request whose connection took so long. Only the time beyond CONNECT counts."""
+    return min(timeout, max(CONNECT, timeout + CONNECT - spent))
+
+
 @contextmanager
 def connection_errors(address: Address, timeout: float) -> Iterator[None]:
     """Turn the errors of an open connection into DidaErrors."""
@@ -52,7 +64,7 @@ class Connection:
     """One connection to one node."""
 
     def __init__(self, address: Address, access: Access, timeout: float = CONNECT, auth: bool = True) -> None:
-        """`auth`: send the token, if there is one, as a line."""
+        """`timeout` is for each reply of the handshake. `auth`: send the token, if there is one, as a line."""
         self._address = address
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._lines: list[bytes] = []
@@ -60,15 +72,21 @@ class Connection:
         self.kind = ""
         """The kind of node in the server's certificate; empty without TLS."""
         try:
-            access.learn_authority(address, timeout)
-            self._socket = socket.create_connection((address.host, address.port), timeout)
+            access.learn_authority(address, min(CONNECT, timeout), timeout)
+            self._socket = socket.create_connection((address.host, address.port), min(CONNECT, timeout))
+        except HandshakeTimeout:
+            raise slow_handshake(address, timeout) from None
         except OSError as problem:
             raise refused(address, problem, connecting=True) from None
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a node may vanish with its address
             if access.current() is not None:
+                self._socket.settimeout(timeout)
                 self._show(access, timeout, auth)
+        except TimeoutError:
+            self.close()
+            raise slow_handshake(address, timeout) from None
         except OSError as problem:
             self.close()
             raise refused(address, problem) from None
@@ -165,7 +183,10 @@ class Connections:
         if address not in pools:
             _drop_closed(pools)
         free = pools.setdefault(address, deque())
-        connection = _take(free) or Connection(address, self._access, min(CONNECT, timeout))
+        if (connection := _take(free)) is None:
+            began = monotonic()
+            connection = Connection(address, self._access, timeout)
+            timeout = after_handshake(timeout, monotonic() - began)
         try:
             reply = connection.ask(request, timeout)
         except BaseException:

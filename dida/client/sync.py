@@ -25,6 +25,7 @@ from dida.base.records import Change
 from dida.client import calls, driver, figures
 from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
+from dida.client.connecting import find_system
 from dida.client.conversation import Call, Conversation, Operator
 from dida.client.live import StreamItem, StreamReader
 from dida.client.logs import LogReader
@@ -266,7 +267,7 @@ def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = No
     """
     client = unconnected(urls, deadline, tls, token)
     try:
-        client._drive(client._talk.find())
+        client._drive(find_system(client._talk))
     except BaseException:
         client.close()
         raise

@@ -14,7 +14,7 @@ from dida.blobs.access import NO_CLIENT
 from dida.client import driver
 from dida.client.blob_calls import BlobCalls
 from dida.client.effects import Ask, Call
-from dida.client.sockets import CONNECT, Connection, Connections
+from dida.client.sockets import Connection, Connections
 from dida.errors import InvalidValue
 from dida.protocols.clock import sleep
 from dida.protocols.security.client import Access
@@ -54,7 +54,7 @@ class Driver(driver.Driver):
         return self.connections.ask(step.address, step.request, step.timeout)
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
-        with closing(Connection(address, self._access, min(CONNECT, timeout), auth=False)) as connection:
+        with closing(Connection(address, self._access, timeout, auth=False)) as connection:
             return connection.post(data, timeout)
 
     async def pause(self, seconds: float) -> None:

@@ -49,11 +49,11 @@ class Access(Struct):
     pin: str = ""
     """That of the authority, until it has been fetched. Until then the context trusts nobody."""
 
-    def learn_authority(self, address: Address, timeout: float) -> None:
+    def learn_authority(self, address: Address, timeout: float, handshake: float | None = None) -> None:
         """Fetch the token's authority from a node, unless it is known. Raises OSError and Forbidden."""
         if pin := self.pin:
             context = _insistent()
-            context.load_verify_locations(cadata=fetch_authority(address, pin, timeout))
+            context.load_verify_locations(cadata=fetch_authority(address, pin, timeout, handshake))
             self.cluster = _cluster_of(context)
             self.context = context
             self.pin = ""

@@ -78,15 +78,27 @@ def _content(der: bytes, position: int) -> tuple[int, int]:
     return start, start + length
 
 
-def fetch_authority(address: Address, pin: str, timeout: float) -> str:
-    """Return the pinned certificate from a node, in PEM. Raises OSError, or Forbidden if it has another authority."""
+class HandshakeTimeout(TimeoutError):
+    """A node has accepted the connection, so its host is up."""
+
+
+def fetch_authority(address: Address, pin: str, timeout: float, handshake: float | None = None) -> str:
+    """Return the pinned certificate from a node, in PEM. Raises OSError, or Forbidden if it has another authority.
+
+    `timeout` is for connecting, and also for the handshake unless that has its own.
+    """
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    with socket.create_connection((address.host, address.port), timeout) as raw, context.wrap_socket(raw) as secured:
-        chain = _chain_of(secured)
+    with socket.create_connection((address.host, address.port), timeout) as raw:
+        raw.settimeout(handshake or timeout)
+        try:
+            with context.wrap_socket(raw) as secured:
+                chain = _chain_of(secured)
+        except TimeoutError:
+            raise HandshakeTimeout("timed out") from None
     for certificate in chain:
         if pin_of(certificate) == pin:
             return certificate

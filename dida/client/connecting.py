@@ -1,0 +1,45 @@
+"""A client's first search for its system, which tells a system that is down from one that is slow."""
+
+from __future__ import annotations
+
+from dida.client.discovery import FIND, Discovery
+from dida.client.effects import Call, Pause
+from dida.errors import DidaError, TimedOut, Unavailable
+
+RECONNECT_SECONDS = 0.5
+
+
+def find_system(talk: Discovery, timeout: float = FIND, retry: bool = False) -> Call[None]:
+    """Find the nodes, asking each for at most `timeout` seconds. Raises Unavailable.
+
+    Without `retry`, it fails at once if no node accepts a connection. If one does but is slow, it tries again with
+    twice the timeout, until the conversation's deadline.
+    """
+    ends = talk.now() + talk.deadline
+    while True:
+        problems: list[DidaError] = []
+        try:
+            return (yield from _noting(talk.find(timeout=timeout), problems))
+        except Unavailable:
+            retry |= any(isinstance(each, TimedOut) or "is_slow" in each.object for each in problems)
+            left = ends - talk.now() - RECONNECT_SECONDS
+            if not retry or left <= 0:
+                raise
+        yield Pause(RECONNECT_SECONDS)
+        timeout = min(2 * timeout, left)
+
+
+def _noting(call: Call[None], problems: list[DidaError]) -> Call[None]:
+    """Carry out a call, and append the errors of its requests to a list."""
+    try:
+        step = next(call)
+        while True:
+            try:
+                reply = yield step
+            except DidaError as problem:
+                problems.append(problem)
+                step = call.throw(problem)
+            else:
+                step = call.send(reply)
+    except StopIteration:
+        return
