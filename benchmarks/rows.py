@@ -33,6 +33,7 @@ from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident,
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.runners import pool, runners
 from benchmarks.secured import tls
+from benchmarks.sender import sender
 from benchmarks.sql import sql
 from benchmarks.steps import steps
 from benchmarks.transactions import transactions
@@ -368,6 +369,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "runners": runners,
     "pool": pool,
     "celery": celery,
+    "sender": sender,
     "cost": cost,
     "sql": sql,
     "live": live,
