@@ -17,7 +17,7 @@ from twisted.logger import Logger
 from dida import errors
 from dida.base.metrics import Metric, gauge
 from dida.client.storage_client import StorageClient
-from dida.errors import BadRequest, DidaError, Unavailable
+from dida.errors import BadRequest, DidaError, Unavailable, advised
 from dida.protocols.wire.app import APP, APP_FILE, import_timeout
 from dida.protocols.wire.bundles import app_of, has_requirements, names_in, pack, parts_of, version_of
 from dida.protocols.wire.chains import HOP_TIMEOUT
@@ -228,7 +228,7 @@ class Deploying:
             ids = [id for id in ids if id not in old]
         asked = [self._workers[id].link.ask(request, seconds) for id in ids]
         refusals: dict[str, list[str]] = {}
-        installers = {}
+        installers, importing = {}, []
         for id, (_, reply) in zip(ids, await DeferredList(asked, consumeErrors=True), strict=True):
             if isinstance(reply, Ok):
                 manifests.append(structure(reply.object, Manifest))
@@ -240,6 +240,8 @@ class Deploying:
                     )
                 if manifests[-1].installer:
                     installers[id] = manifests[-1].installer
+            elif isinstance(reply, Error) and reply.object.get("importing"):
+                importing.append(id)
             elif isinstance(reply, Error) and reply.code == errors.UNKNOWN_VERB:
                 warnings.append(f"{id} is too old for deployments and gets no runs: upgrade it")
             elif isinstance(reply, Error) and reply.code != errors.UNAVAILABLE:
@@ -248,6 +250,10 @@ class Deploying:
                 warnings.append(f"{id} could not check the code: see its log")
         if refusals:
             raise _refused(refusals)
+        if importing:  # the workers go on, and a repeated request joins their checks
+            self._election.ledger().deployments.keep(version)
+            reason = f"the code is still being imported on {', '.join(importing)}"
+            raise advised(Unavailable, reason, "try again", importing=True)
         if not manifests:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
         merged: dict[str, Any] = {  # workers with other labels have imported other modules
