@@ -1,5 +1,8 @@
 """Atomic steps of flows on a real worker: popular records, and the keys of steps that run ahead."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 import dida
@@ -8,6 +11,7 @@ from tests.support.whole import Whole
 
 OPERATORS = """
 import asyncio
+import time
 import dida
 
 @dida.operator(atomic=True)
@@ -25,6 +29,17 @@ def doomed(ctx, url: str) -> None:
 
     with dida.connect(url) as other:
         ctx.storage.transact(body)
+
+@dida.operator(atomic=True, timeout=1)
+def add(ctx, key: str, amount: int, seconds: float) -> int:
+    total = ctx.state.get(key, int, default=0)
+    time.sleep(seconds)
+    ctx.state.set(key, total + amount)
+    return ctx.attempt
+
+@dida.flow
+async def adds(flow, key: str, amount: int, seconds: float) -> int:
+    return await flow.call(add, key, amount, seconds)
 
 @dida.operator(atomic=True)
 def own_run(ctx, number: int) -> str:
@@ -54,6 +69,29 @@ def test_steps_that_conflict_take_turns(url, tmp_path):
             run.value()
         assert d.state.get("sold", int) == 40
     assert len(log.read_text()) <= 4 * 40
+
+
+def test_workflows_wait_in_line_for_longer_than_their_timeout(url):
+    with dida.connect(url) as d:
+        runs = [d.submit("adds", "line", amount, 0.1) for amount in range(25)]
+        assert [run.value() for run in runs] == [1] * 25
+        assert d.state.get("line", int) == sum(range(25))
+
+
+@pytest.mark.parametrize("operator", ["adds", "add"], ids=["workflows", "plain runs"])
+def test_quick_newcomers_do_not_starve_a_slow_step(url, operator):
+    def hurry():
+        while not done.is_set():
+            d.call(operator, operator, 1, 0.0)
+
+    done = threading.Event()
+    with dida.connect(url) as d, ThreadPoolExecutor(1) as pool:
+        newcomers = pool.submit(hurry)
+        try:
+            assert d.submit("adds", operator, 1, 0.3).value() == 1
+        finally:
+            done.set()
+        newcomers.result()
 
 
 def test_a_timeout_names_its_conflicts(url):

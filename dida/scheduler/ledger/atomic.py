@@ -132,7 +132,7 @@ class Proposals:
             inherited = len(msgspec.json.encode(it.job.options))
             size = 4 * len(msgspec.json.encode(it.steps, enc_hook=str)) + (ROW_BYTES + 2 * inherited) * count
             records = len(it.keys) + 2 + count
-            conflict = it.conflicts(checks, written)
+            conflict = it.conflicts(checks, written) or self._would_overtake(it)
             if conflict or size > bytes or records > keys or not self._holds(it):
                 dropped[it] = conflict
                 continue
@@ -145,6 +145,10 @@ class Proposals:
         for it, conflict in dropped.items():  # only now, so that the flushes above have nothing but segments
             self._drop(it, conflict)
         return taken
+
+    def _would_overtake(self, it: Proposal) -> bool:
+        """Return True if steps wait for their turn on a record that it updates."""
+        return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
 
     def _holds(self, it: Proposal) -> bool:
         """Return True if nothing has happened to the flow since its turn, and it waits for nothing else."""

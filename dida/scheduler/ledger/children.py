@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from dida.base.conflicts import is_conflict
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError
 from dida.protocols.wire.chains import Parent, Postponement
@@ -22,6 +23,7 @@ from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.effects import Launch
 from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
 from dida.scheduler.ledger.step_times import StepTimes
 from dida.scheduler.runs import endings, placement
@@ -108,6 +110,9 @@ class Children:
                 decides=ledger.environment.supports(DECISIONS_FORMAT) or ledger.jobs.attempts.has_decided(job),
                 queue=job.queue,
                 paced=is_paced,
+                lines=ledger.environment.upgraded,
+                held_keys=ledger.jobs.lines.held_keys(job),
+                reserved_keys=ledger.jobs.lines.reserved_keys(),
             ),
         )
         self._runs.add_waiting(run)
@@ -181,6 +186,21 @@ class Children:
                 why = f"no worker{labelled} has the operator {name}: {hint}"
                 endings.on_failed(runs, run.id, why, now, kind=FailureKind.NO_WORKER)
                 yield run
+        self._review_turns()
+
+    def _review_turns(self) -> None:
+        """Pass on the turns of steps that lack a worker or a thread, until they have got one."""
+        lines = self._ledger.jobs.lines
+        for job in list(lines.woken):
+            run = self._runs.children.get(job.child)
+            if run is None:
+                continue
+            # On workers that are always busy, a step that passed every turn on might never commit.
+            keeps_turn = run.queued is not None and job in lines.lost_turns
+            if is_waiting(run) and not keeps_turn:
+                lines.pass_turn(job)
+            else:
+                lines.on_launch(job)
 
     def _require_permit(self, run: RunRecord, job: Job) -> None:
         """Have a step ask for its rates again after it has waited for a worker. Several may have piled up meanwhile."""
@@ -296,7 +316,7 @@ class Children:
             ledger.table.put(job)
             ledger.table.effects.append(Launch(job, job.child))
         elif run.awaited and not (job.cancelling or updates) and ledger.environment.upgraded:
-            ledger.jobs.on_wait(job, run.awaited)
+            self._wait(job, run)
         elif run.postponement and shards is not None and not (job.cancelling or outlasts_journal):
             self._postpone(job, run, run.postponement, epoch, len(updates))
         else:
@@ -316,6 +336,15 @@ class Children:
                 run.expected,
             )
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
+
+    def _wait(self, job: Job, run: RunRecord) -> None:
+        if not is_conflict(run.awaited):
+            self._ledger.jobs.on_wait(job, run.awaited)
+            return
+        self._ledger.depend(run.after)
+        failures = run.postponement.failures if run.postponement else 0
+        attempts = (run.failed_attempt, failures) if run.failed_attempt > 1 else (0, 0)
+        self._ledger.jobs.on_conflict(job, run.awaited, attempts)
 
     def _postpone(self, job: Job, run: RunRecord, asked: Postponement, epoch: Epoch, updates: int) -> None:
         ledger = self._ledger

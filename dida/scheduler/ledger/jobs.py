@@ -8,9 +8,12 @@ from itertools import chain, islice
 
 from sortedcontainers import SortedSet
 
+from dida.base.conflicts import is_conflict
 from dida.base.versions import Version
 from dida.errors import BadRequest, Unavailable
 from dida.functions.signature import Input
+from dida.functions.state import MAX_CONFLICTS
+from dida.functions.transactions import describe_conflicts
 from dida.functions.warnings import MAX_WARNINGS
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.records import Step
@@ -31,6 +34,7 @@ from dida.scheduler.ledger.postdated import PostdatedTimers
 from dida.scheduler.ledger.postponed import PostponedSteps
 from dida.scheduler.ledger.queues import NEVER, Backlog
 from dida.scheduler.ledger.rates import Starts
+from dida.scheduler.ledger.record_lines import RecordLines
 from dida.scheduler.ledger.retention import KEY_AGE, MAX_AGE, Retention
 from dida.scheduler.ledger.rotation import Rotation
 from dida.scheduler.ledger.rows import (
@@ -113,6 +117,7 @@ class Jobs:
         )
         self.unique = UniqueRuns(self)
         self.waiters = Waiters(self)
+        self.lines = RecordLines(self)
         self.postponed = PostponedSteps(self)
         self.compensations = Compensations(self)
         self.flows = Flows(self)
@@ -286,6 +291,8 @@ class Jobs:
             self.launch(job)
         for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):
             self._forget(job)
+        if self.lines.pass_unused_turns():
+            return 0.0
         waits = [backlog.wait(room, now) for backlog in self.active if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, self._postdated.next_limit - now, *waits])
 
@@ -344,14 +351,16 @@ class Jobs:
         if job.phase == COMPENSATING:
             return
         if job.awaited:
-            self.waiters.add(job)
+            (self.lines if is_conflict(job.awaited) else self.waiters).add(job)
             return
         if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
             self.postponed.forget(job)
+            self.lines.remove(job)
             self.flows.launch(job)
             return
         self._note_failure_hook(job)
         self.labels.on_launch(job)
+        self.lines.on_launch(job)
         self.table.effects.append(Launch(job, job.child, inherited))
         if job.cancelling:
             self.cancellation.interrupt(job)
@@ -383,7 +392,7 @@ class Jobs:
         job.steps, job.epoch, job.updates = (*job.steps, step), 0, 0
         job.defaults, job.attempts = "", (0, 0)
         self.attempts.forget(job)
-        self.waiters.remove(job)
+        self._leave_lines(job)
         self.postponed.forget(job)
         self.labels.on_end(job)
         job.doubt = None
@@ -429,7 +438,7 @@ class Jobs:
     def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
         """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
         self._keep_journal(job, epoch, updates)
-        self.waiters.remove(job)
+        self._leave_lines(job)
         if job.settling and settlement.is_in_doubt(job):
             seconds, wait.error = settlement.next_try(job, wait.error)
             wait.until = wait.since + seconds
@@ -454,12 +463,32 @@ class Jobs:
 
     def on_wait(self, job: Job, versions: dict[str, Version | None]) -> None:
         """Record that the job's atomic step has changed nothing, and waits until one of those versions is replaced."""
+        self.lines.remove(job)
+        self._enter_wait(job, versions, (0, 0))
+        self.waiters.add(job)
+
+    def on_conflict(self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int]) -> None:
+        """Record that the job's atomic step has changed nothing, and goes on with those `attempts` in its turn.
+
+        If a change has woken it, it still holds back the steps that wait for the same change.
+        """
+        if self.lines.lost_turns.get(job, 0) + 1 >= MAX_CONFLICTS:
+            self.abandon_journal(job)
+            self.flows.fail(job, f"had {describe_conflicts(MAX_CONFLICTS, awaited)}, and changed nothing: retry it")
+            return
+        self._enter_wait(job, awaited, attempts)
+        self.lines.add(job)
+
+    def _enter_wait(self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int]) -> None:
         self.abandon_journal(job)
         self.labels.on_end(job)
         self.postponed.forget(job)
-        job.awaited, job.attempts = versions, (0, 0)
+        job.awaited, job.attempts = awaited, attempts
         self.enter(job, WAITING)
-        self.waiters.add(job)
+
+    def _leave_lines(self, job: Job) -> None:
+        self.waiters.remove(job)
+        self.lines.remove(job)
 
     def abandon_journal(self, job: Job) -> None:
         """Release the journal of the current step, so that its next execution starts a new one."""
@@ -471,7 +500,7 @@ class Jobs:
         if phase != DONE:
             self.warn(job, settlement.close(job, self.attempts.has_decided(job)))
             self._queue_epilogue(job, phase)
-        self.waiters.remove(job)
+        self._leave_lines(job)
         self.postponed.forget(job)
         if job.flow:
             self.flows.suspend(job)

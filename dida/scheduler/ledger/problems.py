@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dida.errors import Unavailable, plain
+from dida.functions.transactions import describe_conflicts
 from dida.scheduler.ledger.epilogues import sends_periodic_task
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
@@ -14,6 +15,8 @@ from dida.scheduler.runs.run_record import RunRecord
 MAX_MISSING_WORKERS = 10
 LATE_SENDING = 30.0
 """The seconds after which a periodic task that has not been sent is a problem."""
+MANY_LOST_TURNS = 20
+"""An atomic step that has met a conflict in so many of its turns is a problem."""
 
 
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
@@ -24,6 +27,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems += _late_sendings(ledger)
     problems += ledger.outboxes.problems(ledger.environment.now())
     problems += _unsettled(ledger)
+    problems += _lost_turns(ledger)
     try:
         ledger.jobs.check_room()
     except Unavailable as refusal:  # a task that sends another one keeps its process until there is room
@@ -38,6 +42,16 @@ def _unsettled(ledger: Ledger) -> list[str]:
     job, error = next(iter(waiting.items()))
     others = f" (and {len(waiting) - 1} more)" if len(waiting) > 1 else ""
     return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
+
+
+def _lost_turns(ledger: Ledger) -> list[str]:
+    lines = ledger.jobs.lines
+    for job, count in lines.lost_turns.items():
+        if count >= MANY_LOST_TURNS:
+            conflicts = describe_conflicts(count, job.awaited or lines.held_keys(job))
+            advice = "update that record less often, or only in durable atomic tasks"
+            return [f"run {job.id} cannot commit: {job.operator} had {conflicts}: {advice}"]
+    return []
 
 
 def _late_sendings(ledger: Ledger) -> list[str]:

@@ -141,7 +141,7 @@ class Job(Row, eq=False):
     stream_before: int = 0
     """The last offset of its stream when its flow's history began."""
     awaited: dict[str, Version | None] = {}
-    """While its atomic step waits, the versions that it has read."""
+    """While its atomic step waits, the versions that it has read. After a conflict, see `dida.base.conflicts`."""
     options: dict[str, Any] = {}
     """The run options that are set and have no member of their own, by name."""
     epilogue: str = ""

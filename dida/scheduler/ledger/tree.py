@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any
 
+from dida.base.conflicts import is_conflict
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.flows import INLINE, SHOWN, Event
@@ -75,9 +76,12 @@ def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
 
 
 def awaited_change(job: Job) -> str:
-    """Return in words what a step that has raised `Wait` is waiting for."""
+    """Return in words what a step that has raised `Wait` or met a conflict is waiting for."""
     keys = ", ".join(repr(key[:100]) for key in islice(job.awaited, MAX_NAMED))
-    return f"a change of {keys}" + f" or {len(job.awaited) - MAX_NAMED} more" * (len(job.awaited) > MAX_NAMED)
+    more = len(job.awaited) - MAX_NAMED
+    if is_conflict(job.awaited):
+        return f"its turn on {keys}" + f" and {more} more" * (more > 0)
+    return f"a change of {keys}" + f" or {more} more" * (more > 0)
 
 
 def awaited_attempt(jobs: Jobs, job: Job) -> str:

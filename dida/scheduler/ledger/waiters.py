@@ -47,9 +47,7 @@ class Waiters:
         for key in job.awaited:
             self.keys.setdefault(key, {})[line] = self.unread[key] = None
             self._versions.pop(key, None)
-        self._jobs.backlogs[job.queue].release(job)
-        if job.deadline:
-            self._jobs.timers.add((job.began + job.deadline, job.id, DEADLINE_TIMER))
+        begin_wait(self._jobs, job)
         if before is not None:
             before.woken = None
             self._advance(before)
@@ -61,7 +59,8 @@ class Waiters:
         if line.woken is job:
             line.woken = None
         else:
-            self._stop_waiting(line, job)
+            line.jobs.remove(job)
+            end_wait(self._jobs, job)
         self._advance(line)
 
     def on_version(self, key: str, version: Version | None) -> None:
@@ -83,17 +82,30 @@ class Waiters:
                     self._versions.pop(key, None)
                     self.unread.pop(key, None)
         elif any(self._has_changed(*read) for read in line.jobs[0].awaited.items()):
-            job = line.woken = line.jobs[0]
-            self._stop_waiting(line, job)
-            job.phase = QUEUED  # not announced with `enter`, which would count it as another run
-            self._jobs.table.put(job)
-            self._jobs.backlogs[job.queue].add_returning(job)
+            job = line.woken = line.jobs.pop(0)
+            wake(self._jobs, job)
 
     def _has_changed(self, key: str, read: Version | None) -> bool:
         current = self._versions.get(key, read)
         return current != read and not (current is not None and read is not None and current < read)
 
-    def _stop_waiting(self, line: _Line, job: Job) -> None:
-        line.jobs.remove(job)
-        job.awaited = {}
-        self._jobs.timers.discard((job.began + (job.deadline or 0.0), job.id, DEADLINE_TIMER))
+
+def begin_wait(jobs: Lifecycle, job: Job) -> None:
+    """Take the slot from a step that waits for records. A deadline that the user has set goes on."""
+    jobs.backlogs[job.queue].release(job)
+    if job.deadline:
+        jobs.timers.add((job.began + job.deadline, job.id, DEADLINE_TIMER))
+
+
+def end_wait(jobs: Lifecycle, job: Job) -> None:
+    """Note that a step no longer waits for records."""
+    job.awaited = {}
+    jobs.timers.discard((job.began + (job.deadline or 0.0), job.id, DEADLINE_TIMER))
+
+
+def wake(jobs: Lifecycle, job: Job) -> None:
+    """End a step's wait for records, and let it have the next slot of its queue."""
+    end_wait(jobs, job)
+    job.phase = QUEUED  # not announced with `enter`, which would count it as another run
+    jobs.table.put(job)
+    jobs.backlogs[job.queue].add_returning(job)

@@ -14,8 +14,10 @@ from typing import Any
 from attrs import define
 
 from dida.base.adapters import PERIODIC_SENDER
+from dida.base.conflicts import OUTDATED
 from dida.base.versions import Version
 from dida.protocols.wire.live import BEGUN, DECISION
+from dida.worker.core.effects import StepFailed
 
 Program = Callable[[str, str], Generator[tuple[str, ...], Any, str]]
 
@@ -151,12 +153,14 @@ def chance(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
 
 
 def deposit(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:
-    """Add one to a till, atomically."""
-    key = TILLS[crc(run) % len(TILLS)]
-    while True:
-        n = yield "r", key
-        if (yield "c", key, n, str(int(n) + 1)) is True:
-            return str(n)
+    """Add one to a till, atomically. After a conflict it waits for its turn in the ledger."""
+    key = TILLS[crc(run.partition("~")[0]) % len(TILLS)]
+    n = yield "r", key
+    if (yield "c", key, n, str(int(n) + 1)) is not True:
+        conflict = StepFailed("had a conflict")
+        conflict.awaited = {key: OUTDATED}
+        raise conflict
+    return str(n)
 
 
 def move(run: str, previous: str) -> Generator[tuple[str, ...], Any, str]:

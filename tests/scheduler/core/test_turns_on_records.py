@@ -1,0 +1,68 @@
+"""What the leader and its workers tell each other about the lines of contended records."""
+
+import pytest
+from msgspec.structs import replace
+
+from dida.base.conflicts import OUTDATED
+from dida.protocols.wire.chains import Execute, Postponement
+from dida.protocols.wire.durable import ChangeQueue
+from tests.scheduler.core.test_running_ahead import run_ahead
+from tests.support.leaders import LeadingScheduler, failure_of
+
+
+class Contended(LeadingScheduler):
+    def request_of(self, job):
+        (query,) = (each for each in self.asked(Execute) if each.request.meta.run == job.child)
+        return query
+
+    def conflict(self, job, attempt=1, failures=0):
+        failed = failure_of(self.reply(self.request_of(job)))
+        wait = Postponement(0.0, "", failures)
+        self.report(replace(failed, awaited={"key": OUTDATED}, postponement=wait, attempt=attempt))
+        return job
+
+
+@pytest.fixture
+def leader():
+    return Contended()
+
+
+def test_a_step_learns_which_keys_it_holds_and_on_which_it_must_give_way(leader):
+    holder = leader.request_of(leader.conflict(leader.submit("a"))).request.parent
+    newcomer = leader.request_of(leader.submit("b")).request.parent
+    assert (holder.lines, holder.held_keys) == (True, ("key",))
+    assert (newcomer.held_keys, newcomer.reserved_keys) == ((), ("key",))
+
+
+@pytest.mark.parametrize(("attempt", "failures"), [(1, 0), (2, 0), (3, 2)])
+def test_a_conflict_neither_uses_nor_restores_a_retry(leader, attempt, failures):
+    request = leader.request_of(leader.conflict(leader.submit("a"), attempt, failures)).request
+    assert (request.assignment.attempt, request.failures) == (attempt, failures)
+
+
+def test_a_waiting_run_names_its_record_and_keeps_its_default_deadline(leader):
+    first = leader.conflict(leader.submit("a"))
+    second = leader.conflict(leader.submit("b"))
+    assert leader.machine.term.views.of(second).durable.waiting_for == "its turn on 'key'"
+    holder = leader.reply(leader.request_of(first))
+    leader.tick(2)
+    leader.end(holder)
+    assert leader.request_of(second).request.left == pytest.approx(holder.left, abs=0.5)
+
+
+def test_a_flow_that_runs_ahead_does_not_overtake_the_line(leader):
+    leader.conflict(leader.submit("a"))
+    run_ahead(leader, leader.submit("main"))
+    assert leader.storage.values == {}
+
+
+def test_a_step_without_a_worker_passes_its_turn_on(leader):
+    leader.ledger.answer(ChangeQueue("set", "other"))
+    first, stranded, last = leader.submit("a"), leader.submit("b", queue="other"), leader.submit("a")
+    for job in (first, stranded, last):
+        leader.conflict(job)
+    for worker in leader.workers.reachable:
+        leader.runs.catalog.on_list(worker, ["a"])
+    leader.end(leader.reply(leader.request_of(first)))
+    leader.tick()
+    assert leader.request_of(last).request.parent.held_keys == ("key",)

@@ -1,0 +1,147 @@
+"""Which of the atomic steps that have met a conflict gets the next turn."""
+
+import pytest
+
+from dida.base.conflicts import OUTDATED
+from dida.base.versions import Version
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.runs import Cancel
+from dida.scheduler.ledger import jobs
+from dida.scheduler.ledger.problems import MANY_LOST_TURNS, problems_of
+from dida.scheduler.ledger.record_lines import TURNS_IN_A_ROW
+from dida.scheduler.ledger.rows import Failure, Postponed
+from tests.support.ledgers import StoredLedger
+
+
+class Contended(StoredLedger):
+    def started(self, input="in", operator="a", **options):
+        run = self.submit(input, (operator,), **options)
+        assert self.advance() == [run]
+        return run
+
+    def conflict(self, run, keys="k"):
+        """Return the runs that start."""
+        self.jobs.on_conflict(self.jobs.all[run], dict.fromkeys(keys, OUTDATED), (0, 0))
+        return self.advance()
+
+    def line(self, count, **options):
+        """Return runs with different operators and inputs. The first has the turn."""
+        runs = [self.started(str(number), "ab"[number % 2], **options) for number in range(count)]
+        assert [self.conflict(run) for run in runs] == [runs[:1]] + [[]] * (count - 1)
+        return runs
+
+    def succeed(self, run):
+        self.finish(run)
+        return self.advance()
+
+
+@pytest.fixture
+def it():
+    return Contended()
+
+
+def test_one_step_is_woken_at_a_time_whatever_its_operator_and_input(it):
+    runs = it.line(5)
+    assert [it.succeed(run) for run in runs] == [[run] for run in runs[1:]] + [[]]
+    assert not it.jobs.lines.contended("k")
+
+
+@pytest.mark.parametrize("ending", ["failure", "wait", "backoff", "other record"])
+def test_the_next_step_is_woken_however_a_turn_ends(it, ending):
+    first, second, _ = it.line(3)
+    job = it.jobs.all[first]
+    if ending == "failure":
+        it.jobs.on_failure(job, Failure("no"), 2, 0)
+    elif ending == "wait":
+        it.jobs.on_wait(job, {"k": Version(1, 1)})
+    elif ending == "backoff":
+        it.environment.may_postpone = True
+        it.jobs.on_postponed(job, Postponed(first, it.wall + 60, "no"), 2, 0)
+    else:
+        it.jobs.on_conflict(job, {"other": OUTDATED}, (0, 0))
+    assert set(it.advance()) == ({first, second} if ending == "other record" else {second})
+
+
+def test_cancelled_steps_leave_the_line_even_if_they_were_just_woken(it):
+    first, second, third, fourth = it.line(4)
+    it.answer(Cancel(third))
+    it.finish(first)
+    it.answer(Cancel(second))
+    assert it.advance() == [fourth]
+
+
+def test_a_deadline_that_the_user_has_set_ends_the_wait(it):
+    it.line(1)
+    hurried, patient = it.started(run_deadline=10), it.started()
+    it.conflict(hurried)
+    it.conflict(patient)
+    it.advance(86_400)
+    assert [it.jobs.all[run].phase for run in (hurried, patient)] == ["failed", "waiting"]
+
+
+def test_a_full_queue_does_not_hold_up_the_line(it):
+    it.answer(ChangeQueue("set", "small", concurrency=2))
+    (first,) = it.line(1)
+    held_back = [it.started(queue="small") for _ in range(2)]
+    other = it.started()
+    for run in (*held_back, other):
+        it.conflict(run)
+    blockers = [it.started(queue="small") for _ in range(2)]
+    assert (it.succeed(first), it.idle, it.advance()) == ([], 0, [other])
+    assert it.succeed(other) == []
+    it.finish(blockers[0])
+    assert it.succeed(blockers[1]) == held_back[:1]
+    assert it.jobs.lines.reserved_keys() == ("k",)
+    assert it.succeed(held_back[0]) == held_back[1:]
+
+
+def test_a_started_step_gets_its_turn_in_a_paused_queue(it):
+    first, second = it.line(2)
+    it.answer(ChangeQueue("pause", "default"))
+    assert it.succeed(first) == [second]
+
+
+def test_a_new_leader_keeps_the_line_in_order(it):
+    first, *rest = it.line(4)
+    it.fail_over()
+    assert (it.advance(), it.succeed(first)) == (rest[:1], [])
+    assert [it.succeed(run) for run in rest] == [rest[1:2], rest[2:], []]
+
+
+def test_a_leader_without_lines_runs_a_stored_step_again(it, monkeypatch):
+    _, second = it.line(2)
+    monkeypatch.setattr(jobs, "is_conflict", lambda awaited: False)
+    it.fail_over()
+    it.jobs.waiters.on_version("k", Version(1, 1))
+    assert it.advance() == [second]
+
+
+def test_a_step_that_needs_two_records_is_not_overtaken_on_the_free_one(it):
+    runs = [it.started() for _ in range(4)]
+    woken = [it.conflict(run, keys) for run, keys in zip(runs, ["a", "ab", "b", "c"], strict=True)]
+    assert (woken, it.succeed(runs[0])) == ([runs[:1], [], [], runs[3:]], runs[1:2])
+
+
+def test_a_step_that_keeps_losing_its_turn_lets_the_others_go_first(it):
+    first, second = it.line(2)
+    assert [it.conflict(first) for _ in range(TURNS_IN_A_ROW)] == [[first]] * (TURNS_IN_A_ROW - 1) + [[second]]
+    assert it.succeed(second) == [first]
+
+
+def test_a_step_that_can_never_commit_is_reported_and_fails_in_the_end(it, monkeypatch):
+    monkeypatch.setattr(jobs, "MAX_CONFLICTS", MANY_LOST_TURNS + 1)
+    (run,) = it.line(1)
+    for _ in range(MANY_LOST_TURNS):
+        assert not problems_of(it.ledger, ())
+        it.conflict(run)
+    assert f"run {run} cannot commit: a had 20 conflicts, last on 'k'" in problems_of(it.ledger, ())[0]
+    assert it.conflict(run) == []
+    assert "21 conflicts, last on 'k'" in it.jobs.all[run].failure.reason
+
+
+def test_a_conflict_does_not_wake_the_steps_that_wait_for_the_same_change(it):
+    first, second = it.started(), it.started()
+    for run in (first, second):
+        it.jobs.on_wait(it.jobs.all[run], {"k": None})
+    it.jobs.waiters.on_version("k", Version(1, 1))
+    assert (it.advance(), it.conflict(first), it.succeed(first)) == ([first], [first], [second])
