@@ -75,12 +75,16 @@ def compute_in_pool(seconds: float) -> None:
 
 
 @dida.operator(atomic=True)
-def transfer(ctx: dida.Context, amount: int) -> None:
-    ctx.state.update("source", int, lambda balance: balance - amount)
-    ctx.state.update("target", int, lambda balance: balance + amount)
+def transfer(ctx: dida.Context, amount: int, seconds: float, tries_file: str) -> None:
+    with open(tries_file, "a") as file:
+        file.write(".")
+    source = ctx.state.get("source", int)
+    target = ctx.state.get("target", int)
+    time.sleep(seconds)
+    ctx.state.set("source", source - amount)
+    ctx.state.set("target", target + amount)
 
 
 @dida.flow
-async def transfers(flow: dida.Flow, calls: int) -> None:
-    for _ in range(calls):
-        await flow.call(transfer, 1)
+async def payment(flow: dida.Flow, amount: int, seconds: float, tries_file: str) -> None:
+    await flow.call(transfer, amount, seconds, tries_file)
