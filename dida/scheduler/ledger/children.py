@@ -341,7 +341,6 @@ class Children:
         if not is_conflict(run.awaited):
             self._ledger.jobs.on_wait(job, run.awaited)
             return
-        self._ledger.depend(run.after)
         failures = run.postponement.failures if run.postponement else 0
         attempts = (run.failed_attempt, failures) if run.failed_attempt > 1 else (0, 0)
         self._ledger.jobs.on_conflict(job, run.awaited, attempts)
