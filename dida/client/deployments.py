@@ -27,6 +27,9 @@ from dida.protocols.wire.deployments import (
     deploy_timeout,
 )
 
+MAX_CHECKS = 30
+"""How often a deployment is requested while the workers are still importing it. They give up sooner."""
+
 
 def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
     """Return the bundle of a project with an `[app]`, or of any other folder. Raises BadRequest."""
@@ -119,8 +122,13 @@ def _switch(talk: Conversation, request: Deploy, import_timeout: float) -> Call[
     slow = request.action == "set"
     if slow:
         request = replace(request, deadline=deploy_timeout(import_timeout))
-    reply = yield from talk.ask_leader(request, slow)
-    return DeploymentInfo(reply.object)
+    for _ in range(MAX_CHECKS):
+        try:
+            return DeploymentInfo((yield from talk.ask_leader(request, slow)).object)
+        except Unavailable as problem:
+            if not problem.object.get("importing"):
+                raise
+    raise Unavailable("the workers are still importing the code: see their logs")
 
 
 def listing(talk: Conversation) -> Call[list[DeploymentInfo]]:

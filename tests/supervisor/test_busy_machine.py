@@ -7,6 +7,7 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock, deferLater
 
 from dida.base.addresses import Address
+from dida.client import deployments
 from dida.client.discovery import Discovery
 from dida.errors import TimedOut, Unavailable, UnknownOutcome, Unreachable
 from dida.machine import slowdown
@@ -14,6 +15,7 @@ from dida.machine.pcs import node_process
 from dida.machine.pcs.messages import NodeEntry, Output, Stop, Tell
 from dida.machine.pcs.planned_restarts import PlannedRestarts
 from dida.protocols.progress import STRETCH, Activity
+from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.messages import Ok, Status
 from dida.supervisor import call_back, control, progress
 from dida.supervisor.layout import Node
@@ -188,6 +190,19 @@ def test_a_client_asks_a_late_node_again_within_its_deadline(problem, attempts):
     with pytest.raises(Unreachable):
         drive()
     assert clock.seconds() == 3 * attempts
+
+
+@pytest.mark.parametrize(("details", "attempts"), [({"importing": True}, deployments.MAX_CHECKS), (None, 1)])
+def test_a_deployment_is_requested_again_while_the_workers_import_it(details, attempts):
+    requests = []
+
+    def ask_leader(request, slow):
+        requests.append(request)
+        raise Unavailable("not yet", object=details)
+
+    with pytest.raises(Unavailable):
+        next(deployments.change(SimpleNamespace(ask_leader=ask_leader), Deploy("set", files={"a.py": ""})))
+    assert len(requests) == attempts
 
 
 def test_a_restart_lasts_from_the_stop_until_the_new_process_is_ready_or_late():
