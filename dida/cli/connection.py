@@ -20,7 +20,7 @@ from dida.machine.project.locate import (
     locate,
 )
 from dida.machine.project.state import FOLDER, RESTART_LOCAL, running_pid
-from dida.machine.slowdown import stretched
+from dida.protocols.slowdown import stretched
 
 if TYPE_CHECKING:
     from dida.client.sync import Client

@@ -17,8 +17,8 @@ from dida.cli.output import CONSOLE, say, warn
 from dida.errors import DidaError, Unavailable, plain
 from dida.machine.project.files import StateFolder
 from dida.machine.project.state import FOLDER, no_system_error, read_state, running_pid
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.slowdown import stretched
 from dida.supervisor.draining import Awaited
 from dida.supervisor.stopping import DISCARDED, awaited_by, stop_system
 

@@ -28,7 +28,7 @@ from dida.errors import (
     NoSuchRun,
     Unconfirmed,
 )
-from dida.machine.slowdown import stretched
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:

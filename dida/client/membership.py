@@ -26,9 +26,9 @@ from dida.errors import (
     plain,
 )
 from dida.machine.cluster.folder import Machine, MachineFolder
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import time_of_day, utc
 from dida.protocols.security.client import Access, require_tls
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
 from dida.protocols.wire.messages import Reply, Request, System, expect_ok
 from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList

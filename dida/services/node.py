@@ -19,10 +19,10 @@ from twisted.python.failure import Failure
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress, host_and_port, node_id
 from dida.errors import UserError
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import time_of_day
 from dida.protocols.exposition import Exposition
 from dida.protocols.lines import LineServerFactory, NodeCommands
+from dida.protocols.slowdown import stretched
 from dida.protocols.tls import secured
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DRAIN, Ok, Status

@@ -16,10 +16,10 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver
 
 from dida.errors import UserError
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
+from dida.protocols.slowdown import stretched
 from dida.services.logs import NodeLog, observer
 from dida.services.pid_file import PidFile
 from dida.services.signals import Signals, outlive_signals

@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome, UserError, plain
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.servers import CHANGE_TIMEOUT
 from dida.supervisor.progress import WaitingNotice
 from dida.supervisor.reporter import Reporter

@@ -23,10 +23,10 @@ from dida.machine.pcs.messages import (
     Tell,
     WatchNodes,
 )
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.progress import Activity, ProgressDeadline
 from dida.protocols.security.client import Access
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
 from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import TryImport

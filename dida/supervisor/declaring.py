@@ -10,8 +10,8 @@ from dida.client.declared import Declared, missing_operators_warning
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome
 from dida.machine.project.config import CONFIG
 from dida.machine.project.locate import SystemState
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.slowdown import stretched
 from dida.supervisor.control import START
 from dida.supervisor.duties import Duty
 from dida.supervisor.reporter import Reporter

@@ -25,10 +25,10 @@ from dida.machine.pcs.launch import command_line
 from dida.machine.pcs.log_folder import LOCK
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.pcs.processes import is_running
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.security.client import Access
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.cluster import ProbeMachine
 from dida.protocols.wire.messages import DRAIN, Ping, Status
 from dida.protocols.wire.servers import MAX_SERVERS

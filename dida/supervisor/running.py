@@ -25,10 +25,10 @@ from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
 from dida.machine.project.reserved import reserved_queues
 from dida.machine.project.state import generation_of
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import sleep, time_of_day
 from dida.protocols.security.files import write
 from dida.protocols.security.variables import take_secret
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.backup.encryption import PASSPHRASE
 from dida.supervisor.certificates import RenewCertificates

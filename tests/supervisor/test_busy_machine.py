@@ -10,10 +10,10 @@ from dida.base.addresses import Address
 from dida.client import deployments
 from dida.client.discovery import Discovery
 from dida.errors import TimedOut, Unavailable, UnknownOutcome, Unreachable
-from dida.machine import slowdown
 from dida.machine.pcs import node_process
 from dida.machine.pcs.messages import NodeEntry, Output, Stop, Tell
 from dida.machine.pcs.planned_restarts import PlannedRestarts
+from dida.protocols import slowdown
 from dida.protocols.progress import STRETCH, Activity
 from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.messages import Ok, Status

@@ -31,8 +31,8 @@ from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_del
 from dida.errors import DidaError, UserError, plain
 from dida.machine.pcs.client import Pcs, activity_in
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
-from dida.machine.slowdown import stretched
 from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
 from dida.protocols.wire.messages import Ok, Request, Slow, Status
 from dida.protocols.wire.whole import whole

@@ -19,7 +19,7 @@ from dida.console.puppetmaster.refusals import no_pcs
 from dida.errors import DidaError, UserError
 from dida.machine.pcs.client import Pcs, PcsListener
 from dida.machine.pcs.messages import Elsewhere, Know
-from dida.machine.slowdown import stretched
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.messages import Status
 
 PING_TIMEOUT = 3.0

@@ -21,8 +21,8 @@ from dida.base.timestamps import Timestamp, merge_into
 from dida.client.discovery import is_slow
 from dida.client.sockets import Connections
 from dida.errors import DidaError, Forbidden, SpeaksHttp, TimedOut, Unavailable, UnknownVerb, UserError, plain
-from dida.machine.slowdown import stretched
 from dida.protocols.clock import monotonic, sleep
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory, BackupRecords, BackupSetup, Secrets, Setup
 from dida.protocols.wire.cluster import Roster
 from dida.protocols.wire.messages import ListRecords, Request, Status, System, expect_ok
