@@ -22,7 +22,7 @@ from twisted.logger import Logger
 
 from dida.base.failure_kinds import FailureKind
 from dida.errors import DidaError, Unavailable
-from dida.protocols.progress import ProgressTimer, activity
+from dida.protocols.progress import STRETCH, ProgressTimer, activity
 from dida.protocols.wire.bundles import app_in
 from dida.protocols.wire.flows import Turn
 from dida.worker.core.budget import Budget
@@ -113,7 +113,8 @@ class Runners(RunnerGroup):
         runner = await self._take(budget)
         try:
             seconds = self._settings.timeout
-            answer = await self._ask_patiently(runner, lambda id: m.Find(id, name, file, seconds), seconds + 5)
+            question = partial(m.Find, name=name, file=file, seconds=STRETCH * seconds)  # it notices a stall itself
+            answer = await self._ask_patiently(runner, question, seconds + 5)
         except Overdue:
             raise RunnerLost(
                 "could not be loaded in time: its runner does not answer", kind=FailureKind.IMPORT

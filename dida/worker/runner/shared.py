@@ -31,6 +31,7 @@ from twisted.python.failure import Failure
 from dida.errors import DidaError
 from dida.protocols.clock import monotonic, steady
 from dida.protocols.forks import leave_nothing_to_children, open_descriptors
+from dida.protocols.progress import STRETCH
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.flows import turn_after
 from dida.worker.core.effects import StepFailed
@@ -134,7 +135,7 @@ class SharedRunner:
     async def _find_and_run(self, attempt: Attempt) -> None:
         name = attempt.start.name
         try:
-            await self._find(m.Find(0, name, "", finite(self._loader.timeout)))
+            await self._find(m.Find(0, name, "", STRETCH * finite(self._loader.timeout)))
         except StepFailed as problem:
             self._finish(attempt.fail(problem))
         else:

@@ -524,6 +524,8 @@ class WorkerNode(NodeCommands):
         runners = [
             {"pid": pid, "code": each.source.deployment} for each in self.versions.all_runners for pid in each.pids
         ]
+        relays: dict[str, Any] = self.versions.relays.status()
+        problems = [*relays.pop("problems", ()), *self._held.problems()]
         return ok(
             id=self.me.id,
             role="worker",
@@ -546,7 +548,8 @@ class WorkerNode(NodeCommands):
             **({"queues": self._queues} if self._queues else {}),
             **(self.versions.app.status() if self.versions.app else {}),
             defaults=self.versions.defaults,
-            **self.versions.relays.status(),
+            **relays,
+            **({"problems": problems} if problems else {}),
             **({"ephemeral": True} if self.ephemeral else {}),
             **({"build": self.build} if self.build else {}),
             reports=self.reports.waiting,

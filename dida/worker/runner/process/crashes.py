@@ -22,7 +22,7 @@ MAX_DUMP = 256 * 1024
 """The most bytes of a dump that are read."""
 START_MARGIN = 5.0
 """The seconds that a process gets for its own start, before the import."""
-STALL_SIGNAL = signal.SIGVTALRM
+STALL_SIGNAL = getattr(signal, "SIGVTALRM", signal.SIGTERM)  # commands import this module on Windows too
 """It makes a process write where its import has stalled, and end. Applications have little use for this signal."""
 _FRAME = re.compile(r'^  File "(.*)", line (\d+) in', re.MULTILINE)
 

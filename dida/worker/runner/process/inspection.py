@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json  # unlike msgspec, it takes file names that are not UTF-8
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -114,7 +113,7 @@ def _ask(question: _Question, directory: str, project: str, within: float = inf)
             try:
                 status = _wait_for(process, question, within)
             finally:
-                process.send_signal(signal.SIGKILL)
+                process.kill()
         result.seek(0)
         with suppress(ValueError):
             found: Manifest | str = decoding.convert(json.load(result), Manifest | str)
