@@ -1,0 +1,308 @@
+"""A timeout is wall-clock time less the waits for DIDA, and a durable step outlasts an outage."""
+
+import os
+import time
+from contextlib import closing
+from threading import Event
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import pytest_twisted
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock, deferLater
+
+from dida.errors import Unavailable
+from dida.protocols.wire.chains import CancelStep, Ended, Execute, Failed, Parent
+from dida.protocols.wire.live import NO_ROOM, Emit, Once
+from dida.protocols.wire.messages import Error, Fence, Ok, Read, Write, vocabulary
+from dida.protocols.wire.records import Assignment, Meta
+from dida.worker.core import attempts, effects, step
+from dida.worker.core.budget import BRIEF_WAIT, Budget, Timeout
+from dida.worker.core.state import WorkerState
+from dida.worker.runner import loader, thread_times, turns
+from dida.worker.server import holding, live
+from tests.support.engines import LocalEngine
+from tests.support.fakes import the_reactor, until
+from tests.worker.test_node import Listener, Stage
+
+reactor = the_reactor()
+AWAY = Error("unavailable", ("it is away",))
+OUTAGE = 1.5
+"""Longer than the steps' timeouts, their runs' default deadlines and the deadline of a storage call."""
+
+
+def request_of(left=60.0, flexible=True, **members):
+    chain = (Assignment("a", 0, "w1", "host", 1),)
+    members = {"parent": Parent("r1", 1)} | members
+    return Execute(
+        meta=Meta("r1", "host:2"), input="", next=0, size=1, chain=chain, left=left, flexible=flexible, **members
+    )
+
+
+# --- the clock ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("flexible", "left"), [(True, 49.0 - BRIEF_WAIT), (False, 9.0)])
+def test_overlapping_waits_stop_the_default_deadline_once_and_a_given_one_never(flexible, left):
+    budget = Budget(request_of(flexible=flexible), 0.0)
+    budget.begin_wait("a", "the storage", 10.0)
+    budget.begin_wait("b", "the storage", 20.0)
+    budget.end_wait("a", 30.0)
+    budget.end_wait("b", 50.0)
+    assert budget.left(51.0) == pytest.approx(left)
+
+
+def test_a_timeout_is_extended_by_the_waits_of_its_own_attempt():
+    budget = Budget(request_of(), 0.0)
+    budget.begin_wait("before", "a turn", 0.0)
+    budget.end_wait("before", 100.0)
+    timeout = Timeout(budget, 5.0, 100.0)
+    budget.begin_wait("during", "the storage", 102.0 - BRIEF_WAIT)
+    assert timeout.extension(105.0) == pytest.approx(3.0)
+    budget.end_wait("during", 142.0)
+    assert timeout.extension(143.0) == pytest.approx(2.0)
+    assert timeout.extension(145.1) == 0
+
+
+def test_a_given_deadline_ends_the_extensions_and_the_waiting():
+    budget = Budget(request_of(left=8.0, flexible=False), 0.0)
+    timeout = Timeout(budget, 5.0, 0.0)
+    budget.begin_wait("call", "the storage", 0.0)
+    assert (timeout.extension(5.0), budget.may_wait(5.0)) == (3.0, True)
+    assert (timeout.extension(8.0), budget.may_wait(8.0)) == (0, False)
+
+
+def test_quick_calls_are_the_steps_own_time():
+    budget = Budget(request_of(), 0.0)
+    timeout = Timeout(budget, 1.0, 0.0)
+    for number in range(1000):
+        budget.begin_wait(number, "the storage", number / 1000)
+        budget.end_wait(number, (number + 1) / 1000)
+    assert timeout.extension(1.0) == 0
+
+
+def test_an_absent_leader_is_awaited_for_a_permit_until_the_run_is_cancelled():
+    request = request_of(parent=Parent("r1", 1, limited=True), failures=1)
+    budget = Budget(request, 0.0)
+    work = attempts.Attempts(WorkerState("w1", "life", lambda: 0.0, Mock()), request, budget).execute()
+    assert isinstance(next(work), effects.Ask)
+    for _ in range(attempts.PERMIT_TRIES + 1):
+        assert isinstance(work.throw(Unavailable("away")), effects.Pause)
+        assert isinstance(next(work), effects.Ask)
+    budget.stopping = True
+    with pytest.raises(effects.StepFailed, match="was stopped"):
+        work.send(AWAY)
+
+
+def test_a_long_wait_is_a_problem_of_the_worker():
+    clock, request = Clock(), request_of()
+    state = WorkerState("w1", "life", clock.seconds, Mock())
+    held = holding.HeldSteps(clock, state, Mock(), 2**20, Mock())
+    state.budgets[budget := Budget(request, 0.0)] = request
+    with budget.waiting("the storage", clock.seconds):
+        assert held.problems() == []
+        clock.advance(holding.LONG_WAIT)
+        assert held.problems() == ["1 step has been waiting for the storage for over 10 s"]
+    assert held.problems() == []
+
+
+# --- on a worker ----------------------------------------------------------------------------------
+
+
+class Leader(Listener):
+    vocabulary = Listener.vocabulary | vocabulary(Emit, Once)
+    refusal = None
+    refused = 0
+
+    def cmd_emit(self, request):
+        self.refused += self.refusal is not None
+        return self.refusal or Ok()
+
+    def cmd_once(self, request):
+        self.refused += self.refusal is not None
+        return self.refusal or Ok((), {"value": request.value})
+
+
+@pytest.fixture
+def stage(tmp_path, monkeypatch):
+    monkeypatch.setattr(live, "LINGER", 0.0)  # its timer would outlast the test
+    with closing(Stage(tmp_path, storage=2, told=Leader())) as made:
+        made.start("w1").storage_client.deadline = 0.3
+        yield made
+
+
+def put(stage, options="", body="ctx.storage.write('k', 'v')", is_async=False):
+    stage.put(
+        f"import asyncio, dida\n@dida.operator({options})\n{'async ' * is_async}def op(ctx) -> None:\n"
+        f"    with open({str(stage.folder / 'bodies')!r}, 'a') as file: file.write('x')\n    {body}\n"
+    )
+
+
+def durable(stage, left=1.0, flexible=True, **members):
+    request = stage.request("op@w1", input="", left=left)
+    return replace(request, parent=Parent("r1", term=1, live=True), flexible=flexible, **members)
+
+
+def refuse(stage, kind, is_over=lambda: False):
+    """Let the storage refuse requests of that kind. Return the list of them."""
+    refused = []
+    for node in stage.storage.nodes:
+        method = f"cmd_{kind.__name__.lower()}"
+        usual = getattr(node, method)
+        setattr(node, method, lambda it, usual=usual: usual(it) if is_over() else refused.append(it) or AWAY)
+    return refused
+
+
+async def outlast(stage, request, kind):
+    """Run a step through an outage. Return its outcome and the refused requests."""
+    over = Event()
+    refused = refuse(stage, kind, over.is_set)
+    await stage.send(request)
+    await until(lambda: refused or stage.told.outcomes)
+    await deferLater(reactor, OUTAGE)
+    assert not stage.told.outcomes
+    over.set()
+    await until(lambda: stage.told.outcomes)
+    assert isinstance(ended := stage.told.outcomes[0], Ended), ended
+    assert (stage.folder / "bodies").read_text() == "x"
+    return refused
+
+
+@pytest.mark.parametrize(
+    ("options", "is_async"),
+    [
+        ("", False),
+        ("timeout=1", False),
+        ("timeout=1", True),
+        pytest.param("timeout=1, isolation='process'", False, marks=pytest.mark.system),
+        pytest.param("timeout=1, isolation='pool'", False, marks=pytest.mark.system),
+        pytest.param("timeout=1, engine='dask'", False, marks=pytest.mark.system),
+    ],
+)
+@pytest_twisted.ensureDeferred
+async def test_a_call_waits_with_one_id_and_the_body_runs_once(stage, options, is_async):
+    if "dask" in options:
+        worker = stage.start("w1", engines={"dask": LocalEngine()})
+        worker.storage_client.deadline = 0.3
+        worker.operators.engines._links["dask"].busy_until = float("inf")  # its process may be slow to start
+    put(stage, options, f"{'await ' * is_async}ctx.storage.write('k', 'v')", is_async)
+    refused = await outlast(stage, durable(stage), Write)
+    made = [each for each in stage.storage.requests() if isinstance(each, Write)]
+    assert len(made) == len({each.id for each in (*refused, *made)}) == 1
+
+
+@pytest.mark.parametrize("kind", [Fence, Read], ids=["the fence", "the second copy"])
+@pytest_twisted.ensureDeferred
+async def test_what_precedes_and_follows_a_step_waits_too(stage, kind, monkeypatch):
+    monkeypatch.setattr(attempts, "FENCE_SECONDS", 0.3)
+    monkeypatch.setattr(step, "SECURE_SECONDS", 0.3)
+    put(stage)
+    await outlast(stage, durable(stage, ask=True), kind)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_given_deadline_ends_the_wait(stage):
+    put(stage, "timeout=0.5")
+    refuse(stage, Write)
+    failed = await stage.outcome(durable(stage, left=2.0, flexible=False))
+    assert "the run's deadline; it was waiting for the storage" in failed.reason
+    await deferLater(reactor, 0.6)  # the call's last round
+
+
+@pytest_twisted.ensureDeferred
+async def test_cancellation_ends_the_wait(stage):
+    put(stage)
+    refused = refuse(stage, Write)
+    await stage.send(request := durable(stage))
+    await until(lambda: refused)
+    await stage.ask("w1", CancelStep(request.meta.run, gently=True))
+    await until(lambda: stage.told.failed)
+    assert "it is away" in stage.told.failed[0].reason
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_does_not_wait(stage):
+    put(stage)
+    refuse(stage, Write)
+    assert "it is away" in await stage.reason("op@w1", input="")
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_loop_of_quick_calls_times_out(stage):
+    put(stage, "timeout=0.3", "while True: ctx.storage.write('k', 'v')")
+    assert "did not return within 0.3 s" in (await stage.outcome(durable(stage))).reason
+
+
+@pytest.mark.parametrize("body", ["ctx.emit('last')", "ctx.once('name', int)"])
+@pytest_twisted.ensureDeferred
+async def test_a_step_waits_for_the_leader(stage, body, monkeypatch):
+    monkeypatch.setattr(live, "LEADER_TIMEOUT", 0.2)
+    stage.workers["w1"].storage_client.deadline = 0.1
+    put(stage, "timeout=1", body)
+    stage.told.refusal = AWAY
+    await stage.send(durable(stage))
+    await until(lambda: stage.told.refused)
+    await deferLater(reactor, OUTAGE)
+    stage.told.refusal = None
+    await until(lambda: stage.told.outcomes)
+    assert isinstance(stage.told.outcomes[0], Ended), stage.told.outcomes
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_leader_without_room_is_no_outage(stage):
+    stage.workers["w1"].storage_client.deadline = 0.1
+    put(stage, "", "ctx.once('name', int)")
+    stage.told.refusal = Error("unavailable", ("no room",), NO_ROOM)
+    assert isinstance(await stage.outcome(durable(stage, left=30.0)), Failed)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("isolation", ["process", "pool"])
+@pytest_twisted.ensureDeferred
+async def test_the_import_in_a_steps_own_process_is_not_its_time(stage, isolation):
+    slow = f"if os.getpid() != {os.getpid()}: time.sleep({OUTAGE})"
+    stage.put(f"import dida\n{slow}\n@dida.operator(timeout=1, isolation={isolation!r})\ndef op(ctx) -> None: ...\n")
+    assert isinstance(ended := await stage.outcome(durable(stage)), Ended), ended
+
+
+# --- a machine that is short of CPU ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+@pytest_twisted.ensureDeferred
+async def test_an_import_gets_more_time_only_while_its_thread_is_busy(is_busy, monkeypatch):
+    imported = Event()
+    monkeypatch.setattr(loader, "find_target", lambda *arguments: imported.wait(30))
+    monkeypatch.setattr(loader, "thread_times", lambda id: thread_times.ThreadTimes(time.monotonic() * is_busy))
+    imports = loader.Loader(reactor, 0.2)
+    finds = [Deferred.fromCoroutine(imports.find(name, 60.0, None)) for name in ("first", "behind it")]
+    await deferLater(reactor, 0.8)
+    imported.set()
+    for found in finds:
+        if is_busy:
+            assert await found
+        else:
+            with pytest.raises(effects.StepFailed, match="takes too long to import"):
+                await found
+    imports.threads.stop()
+
+
+@pytest.mark.parametrize("is_starved", [True, False])
+@pytest_twisted.ensureDeferred
+async def test_a_turn_gets_back_the_time_for_which_it_had_no_core(is_starved, monkeypatch):
+    monkeypatch.setattr(turns, "MIN_STARVATION", 0.0)
+    monkeypatch.setattr(
+        thread_times, "thread_times", lambda id: thread_times.ThreadTimes(0, time.monotonic() * is_starved)
+    )
+    flows = turns.Turns(reactor, Mock(), limit=0.2)
+
+    def work():
+        for _ in range(60):
+            time.sleep(0.01)
+        return SimpleNamespace(fatal="")
+
+    turned = await flows._bounded(Mock(file="flow.py"), work, 30.0)
+    assert ("without waiting" in turned.fatal) != is_starved
+    flows.stop()
