@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from attrs import evolve
@@ -52,8 +52,6 @@ from dida.worker.server.step_log import LogOfSteps
 
 if TYPE_CHECKING:
     from dida.worker.hosts.engine import EngineSteps
-
-T = TypeVar("T")
 
 
 class WrongWorker(StepFailed):
@@ -191,13 +189,15 @@ class Operators:
         file = request.call.files.get(name, "") if request.call else ""
         host: Host
         if runners is not None:
-            policy = runners.known(name, file) or await self._imported(runners.find(name, file, budget), budget)
+            if (policy := runners.known(name, file)) is None:
+                with budget.waiting("an import", self._reactor.seconds):
+                    policy = await runners.find(name, file, budget)
             host = runners.execute
         else:
             local, folder = self.local, self.folder
-            operator = local.known(folder, name, self.moment()) or await self._imported(
-                local.find(folder, name, budget), budget
-            )
+            if (operator := local.known(folder, name, self.moment())) is None:
+                with budget.waiting("an import", self._reactor.seconds):
+                    operator = await local.find(folder, name, budget)
             if file:
                 check_origin(folder, name, file)
             policy = operator.policy
@@ -254,10 +254,6 @@ class Operators:
             self._connections.remove(connection)
             if connection.interruption and policy.has_abort_hooks and buffer is None:
                 self.on_abort(connection)
-
-    async def _imported(self, finding: Awaitable[T], budget: Budget) -> T:
-        with budget.waiting("an import", self._reactor.seconds):
-            return await finding
 
     async def call_abort_hooks(self, aborted: Connection, runners: Runners) -> None:
         """Have a shared runner tell the application how an attempt has ended. Raises StepFailed."""
