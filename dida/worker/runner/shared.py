@@ -13,7 +13,6 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from threading import Lock, Thread
-from time import process_time
 from typing import Any, NoReturn
 
 from twisted.internet.defer import Deferred
@@ -82,7 +81,7 @@ class SharedRunner:
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
-        self._last_look = monotonic(), process_time()
+        self._last_look = monotonic(), _cpu_seconds()
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
         """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
@@ -176,7 +175,7 @@ class SharedRunner:
         """Hand back the attempts that wait for a blocked loop, so that a new runner can take them."""
         if self._loop is None:
             return
-        (then, used), self._last_look = self._last_look, (monotonic(), process_time())
+        (then, used), self._last_look = self._last_look, (monotonic(), _cpu_seconds())
         without_core = self._last_look[0] - then - m.BEAT_INTERVAL - (self._last_look[1] - used)
         if without_core > m.BEAT_INTERVAL:  # this thread was late too, so no step is to blame
             self._loop.excuse(without_core)
@@ -255,6 +254,11 @@ class _Reader:
 
     def connectionLost(self, reason: Failure) -> None:
         _leave(self._close_timeout)
+
+
+def _cpu_seconds() -> float:
+    used = os.times()
+    return used.user + used.system
 
 
 def _logged(failure: Failure) -> None:
