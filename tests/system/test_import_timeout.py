@@ -85,6 +85,19 @@ def test_a_request_with_too_little_time_does_not_blame_the_setting(tmp_path):
     assert "before import-timeout is up: give it a longer deadline" in reply
 
 
+@pytest.mark.release
+def test_without_the_setting_a_check_that_makes_progress_outlasts_its_request(tmp_path):
+    slow = "for _ in range(50):\n    sum(range(500_000))\n    time.sleep(0.1)\n"
+    files = {".dida-app.json": '{"modules": ["tasks"]}', "tasks.py": TASKS.format(seconds=0, version=1) + slow}
+    request = f"deploy set {json.dumps({'files': files, 'deadline': 5})}"
+    with System(tmp_path) as system:
+        system.worker()
+        replies = [system.scheduler.ask(request)]
+        while '"importing"' in replies[-1] and len(replies) < 20:
+            replies.append(system.scheduler.ask(request))
+    assert ("still being imported" in replies[0], replies[-1].split()[0]) == (True, "ok"), replies
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_an_import_that_takes_longer_than_any_default(tmp_path):

@@ -28,7 +28,7 @@ from twisted.logger import (
 from twisted.python.failure import Failure
 
 from dida.errors import DidaError
-from dida.protocols.clock import monotonic, steady
+from dida.protocols.clock import cpu_time, monotonic, steady
 from dida.protocols.forks import leave_nothing_to_children, open_descriptors
 from dida.protocols.progress import STRETCH
 from dida.protocols.wire.deployments import Manifest
@@ -81,7 +81,7 @@ class SharedRunner:
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
-        self._last_look = monotonic(), _cpu_seconds()
+        self._last_look = monotonic(), cpu_time()
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
         """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
@@ -175,7 +175,7 @@ class SharedRunner:
         """Hand back the attempts that wait for a blocked loop, so that a new runner can take them."""
         if self._loop is None:
             return
-        (then, used), self._last_look = self._last_look, (monotonic(), _cpu_seconds())
+        (then, used), self._last_look = self._last_look, (monotonic(), cpu_time())
         without_core = self._last_look[0] - then - m.BEAT_INTERVAL - (self._last_look[1] - used)
         if without_core > m.BEAT_INTERVAL:  # this thread was late too, so no step is to blame
             self._loop.excuse(without_core)
@@ -254,11 +254,6 @@ class _Reader:
 
     def connectionLost(self, reason: Failure) -> None:
         _leave(self._close_timeout)
-
-
-def _cpu_seconds() -> float:
-    used = os.times()
-    return used.user + used.system
 
 
 def _logged(failure: Failure) -> None:
