@@ -37,7 +37,7 @@ def around(owner: Any, name: str, wrapper: Callable[..., Any]) -> tuple[Patch]:
 
 def _without_rare_options(plan: Mapping[str, str]) -> Mapping[str, str]:
     """Most rare options let two sides go on, which excuses what a bug would show."""
-    return {"rare": "no", **plan}
+    return {"rare": "no", "starved": "no", **plan}
 
 
 @frozen

@@ -14,6 +14,7 @@ from tools.bugs.refusals import REFUSAL_BUGS
 from tools.bugs.relay import RELAY_BUGS
 from tools.bugs.replication import REPLICATION_BUGS
 from tools.bugs.scheduler import SCHEDULER_BUGS
+from tools.bugs.slowness import SLOWNESS_BUGS
 from tools.bugs.tasks import TASK_BUGS
 from tools.bugs.transactions import TRANSACTION_BUGS
 
@@ -25,6 +26,7 @@ BUGS = (
     *TRANSACTION_BUGS,
     *LEDGER_BUGS,
     *SCHEDULER_BUGS,
+    *SLOWNESS_BUGS,
     *TASK_BUGS,
     *REFUSAL_BUGS,
     *RELAY_BUGS,

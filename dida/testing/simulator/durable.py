@@ -61,11 +61,13 @@ class DurableRuns(SimulatedRuns):
         self._sql.begin()
         self._tasks.begin()
         self._periodic.begin()
+        self.slowness.begin()
         super().begin()
 
     def settle(self) -> None:
         self.cut.clear()
         super().settle()
+        self.slowness.end()
 
     def end(self) -> None:
         """Let the operators that are still thinking make their calls, and stop the heartbeats."""
@@ -154,7 +156,8 @@ class DurableRuns(SimulatedRuns):
         job = self.audit.jobs.get(run.partition("~")[0])
         is_half_done = job is not None and not job.parent and (job.operator, call) == ("two", 2)
         is_whole = leader.alive and standby.alive and (leader.name, STORAGE) not in self.cut and not self.staged
-        if job and is_half_done and is_whole and self.cluster.now + 7.5 < self._faults_end and self.rng.random() < 0.4:
+        may_cut = self.cluster.now + 7.5 < self._faults_end and not self.plan.starved
+        if job and is_half_done and is_whole and may_cut and self.rng.random() < 0.4:
             self.cluster.say(f"{leader.name} IS CUT OFF with {worker.name}, which has {run}")
             self.cut.clear()
             self.cut |= {(leader.name, STORAGE), (standby.name, worker.name), (worker.name, standby.name)}
@@ -182,7 +185,7 @@ class DurableRuns(SimulatedRuns):
             self._pause(leader, seconds)
         else:
             self.cut.add((leader.name, STORAGE))
-            for worker in self.workers:
+            for worker in () if self.plan.starved else self.workers:
                 other = self.rng.choice((leader, standby))
                 other.broken_at[worker] = self.cluster.now
                 self.cut |= {(other.name, worker), (worker, other.name)}
@@ -212,6 +215,10 @@ class DurableRuns(SimulatedRuns):
         self.cluster.say(f"{worker.name} gets {request.meta.run} in epoch {request.epoch}")
         self.audit.on_dispatch(worker.name, request)
         return super().receive(worker, request)
+
+    def on_begin(self, worker: Process, request: Execute) -> None:
+        if request.parent and self.plan.starved:
+            self.slowness.on_begin(worker, request, self.audit.jobs)
 
     def take(self, scheduler: Scheduler, run: RunRecord, log: list[Done]) -> None:
         if run.parent is None:

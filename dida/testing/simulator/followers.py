@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -24,7 +24,9 @@ class Workers(Protocol):
 
     states: dict[str, WorkerState]
 
-    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None: ...
+    def report(
+        self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = ...
+    ) -> None: ...
 
 
 class Followers:
@@ -54,11 +56,20 @@ class Followers:
         members: dict[str, Any] = unstructure(turned)
         return members
 
-    def follow(self, worker: Process, leader: ReportTo) -> Reply:
-        """Answer a scheduler's introduction as a worker does."""
+    def follow(self, worker: Process, leader: ReportTo, then: Callable[[Reply], None] = lambda reply: None) -> Reply:
+        """Report to a scheduler that introduces itself, as a worker does. `then` is called when it has all reports."""
+
+        def told() -> None:
+            nonlocal untold
+            untold -= 1
+            if not untold:
+                then(Ok())
+
         self._world.states[worker.name].leader.on_report(leader)
-        for report in self._world.states[worker.name].on_scheduler(leader.url):
-            self._world.report(worker, report)
-        for report, log in list(self._outcomes[worker.incarnation].values()):
-            self._world.report(worker, report, log)
+        held = [(report, ()) for report in self._world.states[worker.name].on_scheduler(leader.url)]
+        reports = [*held, *self._outcomes[worker.incarnation].values()]
+        untold = len(reports) + 1
+        for report, log in reports:
+            self._world.report(worker, report, log, told)
+        told()
         return Ok()

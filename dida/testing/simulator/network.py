@@ -376,7 +376,7 @@ class Cluster(Events):
     def _carry(self, kind: str, source: str, target: str, event: Callable[[], None]) -> None:
         """Deliver in order on this direction of the connection; late when there is a partition."""
         place = (kind, source, target)
-        arrival = max(self.now + self._delay(), self._arrives.get(place, 0.0))
+        arrival = max(self.now + self._delay() + self.nodes[source].lag, self._arrives.get(place, 0.0))
         self._arrives[place] = arrival
         pair = (source, target) if kind == "ask" else (target, source)
         epoch = self._epoch.get(pair, 0)

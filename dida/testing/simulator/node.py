@@ -50,6 +50,8 @@ class Node:
     """The entries that were written here, if it has a disk."""
     slowness: float = 0.0
     """The seconds by which each of its syncs is delayed."""
+    lag: float = 0.0
+    """The seconds by which all that it sends is delayed."""
     synced: int = 0
     """How many of them would survive a loss of power."""
     disks: int = 0

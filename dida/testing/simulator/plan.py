@@ -122,6 +122,7 @@ class Plan:
     """Some of them last beyond the other faults, and the remaining nodes must then serve if they can."""
     reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
     periodic: str = _option("how the default queue is stuck beside a periodic task: full, paused, reserved or none")
+    starved: bool = _option("whether workers, schedulers and storage nodes are also slow, with --durable: yes or no")
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -230,6 +231,7 @@ class Plan:
             outage=NEVER,
             reserved=False,
             periodic="none",
+            starved=False,
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:

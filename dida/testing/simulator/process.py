@@ -22,6 +22,8 @@ class Process:
     alive: bool = True
     paused: bool = False
     paused_at: float = 0.0
+    death_noticed_at: float = float("-inf")
+    """When a scheduler last noticed that it had died."""
     backlog: deque[tuple[int, Callable[[], None]]] = Factory(deque)
 
     @property

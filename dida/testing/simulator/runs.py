@@ -45,6 +45,7 @@ from dida.testing.simulator.plan import NEVER, Plan
 from dida.testing.simulator.process import Later, Process
 from dida.testing.simulator.refusals import SchedulerRefusals
 from dida.testing.simulator.scheduler import Scheduler
+from dida.testing.simulator.slowness import Slowness
 from dida.worker.core.deltas import Deltas
 from dida.worker.core.effects import Report
 from dida.worker.core.redo import MAX_ROUNDS
@@ -103,8 +104,9 @@ class SimulatedRuns:
         wrong: list[str],
         execute: Callable[[SimulatedRuns, Process, Execute], None],
         bank: Bank,
+        slow_rng: Random | None = None,
     ) -> None:
-        """`execute` starts a step on a worker."""
+        """`execute` starts a step on a worker. `slow_rng` decides which nodes are slow."""
         self._execute = execute
         self.bank = bank
         self.clusters = clusters
@@ -122,6 +124,7 @@ class SimulatedRuns:
         self.reserved_workers: tuple[str, ...] = (RESERVED_WORKER,) * plan.reserved
         self.states = {name: self._new_state(worker) for name, worker in self.workers.items()}
         self.followers = Followers(self)
+        self.slowness = Slowness(self, slow_rng or Random(0), self._pause)
         self.schedulers = {each.url: each for each in self._new_schedulers()}
         self.cut: set[tuple[str, str]] = set()
         """Directed pairs of names between which nothing passes now."""
@@ -305,7 +308,7 @@ class SimulatedRuns:
             return
         process = self._victim()
         if process.alive and not (process.paused or self.staged):
-            if self.rng.random() < 0.5:
+            if self.rng.random() < 0.5 and not self.plan.starved:
                 seconds = self.rng.choice([0.1, 0.5, 2.0, 5.0])
                 for each in self.workers.values() if self.rng.random() < 0.1 else [process]:
                     self._pause(each, seconds)
@@ -320,7 +323,7 @@ class SimulatedRuns:
             self.cluster.at(seconds, lambda: self._resume(process))
 
     def _resume(self, process: Process) -> None:
-        if process.paused:
+        if process.paused and not self.slowness.is_away:
             self.cluster.say(f"{process.name} GOES ON")
             process.resume()
 
@@ -357,6 +360,7 @@ class SimulatedRuns:
         target: Process,
         arrive: Callable[[], Reply | Later],
         then: Callable[[Reply | DidaError], None],
+        timeout: float = 2 * LOSS,
     ) -> None:
         """Send a request, which `arrive` answers. `then` gets the reply, or the reason why there is none."""
         life, there, at, done = source.life, target.life, self.cluster.at, False
@@ -377,7 +381,7 @@ class SimulatedRuns:
         def took(take: Callable[[Reply], None] = replied) -> None:
             reply(take) if callable(reply := _reply(arrive)) else take(reply)
 
-        fate = self.rng.random() if not self.calm else 1.0
+        fate = self.rng.random() if not (self.calm or self.plan.starved) else 1.0
         if source is target:
             took(then)
         elif not target.alive:
@@ -385,10 +389,12 @@ class SimulatedRuns:
         elif fate < 0.03 or (source.name, target.name) in self.cut:  # the request gets lost
             back(LOSS, DidaError(errors.TIMED_OUT))
         else:
-            at(0.001 + self.rng.random() * 0.003, lambda: target.do(there, took))
-            back(LOSS + 0.5, DidaError(errors.TIMED_OUT))
+            at(self.slowness.delay(source, target, 0.001 + self.rng.random() * 0.003), lambda: target.do(there, took))
+            back(timeout, DidaError(errors.TIMED_OUT))
 
-    def report(self, worker: Process, report: Report, log: Sequence[Done] = ()) -> None:
+    def report(
+        self, worker: Process, report: Report, log: Sequence[Done] = (), then: Callable[[], None] = lambda: None
+    ) -> None:
         """Report to the scheduler until it acknowledges; a scheduler that does not know the run adopts it first."""
         life, since = worker.life, self.cluster.now
 
@@ -401,12 +407,16 @@ class SimulatedRuns:
         def answered(reply: Reply | DidaError) -> None:
             if isinstance(reply, DidaError) or (isinstance(reply, Error) and reply.code in NO_ANSWER):
                 self.cluster.at(AGAIN, lambda: worker.do(life, send))
+            else:
+                then()
 
         def send() -> None:
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 
-        if isinstance(report.message, Ended) and self.pausing and not (self.calm or self.staged or self._withheld):
+        self.slowness.on_report(worker, report.message)
+        may_cut = self.pausing and not (self.calm or self.staged or self._withheld or self.plan.starved)
+        if isinstance(report.message, Ended) and may_cut:
             self._withhold(worker, report.message.run, report.request.assignment.operator)
         self.followers.keep(worker, report, log)
         send()
@@ -449,7 +459,7 @@ class SimulatedRuns:
 
     def on_update(self, worker: Process, run: str, call: int, asked: float) -> None:
         """Note that the storage has made an update which a run asked for at that time."""
-        if asked > self._cancelled.get(run, NEVER):
+        if asked > self._cancelled.get(run, float("inf")):
             self.wrong.append(f"{run} has made an update after its cancellation was acknowledged")
         if run in self._withheld and not self.calm:  # the outcome is now wrong: let a new scheduler hear of it
             self._release(run)
@@ -514,10 +524,14 @@ class SimulatedRuns:
         meta = replace(request.meta, versions=dict(request.meta.versions), after=dict(request.meta.after))
         reply, todo = self.states[worker.name].on_execute(replace(request, meta=meta))
         if isinstance(todo, Execute):
+            self.on_begin(worker, todo)
             self._execute(self, worker, todo)
         elif todo is not None:
             self.report(worker, todo)
         return reply
+
+    def on_begin(self, worker: Process, request: Execute) -> None:
+        """Note that a worker begins to execute a step."""
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:
         """Run a flow's turn as a worker does, and pass on the members of its reply."""
@@ -586,7 +600,7 @@ class SimulatedRuns:
             run = self._securing.pop(token)
             self.secured.setdefault(run, set()).update(self.updates_of(run))
         if take is not None:
-            delay = 0.001 + self.rng.random() * 0.002
+            delay = 0.001 + self.rng.random() * 0.002 + node.lag
             if not self.calm and self.rng.random() < self.plan.stray:
                 return  # it gets lost
             self.cluster.at(delay, lambda: take(reply))

@@ -42,6 +42,8 @@ END_WITHIN = 90.0
 """Time limits without faults, in seconds of virtual time."""
 RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
+STARVED_SHARE = 0.3
+"""The share of the seeds with durable runs whose nodes are also slow."""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
@@ -65,6 +67,9 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         dice = Random(f"{seed} periodic")
         if "durable" not in given and dice.random() < 0.4:
             plan = evolve(plan, periodic=dice.choice(OBSTACLES))
+        is_starved = "durable" not in given and Random(f"{seed} starved").random() < STARVED_SHARE
+        if plan.but(given).starved if "starved" in given else is_starved:
+            plan = evolve(plan, starved=True, late=0.0)  # both together would exceed the storage's ping timeout
     return plan.but(given)
 
 
@@ -96,6 +101,7 @@ class Simulation:
             self.wrong,
             lambda *step: Execution(*step).resume(),
             self.bank,
+            Random(f"{seed} slowness"),
         )
         self._refusals = [StorageRefusals(cluster) for cluster in self.clusters]
         for cluster, refusals in zip(self.clusters, self._refusals, strict=True):

@@ -23,6 +23,8 @@ from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
 from dida.scheduler.ledger.effects import Release
+from dida.scheduler.runs import roll_call
+from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.fleet import Fleet
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
@@ -49,7 +51,7 @@ RUN_DEADLINE = 60.0
 STORAGE = "storage"
 """The name of all storage nodes in a partition."""
 REPORT_TIMEOUT = 0.5
-"""Seconds for which a scheduler waits for the reports of the workers."""
+"""Seconds for which a scheduler waits for the reports of the workers, unless they may be slow."""
 PING_TIMEOUT = 0.6
 """Seconds after which a paused worker counts as silent."""
 FINAL = (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.NO_SUCH_RECORD)
@@ -70,7 +72,12 @@ class World(Workers, Protocol):
     cut: set[tuple[str, str]]
 
     def ask(
-        self, source: Process, target: Process, arrive: Callable[[], Reply | Later], then: Callable[..., None]
+        self,
+        source: Process,
+        target: Process,
+        arrive: Callable[[], Reply | Later],
+        then: Callable[..., None],
+        timeout: float = ...,
     ) -> None: ...
     def storage(
         self, shard: int, request: Callable[[], Request], then: Callable[..., None], codes: tuple[str, ...]
@@ -100,6 +107,7 @@ class Scheduler(Process):
         self.broken_at: dict[str, float] = {}
         """When the connection to each worker last broke."""
         self._fleet = Fleet({})
+        self._awake, self._roll_call = AwakeClock(self.now()), roll_call.RollCall()
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
@@ -137,6 +145,8 @@ class Scheduler(Process):
         return self.world.cluster.now
 
     def tick(self) -> None:
+        if stalled := self._awake.tick(self.now()):
+            self.machine.on_stall(stalled)
         self._introduce()
         self.machine.tick()
 
@@ -171,23 +181,36 @@ class Scheduler(Process):
 
     @property
     def all_reported(self) -> bool:
+        if self.world.plan.starved:
+            return not self._roll_call.awaited(self.reachable, self._awake.read(self.now()))
         return self.now() >= self._reported_by
 
     def on_worker_death(self, id: str) -> None:
         """Notice a broken connection. A paused scheduler does so when it resumes, as it reads the last reports."""
-        self.do(self.life, lambda: self.broken_at.update({id: self.now()}))
+
+        def notice() -> None:
+            self.broken_at[id] = self.world.workers[id].death_noticed_at = self.now()
+
+        self.do(self.life, notice)
 
     def _introduce(self) -> None:
-        def answered(incarnation: str, reply: Reply | DidaError) -> None:
+        def answered(name: str, incarnation: str, reply: Reply | DidaError) -> None:
             if not isinstance(reply, Ok):
                 introduced.discard(incarnation)
+            elif introduced is self._introduced:
+                self._roll_call.excuse(name)
 
         introduced = self._introduced
         for worker in self.world.workers.values():
             if worker.incarnation not in introduced:
                 introduced.add(worker.incarnation)
                 arrive = partial(self.world.followers.follow, worker, self._report)
-                self.world.ask(self, worker, arrive, partial(answered, worker.incarnation))
+                then = partial(answered, worker.name, worker.incarnation)
+                self._roll_call.expect(worker.name, self._awake.read(self.now()))
+                if self.world.plan.starved:
+                    self.world.ask(self, worker, partial(_later_reply, arrive), then, roll_call.REPORT_TIMEOUT)
+                else:
+                    self.world.ask(self, worker, arrive, then)
 
     def _deliver(self, worker: Process, request: Request) -> Reply | Later:
         if isinstance(request, Turn):
@@ -281,6 +304,13 @@ class Scheduler(Process):
     def _stored(self, query: effects.AskLedger, reply: Reply) -> None:
         self.world.on_ledger(query.request, reply)
         self.tasks.resume(query, _result(grammar.decode_reply(grammar.encode_reply(reply))[1]))
+
+
+def _later_reply(follow: Callable[[Callable[[Reply], None]], object]) -> Later:
+    def later(then: Callable[[Reply], None]) -> None:
+        follow(then)
+
+    return later
 
 
 def _result(reply: object) -> object:

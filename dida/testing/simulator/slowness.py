@@ -1,0 +1,133 @@
+"""Nodes that are slow but not dead, and the check that their delay neither repeats a step nor fails a durable run.
+
+A slow worker or scheduler sends and reads everything late, but never counts as silent. A slow storage node stays
+within its ping timeout. Schedulers also stall for less than a takeover needs. Leaders still die and pause, and workers
+die. No message between them is lost, though, and no worker is silent, since either is a reason to repeat a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING
+
+from attrs import define
+
+from dida.protocols.wire.chains import Ended, Execute
+from dida.protocols.wire.messages import Request
+from dida.scheduler.ledger.rows import Job
+from dida.testing.simulator.flows import root_of
+from dida.testing.simulator.process import Process
+
+if TYPE_CHECKING:
+    from dida.testing.simulator.runs import SimulatedRuns
+
+LAGS = (0.0, 0.0, 0.3, 0.8, 1.6)
+"""The seconds by which a worker's or a scheduler's requests are late. A request times out after one second."""
+STORAGE_LAGS = (0.0, 0.0, 0.03, 0.08)
+STALLS = (0.3, 0.8, 1.5)
+"""The seconds for which a scheduler gets no CPU."""
+ABSENCE, ABSENT_SHARE = 95.0, 0.25
+"""The seconds for which all schedulers are away at the end, and the share of the simulations in which they are."""
+MEAN_SPELL = 0.6
+"""The mean seconds until another node changes its speed."""
+AROUND_A_DEATH = 2 * max(LAGS) + 0.5
+"""A step that begins this soon after a scheduler has noticed its worker's death may have been sent to the dead one."""
+
+
+@define
+class _Execution:
+    worker: Process
+    life: int
+    request: Execute
+    began: float
+    has_succeeded: bool = False
+
+
+class Slowness:
+    """The slow nodes of one simulation. It does nothing unless the plan has `starved`."""
+
+    def __init__(self, world: SimulatedRuns, rng: Random, pause: Callable[[Process, float], None]) -> None:
+        self.is_planned = world.plan.starved
+        self.is_away = False
+        """True while no scheduler may go on, even if an earlier pause of it ends."""
+        self._world = world
+        self._rng = rng
+        self._pause = pause
+        self._lags: dict[str, float] = {}
+        self._arrivals: dict[tuple[str, str], float] = {}
+        self._executions: dict[str, _Execution] = {}
+        """The latest execution of each durable step."""
+
+    def begin(self) -> None:
+        """Make nodes slow and quick again until the faults end."""
+        if self.is_planned:
+            self._change()
+
+    def _change(self) -> None:
+        world, rng = self._world, self._rng
+        nodes = [node for cluster in world.clusters for node in cluster.nodes.values()]
+        if world.calm:
+            self._lags.clear()
+            for each in nodes:
+                each.lag = 0.0
+            return
+        process, node = rng.choice([*world.workers.values(), *world.schedulers.values()]), rng.choice(nodes)
+        self._lags[process.name], node.lag = rng.choice(LAGS), rng.choice(STORAGE_LAGS)
+        world.cluster.say(f"{process.name} is LATE by {self._lags[process.name]} s, and {node.name} by {node.lag} s")
+        if process.name not in world.workers and rng.random() < 0.3:
+            self._pause(process, rng.choice(STALLS))
+        world.cluster.at(rng.expovariate(1 / MEAN_SPELL), self._change)
+
+    def end(self) -> None:
+        """Now and then, let all schedulers be away for longer than the default deadline of their steps."""
+        world = self._world
+        has_steps = any(each.alive and each.table.children for each in world.schedulers.values())
+        if self.is_planned and has_steps and self._rng.random() < ABSENT_SHARE:
+            world.cluster.say("all schedulers are AWAY")
+            self.is_away = True
+            for scheduler in world.schedulers.values():
+                self._pause(scheduler, ABSENCE)
+            world.cluster.run(world.cluster.now + ABSENCE - 0.001)
+            self.is_away = False
+
+    def delay(self, source: Process, target: Process, usual: float) -> float:
+        """Return the seconds that a request takes. As on one connection, it overtakes no earlier one."""
+        if not self.is_planned:
+            return usual
+        now, pair = self._world.cluster.now, (source.name, target.name)
+        lag = max(self._lags.get(name, 0.0) for name in pair)
+        self._arrivals[pair] = max(now + usual + lag, self._arrivals.get(pair, 0.0) + 1e-6)
+        return self._arrivals[pair] - now
+
+    # --- the rule -------------------------------------------------------------------------------
+
+    def on_report(self, worker: Process, message: Request) -> None:
+        """Note that a worker sends a report."""
+        if isinstance(message, Ended) and (last := self._executions.get(message.run)):
+            last.has_succeeded |= (last.worker, last.request.epoch) == (worker, message.epoch)
+
+    def on_begin(self, worker: Process, request: Execute, jobs: dict[str, Job]) -> None:
+        """Check that a durable step begins again only for a reason other than delay. Raises AssertionError."""
+        run, last = request.meta.run, self._executions.get(request.meta.run)
+        if last is not None and request.epoch < last.request.epoch:
+            return  # it is fenced already
+        self._executions[run] = _Execution(worker, worker.life, request, self._world.cluster.now)
+        if last is None or request.parent is None or not self._is_intact(last):
+            return
+        job = jobs[request.parent.run]
+        if job.deadline is not None or job.cancelling or job.settling or root_of(job, jobs).retry_id:
+            return
+        held = (each for each, _ in self._world.states[last.worker.name].steps.requests())
+        is_running = any(each is last.request for each in held)
+        may_have_lost_updates = any(cluster.ended for cluster in self._world.clusters)
+        assert not (is_running or (last.has_succeeded and not may_have_lost_updates)), (
+            f"{run} begins again on {worker.name}, although {last.worker.name} was only slow"
+        )
+
+    def _is_intact(self, execution: _Execution) -> bool:
+        """Return True if no scheduler had a reason to give an execution up."""
+        worker, world = execution.worker, self._world
+        is_alive = worker.alive and worker.life == execution.life
+        is_alive &= worker.death_noticed_at < execution.began - AROUND_A_DEATH
+        return is_alive and not world.states[worker.name].steps.cancelled(execution.request.meta.run)
