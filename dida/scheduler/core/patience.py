@@ -104,8 +104,8 @@ class Patience:
     # --- deadlines ------------------------------------------------------------------------------
 
     def on_stall(self, seconds: float) -> None:
-        """Stop the default deadlines of all durable steps for a time in which this scheduler did not run."""
-        for run in self._runs.children.values():
+        """Stop the default deadlines of all runs for a time in which this scheduler did not run."""
+        for run in self._runs.open:
             _stand_still(run, seconds)
         self._ticked += seconds
 
@@ -123,5 +123,5 @@ class Patience:
 def _stand_still(run: RunRecord, seconds: float) -> None:
     if run.flexible:
         run.ends += seconds
-    if run.unassigned:  # it has that much longer for a worker with its operator to appear
+    if run.unassigned and run.parent:  # it has that much longer for a worker with its operator to appear
         run.started += seconds
