@@ -7,6 +7,7 @@ from typing import Any
 from dida.scheduler.core import dispatch
 from dida.scheduler.core.patience import Patience
 from dida.scheduler.runs.roll_call import RollCall
+from dida.worker.core import outages
 from tools.bugs.deliberate import QUIET, Bug, around
 
 STARVED = QUIET | {"replicas": "1", "durable": "30", "faults": "12", "starved": "yes"}
@@ -22,15 +23,14 @@ def _nothing(*arguments: Any) -> None:
     pass
 
 
+AWAY = ((Patience, "on_stall", _nothing), (Patience, "hold_deadlines", _nothing))
 SLOWNESS_BUGS = tuple(
-    Bug(f"slowness: {name}", patches, STARVED)
-    for name, patches in (
-        ("a worker that reports late has nothing", around(RollCall, "awaited", _impatient)),
-        ("a worker that accepts late is replaced", ((dispatch, "MAX_ASKS", 0),)),
-        ("a doubtful step is repeated without asking", ((Patience, "resolve_doubts", _nothing),)),
-        (
-            "deadlines pass while the scheduler is away",
-            ((Patience, "on_stall", _nothing), (Patience, "hold_deadlines", _nothing)),
-        ),
+    Bug(f"slowness: {name}", patches, plan)
+    for name, patches, plan in (
+        ("a worker that reports late has nothing", around(RollCall, "awaited", _impatient), STARVED),
+        ("a worker that accepts late is replaced", ((dispatch, "MAX_ASKS", 0),), STARVED),
+        ("a doubtful step is repeated without asking", ((Patience, "resolve_doubts", _nothing),), STARVED),
+        ("deadlines pass while the scheduler is away", AWAY, STARVED),
+        ("a step gives up on an absent storage", ((outages, "OUTAGE", ()),), STARVED | {"replicas": "3"}),
     )
 )

@@ -86,12 +86,14 @@ class Execution:
         *codes: str,
         avoid: int = 0,
         secures: str = "",
+        waits: bool = False,
     ) -> None:
         self.runs.storage(
             shard,
             request,
             lambda reply: self._do(lambda: then(reply)),
             (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.STORAGE_FULL, *codes),
+            began=float("inf") if waits else None,
             alive=self._alive,
             avoid=avoid,
             secures=secures,
@@ -278,6 +280,7 @@ class Execution:
     def _really(self, call: Call, verb: str, key: str, rest: list[str]) -> None:
         run, self.asked = self.request.meta.run, self.runs.cluster.now
         shard = self.runs.shard_of(key)
+        waits = self.runs.plan.starved and self.request.parent is not None  # other plans try what a failed call leaves
         if verb == "r":
             wanted = self.versions.get(key)
             self._ask(
@@ -286,6 +289,7 @@ class Execution:
                 lambda reply: self._has_read(call, wanted, reply),
                 errors.NO_SUCH_RECORD,
                 errors.NO_SUCH_VERSION,
+                waits=waits,
             )
             return
         id = f"{run}:{self.history.next_number()}"
@@ -295,6 +299,7 @@ class Execution:
             shard,
             lambda: kind(key, *rest, id=id, retry=False, journal=journal, after=self.request.meta.after),
             lambda reply: self._has_updated(call, reply),
+            waits=waits,
         )
 
     def _executed(self, call: Call, version: Version | None, value: str | None) -> None:

@@ -22,6 +22,7 @@ from attrs import define
 from msgspec.structs import replace
 
 from dida import errors
+from dida.base.records import is_child
 from dida.errors import DidaError, Unreachable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Adopt, Ended, Execute, adoption, aged
@@ -587,7 +588,8 @@ class SimulatedRuns:
             self._securing[token] = secures
         cluster = self.clusters[shard]
         url = self._choose([node for node in cluster.nodes.values() if node.number != avoid]).url
-        self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
+        if self.slowness.reaches_storage(bool(secures)):
+            self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
         self.cluster.at(TRY + 0.3, lambda: again(True))
 
     def _choose(self, nodes: list[Node]) -> Node:
@@ -616,6 +618,7 @@ class SimulatedRuns:
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
                 stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
                 stuck |= told.output.endswith(f"the {MAX_ROUNDS + 1}th time")  # far more often than nodes crash
+                stuck |= self.plan.starved and is_child(run) and any(each in told.output for each in NO_ANSWER)
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue

@@ -29,6 +29,8 @@ STALLS = (0.3, 0.8, 1.5)
 """The seconds for which a scheduler gets no CPU."""
 ABSENCE, ABSENT_SHARE = 95.0, 0.25
 """The seconds for which all schedulers are away at the end, and the share of the simulations in which they are."""
+OUTAGE, OUTAGE_SHARE = 8.0, 0.05
+"""The seconds for which no request reaches the storage, which is longer than one waits, and the chance per step."""
 MEAN_SPELL = 0.6
 """The mean seconds until another node changes its speed."""
 AROUND_A_DEATH = 2 * max(LAGS) + 0.5
@@ -51,6 +53,7 @@ class Slowness:
         self.is_planned = world.plan.starved
         self.is_away = False
         """True while no scheduler may go on, even if an earlier pause of it ends."""
+        self._outage_ends: float | None = None
         self._world = world
         self._rng = rng
         self._pause = pause
@@ -90,6 +93,15 @@ class Slowness:
                 self._pause(scheduler, ABSENCE)
             world.cluster.run(world.cluster.now + ABSENCE - 0.001)
             self.is_away = False
+
+    def reaches_storage(self, ends_step: bool) -> bool:
+        """Return False while the storage is away. That begins at most once, when a step has just been executed."""
+        now = self._world.cluster.now
+        may_begin = ends_step and self.is_planned and self._outage_ends is None and not self._world.calm
+        if may_begin and self._rng.random() < OUTAGE_SHARE:
+            self._world.cluster.say("the storage is AWAY")
+            self._outage_ends = now + OUTAGE
+        return self._outage_ends is None or now >= self._outage_ends
 
     def delay(self, source: Process, target: Process, usual: float) -> float:
         """Return the seconds that a request takes. As on one connection, it overtakes no earlier one."""
