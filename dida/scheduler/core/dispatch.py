@@ -42,6 +42,7 @@ class Dispatcher:
         self._on_ended = on_ended
         self._sending: set[RunRecord] = set()
         """Not by id, since the next attempt of a postponed step has the id of the one before."""
+        self._recovered = context.now()
         self.on_storage_change()
 
     def on_storage_change(self) -> None:
@@ -164,7 +165,8 @@ class Dispatcher:
         """Have the steps of lost workers executed by others. Only a `leading` scheduler sends durable steps."""
         runs, workers = self._runs, self._workers
         lost_at, there = workers.lost_at, workers.there
-        recent = now - max(runs.deadline, 2 * LATE_REPORT_WINDOW)
+        recent = self._recovered - max(runs.deadline, 2 * LATE_REPORT_WINDOW)  # a stall must not hide a loss
+        self._recovered = now
         if losses := len(there) < len(workers) or any(when > recent for when in lost_at.values()):
             lost = [run for run in recovery.lost_runs(runs, lost_at, there, now) if not self._is_spared(run)]
             held = Counter(run.active_worker for run in lost)

@@ -158,3 +158,12 @@ def test_a_new_leader_expects_as_many_workers_as_the_last_one_had_if_it_inherits
     running(leader)
     leader.restart()
     assert leader.performed(Introduce)[-1].expected == 2
+
+
+def test_a_worker_that_was_lost_just_before_a_long_stall_is_not_forgotten(leader):
+    _, request = running(leader)
+    leader.workers.lost_at[request.assignment.worker] = leader.now()
+    leader.clock.advance(200)
+    leader.machine.on_stall(200)
+    wait(leader, 2)
+    assert len(executions(leader)) == 2
