@@ -28,7 +28,6 @@ from dida.protocols.writing import Writer
 from dida.storage.disk.checkpoint import FILE as CHECKPOINT
 from dida.storage.disk.checkpoint import recover
 from dida.storage.disk.folder import (
-    EXIT_TIMEOUT,
     REFERENCES_FORMAT,
     TRANSACTIONS_FORMAT,
     DataFolder,
@@ -50,6 +49,8 @@ from dida.storage.replication.recovery import Recovered
 NEVER = float("inf")
 MOST_UNSYNCED = 10_000
 """Entries after which the log is synced, whatever --sync is."""
+WRITER_EXIT_TIMEOUT = 30.0
+"""Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
 LOOK_FOR_ROOM = 5.0
 """Time after which a full disk is looked at again, in seconds."""
 TRIAL_INTERVAL = 1.0
@@ -408,7 +409,7 @@ class _Writer(Protocol):
         self.transport.loseConnection()
         await self._ended
         assert self._process is not None
-        self._process.wait(EXIT_TIMEOUT)
+        self._process.wait(WRITER_EXIT_TIMEOUT)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         if self._ended is not None:
