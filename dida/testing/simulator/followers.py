@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import count
 from typing import Any, Protocol
 
 from dida.functions.flows.sessions import Sessions
@@ -58,17 +59,15 @@ class Followers:
 
     def follow(self, worker: Process, leader: ReportTo, then: Callable[[Reply], None] = lambda reply: None) -> Reply:
         """Report to a scheduler that introduces itself, as a worker does. `then` is called when it has all reports."""
+        acknowledged = count()
 
         def told() -> None:
-            nonlocal untold
-            untold -= 1
-            if not untold:
+            if next(acknowledged) == len(reports):  # it is also called once after all have been sent
                 then(Ok())
 
         self._world.states[worker.name].leader.on_report(leader)
         held = [(report, ()) for report in self._world.states[worker.name].on_scheduler(leader.url)]
         reports = [*held, *self._outcomes[worker.incarnation].values()]
-        untold = len(reports) + 1
         for report, log in reports:
             self._world.report(worker, report, log, told)
         told()

@@ -415,7 +415,7 @@ class SimulatedRuns:
             scheduler = self.scheduler_of(worker, report.request)
             self.ask(worker, scheduler, partial(arrive, scheduler), answered)
 
-        self.slowness.on_report(worker, report.message)
+        self.slowness.on_report(worker, report)
         may_cut = self.pausing and not (self.calm or self.staged or self._withheld or self.plan.starved)
         if isinstance(report.message, Ended) and may_cut:
             self._withhold(worker, report.message.run, report.request.assignment.operator)
@@ -588,7 +588,7 @@ class SimulatedRuns:
             self._securing[token] = secures
         cluster = self.clusters[shard]
         url = self._choose([node for node in cluster.nodes.values() if node.number != avoid]).url
-        if self.slowness.reaches_storage(bool(secures)):
+        if self.slowness.reaches_storage(is_child(secures)):
             self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
         self.cluster.at(TRY + 0.3, lambda: again(True))
 
@@ -618,7 +618,6 @@ class SimulatedRuns:
                 discarded = "discarded" in told.output and self.plan.max_versions > 1000 and len(self.clusters) == 1
                 stuck = (STUCK in told.output and run not in self._unwanted) or "did not get the request" in told.output
                 stuck |= told.output.endswith(f"the {MAX_ROUNDS + 1}th time")  # far more often than nodes crash
-                stuck |= self.plan.starved and is_child(run) and any(each in told.output for each in NO_ANSWER)
                 if stuck or discarded or ("deterministic" in told.output and CHANCE not in self.started[run]):
                     wrong.append(f"{run} {' '.join(self.started[run])} failed: {told.output}")
                 continue

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING
 
 from attrs import define
 
-from dida.protocols.wire.chains import Ended, Execute
-from dida.protocols.wire.messages import Request
+from dida import errors
+from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.scheduler.ledger.rows import Job
 from dida.testing.simulator.flows import root_of
 from dida.testing.simulator.process import Process
+from dida.worker.core.effects import Report
 
 if TYPE_CHECKING:
     from dida.testing.simulator.runs import SimulatedRuns
@@ -29,8 +30,9 @@ STALLS = (0.3, 0.8, 1.5)
 """The seconds for which a scheduler gets no CPU."""
 ABSENCE, ABSENT_SHARE = 95.0, 0.25
 """The seconds for which all schedulers are away at the end, and the share of the simulations in which they are."""
-OUTAGE, OUTAGE_SHARE = 8.0, 0.05
+OUTAGE, OUTAGE_SHARE = 7.5, 0.15
 """The seconds for which no request reaches the storage, which is longer than one waits, and the chance per step."""
+OUTAGE_ERRORS = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME)
 MEAN_SPELL = 0.6
 """The mean seconds until another node changes its speed."""
 AROUND_A_DEATH = 2 * max(LAGS) + 0.5
@@ -54,6 +56,7 @@ class Slowness:
         self.is_away = False
         """True while no scheduler may go on, even if an earlier pause of it ends."""
         self._outage_ends: float | None = None
+        self._faults_end = float("-inf")
         self._world = world
         self._rng = rng
         self._pause = pause
@@ -65,6 +68,7 @@ class Slowness:
     def begin(self) -> None:
         """Make nodes slow and quick again until the faults end."""
         if self.is_planned:
+            self._faults_end = self._world.cluster.now + self._world.plan.faults
             self._change()
 
     def _change(self) -> None:
@@ -95,9 +99,9 @@ class Slowness:
             self.is_away = False
 
     def reaches_storage(self, ends_step: bool) -> bool:
-        """Return False while the storage is away. That begins at most once, when a step has just been executed."""
+        """Return False while the storage is away. That begins at most once, at the end of a durable step."""
         now = self._world.cluster.now
-        may_begin = ends_step and self.is_planned and self._outage_ends is None and not self._world.calm
+        may_begin = ends_step and self._outage_ends is None and now + OUTAGE < self._faults_end
         if may_begin and self._rng.random() < OUTAGE_SHARE:
             self._world.cluster.say("the storage is AWAY")
             self._outage_ends = now + OUTAGE
@@ -114,8 +118,13 @@ class Slowness:
 
     # --- the rule -------------------------------------------------------------------------------
 
-    def on_report(self, worker: Process, message: Request) -> None:
-        """Note that a worker sends a report."""
+    def on_report(self, worker: Process, report: Report) -> None:
+        """Check that a worker fails no durable step for lack of the storage. Raises AssertionError."""
+        message, request = report.message, report.request
+        if self.is_planned and isinstance(message, Failed) and request.parent and request.flexible:
+            assert not any(code in message.reason for code in OUTAGE_ERRORS), (
+                f"{message.run} has failed because the storage was away: {message.reason}"
+            )
         if isinstance(message, Ended) and (last := self._executions.get(message.run)):
             last.has_succeeded |= (last.worker, last.request.epoch) == (worker, message.epoch)
 
