@@ -65,6 +65,7 @@ class World(Workers, Protocol):
     clusters: Sequence[Cluster]
     rng: Random
     plan: Plan
+    calm: bool
     workers: dict[str, Process]
     reserved_workers: tuple[str, ...]
     schedulers: dict[str, Scheduler]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING
 
 from attrs import define
 
@@ -18,10 +17,8 @@ from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.scheduler.ledger.rows import Job
 from dida.testing.simulator.flows import root_of
 from dida.testing.simulator.process import Process
+from dida.testing.simulator.scheduler import World
 from dida.worker.core.effects import Report
-
-if TYPE_CHECKING:
-    from dida.testing.simulator.runs import SimulatedRuns
 
 LAGS = (0.0, 0.0, 0.3, 0.8, 1.6)
 """The seconds by which a worker's or a scheduler's requests are late. A request times out after one second."""
@@ -51,7 +48,7 @@ class _Execution:
 class Slowness:
     """The slow nodes of one simulation. It does nothing unless the plan has `starved`."""
 
-    def __init__(self, world: SimulatedRuns, rng: Random, pause: Callable[[Process, float], None]) -> None:
+    def __init__(self, world: World, rng: Random, pause: Callable[[Process, float], None]) -> None:
         self.is_planned = world.plan.starved
         self.is_away = False
         """True while no scheduler may go on, even if an earlier pause of it ends."""
