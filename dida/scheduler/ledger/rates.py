@@ -63,8 +63,9 @@ class Starts:
     def postpone(self, since: float, seconds: float) -> None:
         """Note that the runs which were started at `since` are dispatched so much later."""
         recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP, reversed(self._last))
+        latest = since + seconds + MAX_PAUSE  # a start that was noted during the delay includes it already
         for name in list(recent):
-            self._last[name] += seconds
+            self._last[name] = max(self._last[name], min(self._last[name] + seconds, latest))
             self.store(name, self._last[name], 0.0)
 
     def forget_idle(self, per_second: float, now: float) -> None:

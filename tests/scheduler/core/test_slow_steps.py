@@ -6,6 +6,7 @@ from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable
 from dida.protocols.wire.chains import HOP_TIMEOUT, Adopt, Execute
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce
+from dida.scheduler.ledger.rates import MAX_PAUSE, Starts
 from tests.support.leaders import LeadingScheduler
 
 
@@ -167,3 +168,10 @@ def test_a_worker_that_was_lost_just_before_a_long_stall_is_not_forgotten(leader
     leader.machine.on_stall(200)
     wait(leader, 2)
     assert len(executions(leader)) == 2
+
+
+def test_a_stall_does_not_hold_back_a_rate_for_as_long_again():
+    starts = Starts(0.0)
+    starts.set("a", 100.0)  # noted after a stall from 5 to 100, before the stalled commit has ended
+    starts.postpone(5.0, 95.0)
+    assert 100.0 <= starts.last("a") <= 100.0 + MAX_PAUSE
