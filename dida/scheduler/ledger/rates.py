@@ -65,7 +65,9 @@ class Starts:
         recent = takewhile(lambda name: self._last[name] >= since - CATCH_UP, reversed(self._last))
         latest = since + seconds + MAX_PAUSE  # a start that was noted during the delay includes it already
         for name in list(recent):
-            self._last[name] = max(self._last[name], min(self._last[name] + seconds, latest))
+            limit = max(self._last[name], latest)
+            self._last[name] += seconds
+            self._last[name] = min(self._last[name], limit)
             self.store(name, self._last[name], 0.0)
 
     def forget_idle(self, per_second: float, now: float) -> None:
