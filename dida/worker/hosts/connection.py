@@ -175,6 +175,7 @@ class Connection:
             ending=self.budget.ending,
             identity=AttemptId(request.meta.run, request.epoch, request.assignment.attempt) if decides else None,
             is_sensitive=request.call is not None and request.call.sensitive,
+            reports_import=self.policy.isolation != "thread",
         )
 
     def receive(self, message: m.Message) -> None:

@@ -117,6 +117,8 @@ class Start(Message):
     identity: AttemptId | None = None
     """See `StepLink.identity`."""
     is_sensitive: bool = False
+    reports_import: bool = False
+    """True if a process of its own is to send `Importing`, so that the worker can stop the timeout."""
 
 
 class Result(Message):

@@ -132,7 +132,7 @@ class SingleRunner:
         return operator
 
     def _import(self, code: Code, start: m.Start) -> Target:
-        if isinstance(code, AppCode):  # it was imported as a whole
+        if isinstance(code, AppCode) or not start.reports_import:  # an application was imported as a whole
             return find_target(code, start.name, module=start.module)
         self._channel.send(m.Importing(start.id, is_over=False, pid=os.getpid()))
         try:
