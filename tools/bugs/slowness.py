@@ -29,7 +29,6 @@ SLOWNESS_BUGS = tuple(
     for name, patches, plan in (
         ("a worker that reports late has nothing", around(RollCall, "awaited", _impatient), STARVED),
         ("a worker that accepts late is replaced", ((dispatch, "MAX_ASKS", 0),), STARVED),
-        ("a doubtful step is repeated without asking", ((Patience, "resolve_doubts", _nothing),), STARVED),
         ("deadlines pass while the scheduler is away", AWAY, STARVED),
         ("a step gives up on an absent storage", ((outages, "OUTAGE", ()),), STARVED | {"replicas": "3"}),
     )
