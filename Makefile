@@ -133,7 +133,7 @@ restarts: $(READY) ## restart one machine, and each server of a cluster, under C
 	$(compile)
 	@DIDA_RESTARTS=$(RESTARTS) $(BIN)/pytest -s tests/system/test_restarts_under_load.py -rs
 
-starved: $(READY) ## convert, deploy, restart and fail over beside ten spinning processes for each core (needs root; 20 minutes)
+starved: $(READY) ## convert, deploy, restart and fail over beside ten spinning processes for each core (needs root; 12 minutes)
 	$(compile)
 	@$(BIN)/pytest -s --fail-on-skip tests/system/test_starved.py
 

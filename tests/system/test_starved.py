@@ -80,7 +80,13 @@ FILES = {
             "transfers": lambda job: client.options(queue="flows").submit("transfer", job),
         }
         for kind in itertools.cycle(SENDERS):
-            for _ in range(4 if kind == "transfers" else 1):  # these contend for two records
+            count = 1
+            if kind == "transfers":  # these contend for two records
+                count = 4
+                if os.path.exists("burst"):
+                    os.remove("burst")
+                    count = 60
+            for _ in range(count):
                 job = f"{kind}/{uuid.uuid4().hex[:8]}"
                 try:
                     SENDERS[kind](job)
@@ -195,6 +201,7 @@ def test_nothing_fails_for_lack_of_cpu_time(servers, tmp_path):  # noqa: F811
         with chapter("deploy"):
             await_health(first)
             first("deploy")
+        (first.folder / "burst").touch()  # its line takes longer than the timeout of its steps
         for server in servers:
             with chapter(f"restart {server.name}"):
                 await_health(server)
