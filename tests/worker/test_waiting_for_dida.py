@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 import pytest_twisted
 from msgspec.structs import replace
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
-from dida.errors import Unavailable
+from dida.errors import DidaError, Unavailable
 from dida.protocols.wire.chains import CancelStep, Ended, Execute, Failed, Parent
 from dida.protocols.wire.live import NO_ROOM, Emit, Once
 from dida.protocols.wire.messages import Error, Fence, Ok, Read, Write, vocabulary
@@ -44,7 +44,7 @@ def request_of(left=60.0, flexible=True, **members):
 # --- the clock ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("flexible", "left"), [(True, 49.0 - BRIEF_WAIT), (False, 9.0)])
+@pytest.mark.parametrize(("flexible", "left"), [(True, 49.0 - 2 * BRIEF_WAIT), (False, 9.0)])
 def test_overlapping_waits_stop_the_default_deadline_once_and_a_given_one_never(flexible, left):
     budget = Budget(request_of(flexible=flexible), 0.0)
     budget.begin_wait("a", "the storage", 10.0)
@@ -81,6 +81,26 @@ def test_quick_calls_are_the_steps_own_time():
         budget.begin_wait(number, "the storage", number / 1000)
         budget.end_wait(number, (number + 1) / 1000)
     assert timeout.extension(1.0) == 0
+
+
+def test_a_loop_that_always_has_several_calls_in_flight_times_out():
+    budget = Budget(request_of(), 0.0)
+    timeout = Timeout(budget, 1.0, 0.0)
+    for number in range(110):  # each call takes 0.1 s
+        budget.end_wait(number - 10, number / 100)
+        budget.begin_wait(number, "the storage", number / 100)
+    assert timeout.extension(1.1) == 0
+
+
+@pytest.mark.parametrize(("code", "is_over"), [("line-too-long", True), ("bad-request", True), ("unavailable", False)])
+def test_defaults_wait_for_an_absent_leader_but_not_for_one_that_refuses_them(code, is_over):
+    clock, request, outcomes = Clock(), request_of(), []
+    state = WorkerState("w1", "life", clock.seconds, Mock())
+    held = holding.HeldSteps(clock, state, Mock(ask=lambda *arguments: succeed(Error(code))), 2**20, Mock())
+    state.budgets[budget := Budget(request, 0.0)] = request
+    Deferred.fromCoroutine(held.keep_defaults(request, budget, "[]")).addBoth(outcomes.append)
+    clock.pump([1.0] * 100)
+    assert [isinstance(each.value, DidaError) for each in outcomes] == [True] * is_over
 
 
 def test_an_absent_leader_is_awaited_for_a_permit_until_the_run_is_cancelled():

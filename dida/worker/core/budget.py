@@ -107,7 +107,9 @@ class Budget:
     def end_wait(self, key: object, now: float) -> None:
         """End a wait, unless it has ended already."""
         self.waited(now)
-        self._waits.pop(key, None)
+        if self._waits.pop(key, None) and self._waits:
+            # DIDA is answering. Otherwise a loop that always has several calls in flight would never time out.
+            self._counted_until = now + BRIEF_WAIT
 
     def end_waits(self, now: float) -> None:
         """End all waits, because the attempt that began them has ended."""

@@ -22,6 +22,7 @@ from dida.protocols.wire.chains import HOP_TIMEOUT, Defaults, Execute, Holding
 from dida.protocols.wire.messages import Ok, Reply, expect_ok
 from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
+from dida.worker.server.live import REFUSALS
 
 INTERVAL = 0.25
 """Seconds between two snapshots."""
@@ -78,7 +79,11 @@ class HeldSteps:
             except DidaError as problem:
                 if not request.parent or problem.code == UNKNOWN_VERB:
                     budget.defaults = text
-                elif budget not in self._steps or not budget.may_wait(self._reactor.seconds()):
+                elif (
+                    problem.code in REFUSALS
+                    or budget not in self._steps
+                    or not budget.may_wait(self._reactor.seconds())
+                ):
                     raise
                 else:
                     await deferLater(self._reactor, INTERVAL)
