@@ -58,7 +58,7 @@ class ImportPostponed(StepFailed):
 
     def __init__(self, why: str, pause: float) -> None:
         super().__init__(f"could not be loaded yet: {why}", kind=FailureKind.IMPORT)
-        self.pause = pause
+        self.pause = max(0.0, pause)  # the reactor refuses a negative delay
 
 
 @frozen
