@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from attrs import evolve
 from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.app.task import Context as RequestContext
@@ -39,6 +40,7 @@ from dida.celery.message import TaskMessage
 from dida.celery.outcome import Outcome, is_in_throws
 from dida.celery.redirection import copying_output
 from dida.celery.sending import holds_back
+from dida.celery.sensitive_messages import in_sensitive_task
 from dida.celery.time_limits import TimeLimits
 from dida.celery.worker import worker_of
 from dida.client.driver import is_debugging
@@ -54,6 +56,7 @@ from dida.functions.texts import MAX_TRACE, bounded, raised
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.runs import Continuation
 from dida.worker.core.effects import StepFailed
+from dida.worker.runner.quoted_errors import without_quoted_errors
 
 MAX_SHOWN = 16_384
 """The most characters of a result that its run keeps, unless the run's caller needs it."""
@@ -325,7 +328,9 @@ class Delivery:
         return is_in_throws(self._task, problem)
 
     def _fail(self, problem: BaseException, trace: str = "") -> NoReturn:
-        described = raised(problem)
+        described = evolve(raised(problem), trace=trace)
+        if not in_sensitive_task.get():  # its own error is hidden, and a runner may read it
+            described = without_quoted_errors(described, problem)
         expected = self._is_expected(problem)
         replacements.report_failure(self._task.app, self._message, described.kind, described.text, expected)
         failed = StepFailed(described.reason, kind=described.failure_kind)
@@ -333,7 +338,7 @@ class Delivery:
         failed.expected = expected
         failed.skipped_body = self._ending.is_inherited or not self._ending.has_entered
         failed.error = described.kind, described.text
-        failed.trace = bounded(trace.rstrip(), MAX_TRACE)
+        failed.trace = bounded(described.trace.rstrip(), MAX_TRACE)
         raise failed from problem
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -15,8 +16,9 @@ from dida.celery.sensitive_messages import carried_operators as carried_operator
 from dida.celery.sensitive_messages import in_sensitive_task as in_sensitive_task
 from dida.celery.sensitive_messages import with_inherited_mark as with_inherited_mark
 from dida.functions.context import Context, link_of_context
-from dida.functions.hidden_logs import hiding_errors
+from dida.functions.hidden_logs import hide_error, hiding_errors
 from dida.protocols.wire.sensitive import HIDDEN
+from dida.worker.runner.quoted_errors import hidden_failures
 
 LOGGERS = ("celery.app.trace", "celery.worker.strategy")
 ERROR_LOGGERS = ("celery.app.trace", "celery.worker.request", "celery.backends.base", "celery.backends.dida")
@@ -51,6 +53,8 @@ def _sensitivity(is_sensitive: bool) -> Iterator[None]:
 
 def _hide_values(record: logging.LogRecord) -> bool:
     """Celery gives one dictionary to the message's format and to the handlers, as `data`."""
+    if record.exc_info and (raised := sys.exception()) is not None and hidden_failures(raised):
+        hide_error(record)
     data = getattr(record, "data", None)
     if isinstance(data, dict):
         for name in data.keys() & {"args", "kwargs", "return_value"}:

@@ -21,14 +21,19 @@ def hiding_errors(loggers: Iterable[str], is_sensitive: bool) -> AbstractContext
     block = ExitStack()
     if is_sensitive:
         for name in loggers:
-            logging.getLogger(name).addFilter(_hide_error)
+            logging.getLogger(name).addFilter(_filter)
         block.callback(_is_hiding.reset, _is_hiding.set(True))
     return block
 
 
-def _hide_error(record: logging.LogRecord) -> bool:
-    if not _is_hiding.get():
-        return True
+def _filter(record: logging.LogRecord) -> bool:
+    if _is_hiding.get():
+        hide_error(record)
+    return True
+
+
+def hide_error(record: logging.LogRecord) -> None:
+    """Leave only the types and frames of the exceptions in a record."""
     if record.exc_info and record.exc_info[1] is not None:
         record.exc_text = hide_traceback("".join(format_exception(*record.exc_info)))
         record.exc_info = None  # or a handler could format it again
@@ -40,7 +45,6 @@ def _hide_error(record: logging.LogRecord) -> bool:
             record.args["exc"] = f"{found[0]}: {HIDDEN}" if found else HIDDEN
         if "traceback" in record.args:
             record.args["traceback"] = hide_traceback(str(record.args["traceback"]))
-    return True
 
 
 def _type_only(problem: BaseException) -> str:

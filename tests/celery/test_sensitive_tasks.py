@@ -127,3 +127,20 @@ def test_only_the_stored_exception_has_the_message_of_its_error(d, app, caplog, 
         refuse.delay(MARKER).get()
     assert "KeyError" in logged() and ("throws" in options or "in refuse" in caplog.text)
     assert MARKER not in logged() + caplog.text + str(d.runs())
+
+
+def test_a_task_that_waits_for_a_sensitive_run_does_not_show_its_error(d, app, logged):
+    @dida.operator(sensitive=True)
+    def unlock(name: str) -> None:
+        raise ValueError(f"{name} has the password {MARKER}")
+
+    @app.task(name="shop.visit", shared=False, lazy=False)
+    def visit():
+        d.call(unlock, "ada")
+
+    visit.delay()
+    (run,) = [run for run in d.runs().runs if run["operators"] == ["shop.visit"]]
+    status = d.find(run["run"]).status()
+    assert "ValueError" in run["reason"] and "in visit" in status["traceback"]
+    assert MARKER not in f"{run} {dict(status)}"
+    assert "RunFailed" in logged() and MARKER not in logged()

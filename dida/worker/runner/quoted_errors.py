@@ -17,14 +17,19 @@ from dida.protocols.wire.sensitive import has_hidden_errors
 
 def without_quoted_errors(described: Raised, problem: BaseException) -> Raised:
     """Return the description of an exception without the hidden messages of the runs that have led to it."""
-    for each in _related(problem):
-        if isinstance(each, RunFailed) and has_hidden_errors(each.outcome.members):
-            # The message may have been escaped or cut, so the text ends where it would begin.
-            visible, has_message, _ = hide_reason(each.reason).partition(HIDDEN)
-            before, is_quoted, _ = described.text.partition(visible or HIDDEN)
-            text = before + visible + HIDDEN if has_message and is_quoted else described.text
-            described = evolve(described, text=text, trace=hide_traceback(described.trace))
+    for each in hidden_failures(problem):
+        # The message may have been escaped or cut, so the text ends where it would begin.
+        visible, has_message, _ = hide_reason(each.reason).partition(HIDDEN)
+        before, is_quoted, _ = described.text.partition(visible or HIDDEN)
+        text = before + visible + HIDDEN if has_message and is_quoted else described.text
+        described = evolve(described, text=text, trace=hide_traceback(described.trace))
     return described
+
+
+def hidden_failures(problem: BaseException) -> list[RunFailed]:
+    """Return the failures with hidden messages that have led to an exception."""
+    failures = (each for each in _related(problem) if isinstance(each, RunFailed))
+    return [each for each in failures if has_hidden_errors(each.outcome.members)]
 
 
 def _related(problem: BaseException) -> Iterator[BaseException]:
