@@ -33,6 +33,8 @@ _ESSENTIAL = {
 }
 _UNTIMELY = ("not yet valid", "not valid yet", "has expired", "certificate expired")
 """What TLS says about a certificate that one side's clock rules out."""
+_LACKS_WORKER = (": start one, or cancel them", ": start one without --queues")
+"""A leader's advice about runs that only wait for a worker. It does not know that one is restarting."""
 _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
 
@@ -106,6 +108,8 @@ def health_of(nodes: Sequence[Node]) -> Health:
     """Return the verdict on nodes that `with_the_dead` has completed."""
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
     reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
+    if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
+        reasons = [text for text in reasons if not any(advice in text for advice in _LACKS_WORKER)]
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")

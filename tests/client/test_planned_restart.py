@@ -44,3 +44,27 @@ def test_the_system_is_down_once_its_only_import_has_run_out_of_time():
     worker = node("w1", "worker", app_problem="importing takes over 5 s", import_overdue=True)
     assert status([worker]) == "down: no worker is ready; w1 cannot import its application"
     assert status([worker, node("w2", "worker")]).startswith("degraded")
+
+
+def reasons(problem, **pcs):
+    scheduler = node("sc1", "scheduler", problems=[problem])
+    nodes = [node("s1", "storage"), node("w1", "worker", "starting"), scheduler, node("pcs", "pcs", **pcs)]
+    return [text.partition(" (reported by")[0] for text in health_of(with_the_dead(nodes)).reasons]
+
+
+@pytest.mark.parametrize(
+    "problem",
+    [
+        "runs in queue default are waiting for a worker: start one, or cancel them",
+        "runs in queue default are waiting for a worker that has move: start one, or cancel them",
+        "no worker serves the queue mail, which has due runs: start one without --queues, or with --queues mail",
+    ],
+)
+def test_nobody_is_told_to_start_a_worker_or_cancel_runs_while_one_is_on_its_way(problem):
+    assert reasons(problem, restarting=["w1"]) == ["w1 is restarting"]
+    assert problem in reasons(problem)
+
+
+def test_a_restart_does_not_hide_runs_that_will_fail():
+    problem = "runs in queue default are waiting for a worker that has move: start one, or they will fail"
+    assert reasons(problem, restarting=["w1"]) == ["w1 is restarting", problem]
