@@ -375,7 +375,7 @@ _SHOWN_ELSEWHERE = (
     *("ephemeral", "needs_workers", "worker_tokens", "defaults", "leader_term", "replication_factor"),
     *("format_in_use", "format_held_by"),
 )
-_HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed",), "worker": ("runners",)}
+_HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
 """By role, what says nothing to a person."""
 _COUNTED = {
     "records": "record",

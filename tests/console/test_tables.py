@@ -158,6 +158,13 @@ def test_status() -> None:
     ]
 
 
+def test_status_of_a_slow_restart_leaves_out_the_raw_activity() -> None:
+    members = {"ready": True, "activity": {"w1": [4.33, False]}, "restarting": ["w1"]}
+    assert status_lines([NodeState("pcs", "pcs", "localhost:10000", "ready", members)], None)[1].endswith(
+        "  restarting w1"
+    )
+
+
 def test_status_of_a_disk() -> None:
     disk = {"folder": "data", "bytes": 2**26, "free": 2**32, "unsynced": 0, "orphans": 2, "checkpoint": None}
     node = NodeState("s1", "storage", "localhost:5001", "ready", {"ready": True, "disk": disk})
