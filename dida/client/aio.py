@@ -173,10 +173,14 @@ class _Connections:
 
     async def connected(self, address: Address, timeout: float = CONNECT) -> _Connection:
         """Return the connection to a node; many calls may wait for the same one. `timeout` is for a handshake."""
-        task = self._open.get(address)
+        task, timeout = self._open.get(address), max(CONNECT, timeout)
         if task is None or _is_lost(task):
             self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
-            task = self._open[address] = asyncio.create_task(_connect(address, self._access, max(CONNECT, timeout)))
+            task = self._open[address] = asyncio.create_task(_connect(address, self._access, timeout))
+        elif not task.done():  # the call that has begun it may have far more time
+            await asyncio.wait([task], timeout=CONNECT + timeout)
+            if not task.done():
+                raise slow_handshake(address, timeout)
         return await asyncio.shield(task)
 
     async def close(self) -> None:

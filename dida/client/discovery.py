@@ -66,8 +66,7 @@ class Nodes(Struct, eq=False):
 
 def is_slow(problem: DidaError) -> bool:
     """Return True if a node has accepted the connection, and was then late with the handshake or the reply."""
-    is_late = problem.code == errors.TIMED_OUT or isinstance(problem.__context__, TimeoutError)
-    return is_late and not problem.object.get("host_is_down")
+    return problem.code == errors.TIMED_OUT or "is_slow" in problem.object
 
 
 class Discovery:
@@ -136,14 +135,16 @@ class Discovery:
         """
         if timeout is not None:
             return (yield from self._ask_around(everywhere, timeout))
-        last_round = self._now() + self.deadline - self.probe_time
-        for _ in range(int(self.deadline / self.probe_time) - 1):
+        left = self.deadline
+        while True:
+            began = self._now()
             try:
                 return (yield from self._ask_around(everywhere, self.probe_time))
             except Unreachable:
-                if not self._met_slow_node or self._now() > last_round:
+                took = max(self.probe_time, self._now() - began)
+                left -= took
+                if not self._met_slow_node or left < took:
                     raise
-        yield from self._ask_around(everywhere, self.probe_time)
 
     def _ask_around(self, everywhere: bool, timeout: float) -> Call[None]:
         todo = [*self.nodes.urls, *(each.address for each in self.nodes.replicas.living), *self.nodes.schedulers]

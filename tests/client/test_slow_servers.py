@@ -6,12 +6,16 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from math import inf
 
 import pytest
+from twisted.internet.task import Clock
 
 from dida.base.addresses import Address
 from dida.client import aio, shared, sockets, sync
 from dida.client.conversation import Ask
+from dida.client.discovery import Discovery
+from dida.client.effects import Pause
 from dida.client.sync_driver import Driver
 from dida.errors import TimedOut, Unavailable, Unreachable
 from dida.functions.warnings import collector
@@ -123,3 +127,44 @@ def test_an_enqueue_inside_a_task_outlasts_the_timeout_of_a_web_request(replies)
             assert replies == []
     finally:
         collector.reset(token)
+
+
+@pytest.mark.parametrize("search", [Discovery.find])
+@pytest.mark.parametrize(("nodes", "deadline"), [(2, 10), (3, 30), (5, 20)])
+def test_asking_silent_servers_again_stays_within_the_deadline(search, nodes, deadline):
+    clock = Clock()
+    call = search(Discovery([f"localhost:{n + 1}" for n in range(nodes)], "session", clock.seconds, deadline))
+
+    def drive():
+        step = next(call)
+        while True:
+            is_pause = isinstance(step, Pause)
+            clock.advance(step.seconds if is_pause else step.timeout)
+            step = call.send(None) if is_pause else call.throw(TimedOut("no reply"))
+
+    with pytest.raises(Unavailable):
+        drive()
+    assert round(clock.seconds(), 3) <= deadline
+
+
+def test_a_client_without_a_deadline_finds_its_nodes():
+    call = Discovery(["localhost:1"], "session", monotonic, inf).find()
+    next(call)
+    with pytest.raises(StopIteration):
+        call.send(SYSTEM)
+
+
+def test_a_call_keeps_its_own_timeout_behind_the_handshake_of_a_longer_one(monkeypatch):
+    monkeypatch.setattr(aio, "CONNECT", 0.01)
+    monkeypatch.setattr(aio, "_connect", lambda *arguments: asyncio.Event().wait())
+    address = Address("localhost", 1)
+
+    async def main():
+        connections = aio._Connections(Access())
+        longer = asyncio.create_task(connections.connected(address, 3600))
+        await asyncio.sleep(0)
+        with pytest.raises(Unreachable, match="handshake"):
+            await asyncio.wait_for(connections.connected(address, 0.01), 5)
+        assert not longer.done()
+
+    asyncio.run(main())
