@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.defer import Deferred
 
-from dida.errors import Unavailable
+from dida.errors import BadRequest, Unavailable
 from dida.protocols.progress import STRETCH, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Manifest
@@ -179,20 +179,90 @@ def test_a_trial_that_runs_out_of_time_does_not_blame_the_code(tmp_path):
         checked(tmp_path, "import time\ntime.sleep(999)", 60, within=0.1)
 
 
+class Inspections:
+    """Requests to check one version, each of which lasts for 72 s."""
+
+    def __init__(self, site):
+        self.checks, self.outcomes, self.version = [], [], bundles.Version()
+        self._site = site
+        self._store = bundles.Bundles(site.clock, None, site.runners._settings, "", (), str, 1, ("w1", ""), ".")
+        self._store._threads = SimpleNamespace(run=lambda *_: self.checks.append(Deferred()) or self.checks[-1])
+
+    def ask(self):
+        inspection = self._store._inspection(self.version, self._site.runners.source, 80, 72)
+        Deferred.fromCoroutine(inspection).addBoth(self.outcomes.append)
+
+
 def test_the_check_of_a_deployment_goes_on_for_the_next_request(site):
-    checks, outcomes, version = [], [], bundles.Version()
-    store = bundles.Bundles(site.clock, None, site.runners._settings, "", (), str, 1, ("w1", ""), ".")
-    store._threads = SimpleNamespace(run=lambda *arguments: checks.append(Deferred()) or checks[-1])
-
-    def ask():
-        Deferred.fromCoroutine(store._inspection(version, site.runners.source, 80, 72)).addBoth(outcomes.append)
-
-    ask()
+    it = Inspections(site)
+    it.ask()
     site.wait(72)
-    assert (outcomes[0].check(Unavailable), outcomes[0].value.object["importing"]) == (Unavailable, True)
-    assert version.busy
-    ask()
-    (check,) = checks
+    assert (it.outcomes[0].check(Unavailable), it.outcomes[0].value.object["importing"]) == (Unavailable, True)
+    assert it.version.busy
+    it.ask()
+    (check,) = it.checks
     check.callback(MANIFEST)
     site.wait(TICK)
-    assert (outcomes[1], version.busy, version.checked) == (MANIFEST, False, None)
+    assert (it.outcomes[1], it.version.busy) == (MANIFEST, False)
+
+
+def test_a_slow_check_is_not_begun_anew_while_the_deployment_waits_for_another_worker(site):
+    it = Inspections(site)
+    it.ask()
+    site.wait(72)
+    it.checks[0].callback(MANIFEST)
+    for _ in range(5):
+        it.ask()
+        site.wait(80)
+    assert (it.outcomes[1:], len(it.checks)) == ([MANIFEST] * 5, 1)
+    site.wait(160)
+    it.ask()
+    assert len(it.checks) == 2
+
+
+@pytest.mark.parametrize(("seconds", "outcome"), [(1, MANIFEST), (100, BadRequest("a variable is missing"))])
+def test_a_quick_or_failed_check_is_made_again_for_the_next_deployment(site, seconds, outcome):
+    it = Inspections(site)
+    it.ask()
+    site.wait(seconds)
+    it.ask()
+    (it.checks[0].callback if outcome is MANIFEST else it.checks[0].errback)(outcome)
+    site.wait(TICK)
+    it.ask()
+    assert len(it.checks) == 2
+
+
+def test_a_step_does_not_cut_the_pause_before_the_next_import_short(site):
+    site.runners.warm_up()
+    stall(site)
+    site.wait(RETRY_IMPORT_AFTER)
+    stall(site)
+    site.wait(2 * RETRY_IMPORT_AFTER - TICK)
+    outcomes, _ = start_step(site)
+    assert (outcomes, len(site.parents)) == ([], 2)
+
+
+def test_an_import_that_crashes_fails_its_steps_at_once_and_is_not_tried_again_unasked(site):
+    outcomes, _ = start_step(site)
+    die(site.parents[0])
+    assert outcomes[0].check(NotLoaded)
+    site.wait(60)
+    assert len(site.parents) == 1
+
+
+def test_an_import_that_has_ended_itself_at_its_timeout_is_tried_again(site):
+    site.runners.source = CodeSource(".", App(modules=("tasks",), import_timeout=5))
+    site.runners.warm_up()
+    site.parents[0].childDataReceived(m.CRASH_DUMP, b"Timeout (0:00:05)!\n")
+    die(site.parents[0])
+    site.wait(RETRY_IMPORT_AFTER)
+    assert len(site.parents) == 2
+
+
+def test_a_worker_that_was_paused_reads_its_pipe_before_it_ends_an_import(site):
+    site.runners.warm_up()
+    (parent,) = site.parents
+    site.wait(STALLED - KILL_MARGIN - TICK)
+    parent.take_rest = lambda *pipes: parent.manifest or parent.on_message(m.Loaded(0, MANIFEST))
+    site.wait(5)
+    assert (parent.usable, site.killed) == (True, [])

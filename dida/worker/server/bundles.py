@@ -14,6 +14,7 @@ from attrs import Factory, define
 from msgspec import to_builtins
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -74,7 +75,11 @@ class Version:
     check: Deferred[None] | None = None
     """The inspection of its code, while that goes on. It may outlast the request that has begun it."""
     checked: Manifest | Failure | None = None
-    """The outcome of the inspection, until a request has taken it."""
+    """The outcome of the inspection, for the requests that are waiting or that will be repeated."""
+    is_slow: bool = False
+    """True if the inspection has outlasted a request."""
+    expiry: IDelayedCall | None = None
+    """It drops `checked`."""
 
     @property
     def ready(self) -> Runners | None:
@@ -298,15 +303,21 @@ class Bundles:
 
         if version.check is None and version.checked is None:
             ended = version.check = Deferred()
+            version.is_slow = False
             limit = deadline + import_limit(source.app, seconds)
             Deferred.fromCoroutine(self._in_thread(partial(inspect, inf), limit)).addBoth(keep)
         if version.check is not None:
             await within(self._deadlines, version.check, left)
         if version.check is not None:
+            version.is_slow = True
             raise advised(Unavailable, "the code is still being imported", "try again", importing=True)
         outcome = version.checked
         assert outcome is not None
-        self._reactor.callLater(0, setattr, version, "checked", None)  # other requests may be waiting for it too
+        # The request is repeated until all workers have a result at once, so a slow one must not begin anew.
+        kept_for = 2 * deadline if version.is_slow and isinstance(outcome, Manifest) else 0
+        if version.expiry is not None and version.expiry.active():
+            version.expiry.cancel()
+        version.expiry = self._reactor.callLater(kept_for, setattr, version, "checked", None)
         if isinstance(outcome, Failure):
             outcome.raiseException()
         return outcome
