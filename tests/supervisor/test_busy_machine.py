@@ -15,6 +15,7 @@ from dida.machine.pcs.messages import NodeEntry, Output, Stop, Tell
 from dida.machine.pcs.planned_restarts import PlannedRestarts
 from dida.protocols import slowdown
 from dida.protocols.progress import STRETCH, Activity
+from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Deploy
 from dida.protocols.wire.messages import Ok, Status
 from dida.supervisor import call_back, control, progress
@@ -226,3 +227,41 @@ def test_a_restart_lasts_from_the_stop_until_the_new_process_is_ready_or_late():
     restarts.on_stop(old, 75)
     restarts.on_stop(old, None)
     assert not is_restarting(2, "ended")
+
+
+def test_a_pcs_that_never_shakes_hands_is_given_up(monkeypatch):
+    pcs = SlowPcs(monkeypatch, 0, 0)
+    pcs.late_handshakes = 100
+    with pytest.raises(Unreachable):
+        pcs.control.ask(Stop(id="s1"))
+
+
+def test_a_worker_that_is_removed_is_not_expected_back(monkeypatch):
+    pcs = SlowPcs(monkeypatch, 0, 0)
+    pcs.control.stop(NodeEntry("s1", "worker", "a:2", 2, "ready"), forget=True)
+    assert pcs.stops == [Stop(id="s1", forget=True)]
+
+
+@pytest.mark.parametrize(
+    ("app", "limit"), [(App(), IMPORT_STRETCH * IMPORT_TIMEOUT), (App(import_timeout=200), 200)], ids=["usual", "own"]
+)
+def test_a_restart_is_planned_for_as_long_as_the_import_may_take(app, limit):
+    assert control.restart_timeout(app) == limit + control.WORKER_START
+
+
+def test_a_node_that_becomes_ready_does_not_hide_the_progress_of_a_slower_one(monkeypatch):
+    pcs = SlowPcs(monkeypatch, NEVER, NEVER)
+
+    def ask(address, request, timeout):
+        is_ready = {"s1": pcs.now >= 290, "s2": pcs.now >= 100}
+        if isinstance(request, Status):
+            return Ok((), {"activity": {id: [pcs.now / 15, False] for id in is_ready if not is_ready[id]}})
+        if isinstance(request, Output):
+            return Ok((), {"lines": []})
+        pcs.now += 1
+        entry = {"role": "storage", "url": "a:2", "pid": 2}
+        nodes = [{**entry, "id": id, "state": "ready" if is_ready[id] else "starting"} for id in is_ready]
+        return Ok((), {"number": 1, "nodes": nodes})
+
+    pcs.ask = ask
+    assert pcs.control.await_ready([STORAGE, Node("storage", "s2", Address("localhost", 3))]) == []
