@@ -5,6 +5,7 @@ from __future__ import annotations
 from dida.client.discovery import FIND, Discovery
 from dida.client.effects import Call, Pause
 from dida.errors import DidaError, TimedOut, Unavailable
+from dida.functions.origin import sending
 
 RECONNECT_SECONDS = 0.5
 
@@ -15,6 +16,11 @@ def find_system(talk: Discovery, timeout: float = FIND, retry: bool = False) -> 
     Without `retry`, it fails at once if no node accepts a connection. If one does but is slow, it tries again with
     twice the timeout, until the conversation's deadline.
     """
+    with sending.get()():
+        yield from _search(talk, timeout, retry)
+
+
+def _search(talk: Discovery, timeout: float, retry: bool) -> Call[None]:
     ends = talk.now() + talk.deadline
     while True:
         problems: list[DidaError] = []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import copy
 from types import FunctionType
 from typing import Any, TypeVar
@@ -26,7 +26,7 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
-from dida.functions.origin import sql_body, with_origin
+from dida.functions.origin import sending, sql_body, with_origin
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
@@ -174,6 +174,10 @@ class RunCalls(BlobCalls):
         Otherwise a request that is sent again counts as having an idempotency key, and its run may get a longer id.
         `is_resent` says that a scheduler has accepted the request before.
         """
+        with nullcontext() if request.wait else sending.get()():  # a wait for the outcome is the caller's own time
+            return (yield from self._start(request, hopeless, keep_id, is_resent))
+
+    def _start(self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool) -> Call[Started]:
         has_key = request.retry and not is_resent
         may_have_arrived = is_resent
         ends = self._now() + self.deadline

@@ -6,6 +6,7 @@ A run records which run has sent it, so that their pages can link to each other.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -19,6 +20,8 @@ on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
+sending: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("sending", default=nullcontext)
+"""Returns the context in which a sender waits for the system. In a step, it stops the timeout."""
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:

@@ -37,6 +37,8 @@ MAX_BOUNDED_LINE = 4 * 1024 * 1024
 """The most bytes of one line from an isolated process or from an engine."""
 MAX_BOUNDED_CALLS = 100
 """The most storage calls that such a process may have in flight. DIDA's own code there makes one at a time."""
+MAX_BOUNDED_WAIT = 600.0
+"""The seconds of waiting after which the worker no longer believes such a process that it is sending a run."""
 NOTABLE_WAIT = 1.0
 """The seconds from which the reason for a timeout says what the step was waiting for."""
 JITTER = 0.25
@@ -100,6 +102,7 @@ class Connection:
         self._now = storage.now
         self._waited_before = 0.0
         self._import: ProgressDeadline | None = None
+        self._sends: set[int] = set()
         self._has_begun = False
         self._id = 0
         self._send: Callable[[m.Message], object] = _drop
@@ -129,7 +132,24 @@ class Connection:
         now = self._now()
         if self._import is not None and self._import.passed(now):
             self.budget.end_wait(_IMPORT, now)
+        if self._sends and not self._may_stop_clock():
+            while self._sends:
+                self.budget.end_wait((self, self._sends.pop()), now)
         return timeout.extension(now)
+
+    def _may_stop_clock(self) -> bool:
+        """Code that is not trusted could claim to be sending for ever."""
+        is_modest = len(self._sends) < MAX_BOUNDED_CALLS and self.waited < MAX_BOUNDED_WAIT
+        return is_modest or self._transport != "bounded lines"
+
+    def _on_sending(self, message: m.Sending) -> None:
+        key = self, message.number
+        if message.is_over:
+            self._sends.discard(message.number)
+            self.budget.end_wait(key, self._now())
+        elif self.is_open and not self.interruption and self._may_stop_clock():
+            self._sends.add(message.number)
+            self.budget.begin_wait(key, "the leader", self._now())
 
     def _on_importing(self, message: m.Importing) -> None:
         """An import stops the clock once in an attempt, and only while its process makes progress."""
@@ -192,6 +212,8 @@ class Connection:
                 self.on_timeout_change(message.timeout)
         elif isinstance(message, m.Importing):
             self._on_importing(message)
+        elif isinstance(message, m.Sending):
+            self._on_sending(message)
         elif isinstance(message, m.Print):
             self.printed.keep(message.data)
             self.printed.skip(message.skipped)

@@ -31,7 +31,7 @@ from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import StepLink
 from dida.functions.middleware import run_inside, run_inside_async
-from dida.functions.origin import current_run
+from dida.functions.origin import current_run, sending
 from dida.functions.output import output_of
 from dida.functions.retry import NO_DECORATOR, Unsettled
 from dida.functions.state import finish
@@ -47,6 +47,7 @@ from dida.worker.runner.policy import Operator
 from dida.worker.runner.printing import Printed
 from dida.worker.runner.process.children import end_forked_child
 from dida.worker.runner.programs import Programs
+from dida.worker.runner.sends import Sends
 from dida.worker.runner.storage import BlockingCalls, StorageCalls
 
 MAX_GATHERED = 256 * 1024
@@ -91,6 +92,7 @@ class Attempt:
         self._is_done = False
         self._has_references = PREFIX in start.input or PREFIX in start.previous_output
         self._pid = os.getpid()
+        self._sends = Sends(start.id, channel, self._pid)
         self._due = inf
         self._waited = 0.0
         self._gathering = RLock()
@@ -169,6 +171,7 @@ class Attempt:
         self._link.enter(operator.name)
         self.programs.enter()
         current_run.set(self.start.meta.run)
+        sending.set(self._sends.waiting)
         current_store.set(partial(store_at, self._link.blobs))
         if self.start.meta.traceparent:
             tracing.activate(self.start.meta.traceparent)
@@ -299,7 +302,7 @@ class Attempt:
         """Raise TimeoutError if the step has ended too late, because that is then how it has failed."""
         if os.getpid() != self._pid:
             end_forked_child(None if isinstance(problem, Stop) else problem)
-        if self._due < inf and not self._interruption and monotonic() >= self._due + self._waited:
+        if self._due < inf and not self._interruption and monotonic() >= self._due + self._waited + self._sends.waited:
             self._interruption = "timeout"
         if self._interruption and self._storage is not None:
             self._storage.has_returned = True
@@ -329,7 +332,7 @@ class Attempt:
         return self._done(failed)
 
     def _done(self, outcome: str | m.Failed, stop: bool = False) -> m.Done:
-        self._is_done = self._link.ended = True
+        self._is_done = self._link.ended = self._sends.is_closed = True
         if self._storage is not None:
             self._storage.close()
         self._printed.on_attempt_end()

@@ -184,6 +184,13 @@ class Importing(Message):
     pid: int = 0
 
 
+class Sending(Message):
+    """Says that the step begins or has ceased to wait for the leader to accept a run."""
+
+    number: int
+    is_over: bool
+
+
 class Settled(Message):
     """Answers `Settle`."""
 
@@ -352,7 +359,7 @@ class Beat(Message):
 
 
 ToAttempt = Result | Settle | StopSoon | End
-FromAttempt = Begun | Importing | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+FromAttempt = Begun | Importing | Sending | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
 ToRunner = (
     Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Stopping | Replace
 )

@@ -1,0 +1,40 @@
+"""Tells a worker when its step waits for the leader to accept a run, because that is not the step's time."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+
+from dida.protocols.clock import monotonic
+from dida.worker.core.budget import BRIEF_WAIT
+from dida.worker.runner import messages as m
+
+
+class Sends:
+    """The sends of one attempt. It does not refer to the attempt, whose context refers to it."""
+
+    def __init__(self, id: int, channel: m.Channel, pid: int) -> None:
+        self.waited = 0.0
+        """The seconds for which the sends that have ended have waited."""
+        self.is_closed = False
+        self._id = id
+        self._channel = channel
+        self._pid = pid
+        self._numbers = count()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count a block as a wait for the leader."""
+        number, began = next(self._numbers), monotonic()
+        self._tell(number, is_over=False)
+        try:
+            yield
+        finally:
+            self.waited += max(0.0, monotonic() - began - BRIEF_WAIT)
+            self._tell(number, is_over=True)
+
+    def _tell(self, number: int, is_over: bool) -> None:
+        if not self.is_closed and os.getpid() == self._pid:  # threads and forks may outlive the step
+            self._channel.send(m.Sending(self._id, number, is_over))
