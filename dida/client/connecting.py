@@ -6,6 +6,7 @@ from dida.client.discovery import FIND, Discovery
 from dida.client.effects import Call, Pause
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.functions.origin import sending
+from dida.protocols.wire.messages import DEFAULT_DEADLINE
 
 RECONNECT_SECONDS = 0.5
 
@@ -16,12 +17,16 @@ def find_system(talk: Discovery, timeout: float = FIND, retry: bool = False) -> 
     Without `retry`, it fails at once if no node accepts a connection. If one does but is slow, it tries again with
     twice the timeout, until the conversation's deadline.
     """
-    with sending.get()():
-        yield from _search(talk, timeout, retry)
+    with sending.get()() as patience:
+        yield from _search(talk, timeout, retry, talk.now() + deadline_with(talk, patience))
 
 
-def _search(talk: Discovery, timeout: float, retry: bool) -> Call[None]:
-    ends = talk.now() + talk.deadline
+def deadline_with(talk: Discovery, patience: float) -> float:
+    """Return the seconds for one call. `patience` extends the default, but not even the same number from a user."""
+    return max(talk.deadline, patience) if talk.deadline is DEFAULT_DEADLINE else talk.deadline
+
+
+def _search(talk: Discovery, timeout: float, retry: bool, ends: float) -> Call[None]:
     while True:
         problems: list[DidaError] = []
         try:

@@ -16,6 +16,7 @@ from dida.base.adapters import declared_databases
 from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
 from dida.client.blob_calls import BlobCalls, input_text
+from dida.client.connecting import deadline_with
 from dida.client.effects import Call, Pause
 from dida.client.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
@@ -174,13 +175,16 @@ class RunCalls(BlobCalls):
         Otherwise a request that is sent again counts as having an idempotency key, and its run may get a longer id.
         `is_resent` says that a scheduler has accepted the request before.
         """
-        with nullcontext() if request.wait else sending.get()():  # a wait for the outcome is the caller's own time
-            return (yield from self._start(request, hopeless, keep_id, is_resent))
+        # A wait for the outcome is the caller's own time.
+        with nullcontext(0.0) if request.wait else sending.get()() as patience:
+            return (yield from self._start(request, hopeless, keep_id, is_resent, deadline_with(self, patience)))
 
-    def _start(self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool) -> Call[Started]:
+    def _start(
+        self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool, seconds: float
+    ) -> Call[Started]:
         has_key = request.retry and not is_resent
         may_have_arrived = is_resent
-        ends = self._now() + self.deadline
+        ends = self._now() + seconds
         pauses = self._backoff(ends)
         while True:
             left = max(AGAIN, ends - self._now())
@@ -196,7 +200,7 @@ class RunCalls(BlobCalls):
                 may_have_arrived |= lost
                 if lost and not (request.retry or keep_id):
                     request = replace(request, retry=True)
-                    ends = self._now() + self.deadline
+                    ends = self._now() + seconds
                     pauses = self._backoff(ends)
                     continue
                 if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends or hopeless():

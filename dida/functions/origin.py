@@ -20,8 +20,13 @@ on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
-sending: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("sending", default=nullcontext)
-"""Returns the context in which a sender waits for the system. In a step, it stops the timeout."""
+sending: ContextVar[Callable[[], AbstractContextManager[float]]] = ContextVar(
+    "sending", default=lambda: nullcontext(0.0)
+)
+"""Returns the context in which a sender waits for the system. In a step, it stops the timeout.
+
+Its value is the least seconds for which the sender should keep trying.
+"""
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:

@@ -1,10 +1,23 @@
 """A step's timeout stands still while the leader is slow to accept a run that the step sends."""
 
+import os
+from contextlib import nullcontext
+from contextvars import copy_context
+from unittest.mock import Mock
+
 import pytest
 import pytest_twisted
 
+from dida.client.connecting import find_system
+from dida.client.conversation import Conversation
+from dida.client.sync_driver import Driver
+from dida.errors import DidaError, TimedOut
+from dida.functions.origin import sending
+from dida.protocols.security.client import Access
 from dida.protocols.wire.chains import Ended
+from dida.protocols.wire.messages import Ok
 from dida.worker.hosts import connection
+from dida.worker.runner.sends import Sends
 from tests.worker.test_waiting_for_dida import durable, stage  # noqa: F401 - a fixture
 
 OPERATOR = """
@@ -59,3 +72,33 @@ async def test_an_isolated_step_cannot_stop_its_clock_for_ever(stage, monkeypatc
     body = "with dida.functions.origin.sending.get()(): time.sleep(600)"
     stage.put(OPERATOR.format(options="isolation='process'", body=body))
     assert "did not return within 1.0 s" in (await stage.outcome(durable(stage))).reason
+
+
+def _send_after_outage(send, **options):
+    """Make a call on a fake clock, with a leader that is silent for the first minute."""
+    now = 0.0
+    talk = Conversation(["leader:1"], "session", lambda: now, **options)
+
+    class SilentLeader(Driver):
+        async def pause(self, seconds):
+            nonlocal now
+            now += seconds
+
+        async def ask(self, step):
+            if now < 60:
+                await self.pause(step.timeout)
+                raise TimedOut("no reply")
+            return Ok(("r2",), {"schedulers": [{"id": "sc1", "url": "leader:1"}]})
+
+    SilentLeader(talk.nodes.urls, Access())(send(talk))
+
+
+@pytest.mark.parametrize("send", [find_system, lambda talk: talk.run("", ["other"], None, "", None)])
+@pytest.mark.parametrize(
+    ("is_durable", "options", "waits"), [(True, {}, True), (True, {"deadline": 10.0}, False), (False, {}, False)]
+)
+def test_a_durable_steps_client_outlasts_an_outage_unless_it_has_a_deadline(send, is_durable, options, waits):
+    context = copy_context()
+    context.run(sending.set, Sends(1, Mock(), os.getpid(), is_durable).waiting)
+    with nullcontext() if waits else pytest.raises(DidaError):
+        context.run(_send_after_outage, send, **options)

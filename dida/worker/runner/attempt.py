@@ -29,7 +29,7 @@ from dida.functions.definition import Definition, Stop
 from dida.functions.exception_groups import drop_tracebacks
 from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
-from dida.functions.link import StepLink
+from dida.functions.link import Durability, StepLink
 from dida.functions.middleware import run_inside, run_inside_async
 from dida.functions.origin import current_run, sending
 from dida.functions.output import output_of
@@ -92,7 +92,7 @@ class Attempt:
         self._is_done = False
         self._has_references = PREFIX in start.input or PREFIX in start.previous_output
         self._pid = os.getpid()
-        self._sends = Sends(start.id, channel, self._pid)
+        self._sends = Sends(start.id, channel, self._pid, self._link.durability != Durability.PLAIN)
         self._due = inf
         self._waited = 0.0
         self._gathering = RLock()

@@ -11,26 +11,30 @@ from dida.protocols.clock import monotonic
 from dida.worker.core.budget import BRIEF_WAIT
 from dida.worker.runner import messages as m
 
+PATIENCE = 600.0
+"""The seconds for which a durable step's client tries to send a run, unless it was given a deadline."""
+
 
 class Sends:
     """The sends of one attempt. It does not refer to the attempt, whose context refers to it."""
 
-    def __init__(self, id: int, channel: m.Channel, pid: int) -> None:
+    def __init__(self, id: int, channel: m.Channel, pid: int, is_durable: bool) -> None:
         self.waited = 0.0
         """The seconds for which the sends that have ended have waited."""
         self.is_closed = False
         self._id = id
         self._channel = channel
         self._pid = pid
+        self._patience = PATIENCE if is_durable else 0.0
         self._numbers = count()
 
     @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count a block as a wait for the leader."""
+    def waiting(self) -> Iterator[float]:
+        """Count a block as a wait for the leader. Yield the least seconds for which to keep trying."""
         number, began = next(self._numbers), monotonic()
         self._tell(number, is_over=False)
         try:
-            yield
+            yield self._patience
         finally:
             self.waited += max(0.0, monotonic() - began - BRIEF_WAIT)
             self._tell(number, is_over=True)
