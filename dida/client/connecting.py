@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dida.client.discovery import FIND, Discovery
+from dida.client.discovery import FIND, Discovery, is_slow
 from dida.client.effects import Call, Pause
-from dida.errors import DidaError, TimedOut, Unavailable
+from dida.errors import DidaError, Unavailable
 from dida.functions.origin import sending
 from dida.protocols.wire.messages import DEFAULT_DEADLINE
 
@@ -32,12 +32,13 @@ def _search(talk: Discovery, timeout: float, retry: bool, ends: float) -> Call[N
         try:
             return (yield from _noting(talk.find(timeout=timeout), problems))
         except Unavailable:
-            retry |= any(isinstance(each, TimedOut) or "is_slow" in each.object for each in problems)
+            retry |= any(map(is_slow, problems))
             left = ends - talk.now() - RECONNECT_SECONDS
             if not retry or left <= 0:
                 raise
         yield Pause(RECONNECT_SECONDS)
-        timeout = min(2 * timeout, left)
+        silent = sum(is_slow(each) or "host_is_down" in each.object for each in problems)
+        timeout = min(2 * timeout, left / max(1, silent))  # they are asked in turn
 
 
 def _noting(call: Call[None], problems: list[DidaError]) -> Call[None]:
