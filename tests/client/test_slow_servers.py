@@ -13,6 +13,7 @@ from twisted.internet.task import Clock
 
 from dida.base.addresses import Address
 from dida.client import aio, shared, sockets, sync
+from dida.client.connecting import find_system
 from dida.client.conversation import Ask
 from dida.client.discovery import Discovery
 from dida.client.effects import Pause
@@ -129,7 +130,7 @@ def test_an_enqueue_inside_a_task_outlasts_the_timeout_of_a_web_request(replies)
         collector.reset(token)
 
 
-@pytest.mark.parametrize("search", [Discovery.find])
+@pytest.mark.parametrize("search", [find_system, Discovery.find])
 @pytest.mark.parametrize(("nodes", "deadline"), [(2, 10), (3, 30), (5, 20)])
 def test_asking_silent_servers_again_stays_within_the_deadline(search, nodes, deadline):
     clock = Clock()
