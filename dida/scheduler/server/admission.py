@@ -108,6 +108,12 @@ class Admission:
             return True
         return not self._runs.catalog.current and self._expects_images()
 
+    def _may_await_import(self, request: Run) -> bool:
+        """Return True for a durable run of tasks that workers have had before. An import may outlast any request."""
+        catalog = self._runs.catalog
+        is_durable = request.durable or catalog.needs_ledger(request.operator, catalog.current)
+        return is_durable and catalog.ever.issuperset(self._needed_now(request))
+
     def _needs_no_reports(self, request: Run) -> bool:
         """Return True if nobody can report any more that the request was received before."""
         return self._workers.all_reported or request.id is None or not request.retry
@@ -169,6 +175,8 @@ class Admission:
             catalog = self._runs.catalog
             if catalog.current or catalog.loading.isdisjoint(self._workers.reachable) or self._has_operators(request):
                 break
+            if self._may_await_import(request):
+                return
             if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
                 raise Unavailable("the workers are still importing the application: try again")
             await deferLater(self._reactor, IMPORT_POLL)

@@ -1,0 +1,54 @@
+"""Durable runs are queued while a restarted worker imports the application, as they are while it is away."""
+
+import pytest
+import pytest_twisted
+
+from dida.errors import NoSuchOperator, Unavailable
+from dida.protocols.deadlines import Deadlines
+from dida.protocols.lines import ok
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.runs import Run
+from dida.scheduler.server.admission import Admission
+from tests.support.fakes import the_reactor, until
+from tests.support.schedulers import Silent
+
+reactor = the_reactor()
+
+
+class Listing(Silent):
+    def __init__(self):
+        super().__init__()
+        self.listing = {"operators": {"move": "bank.py", "pay": "bank.py"}, "flows": ["pay"]}
+
+    def cmd_operators(self, request):
+        return ok(**self.listing)
+
+
+async def admit_after_restart(system, operator, *, durable, loading=True):
+    worker = Listing()
+    scheduler = system.start(0, (system.node("w1", worker),))
+    await until(lambda: "move" in scheduler.runs.catalog.ever)
+    await system.ask("run 1 misspelt")  # by its refusal, the scheduler knows that no code is deployed
+    worker.listing = {"operators": {}, "loading": loading}
+    await scheduler.workers.ask_for_operators()
+    admission = Admission(reactor, Deadlines(reactor), scheduler.machine, scheduler.workers, 2**20, lambda run: Ok())
+    return await admission.admit(Run("1", (operator,), durable=durable, deadline=0.2))
+
+
+@pytest.mark.parametrize(("operator", "durable"), [("move", True), ("pay", False)])
+@pytest_twisted.ensureDeferred
+async def test_a_durable_run_of_a_known_task_is_accepted(system, operator, durable):
+    assert await admit_after_restart(system, operator, durable=durable) == Ok()
+
+
+@pytest.mark.parametrize(("operator", "durable"), [("move", False), ("misspelt", True)])
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_or_an_unknown_name_needs_the_import(system, operator, durable):
+    with pytest.raises(Unavailable, match="still importing"):
+        await admit_after_restart(system, operator, durable=durable)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_task_that_the_new_code_lacks_is_refused_after_the_import(system):
+    with pytest.raises(NoSuchOperator):
+        await admit_after_restart(system, "move", durable=True, loading=False)
