@@ -70,22 +70,18 @@ def test_a_server_that_starts_without_serving_says_at_once_what_it_waits_for(ser
 def test_a_server_is_ready_only_while_its_storage_node_serves(server):
     assert server.watch.obstacle
     for status in (SERVING, WAITING, SERVING, None, SERVING):
-        server.reports(status, seconds=5)
+        server.reports(status)
         assert (server.watch.obstacle == "") == (status is SERVING)
 
 
-@pytest.mark.parametrize("status", [WAITING, {"ready": False, "waits_for": []}])
-def test_a_server_stays_ready_during_a_change_of_the_view(server, status):
+def test_a_server_stays_ready_during_a_change_of_the_view(server):
+    status = {"ready": False, "waits_for": []}
     for _ in range(3):
         server.reports(SERVING)
         server.reports(status, seconds=2)
         assert server.watch.obstacle == ""
-
-
-def test_a_server_whose_own_storage_node_is_down_is_unready_at_once(server):
-    server.reports(SERVING)
-    server.reports(None)
-    assert "does not answer" in server.watch.obstacle
+    server.reports(status, seconds=5)
+    assert server.watch.obstacle
 
 
 def test_a_short_interruption_is_not_logged(server):

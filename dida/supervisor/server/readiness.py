@@ -52,7 +52,7 @@ class WatchStorage(Duty):
             return
         if status.get("ready"):
             self._on_serving()
-        elif self._has_waited_long():
+        elif status.get("waits_for") or self._has_waited_long():  # a missing majority is no change of the view
             self._on_waiting(self._awaited(status))
 
     def _has_waited_long(self) -> bool:
