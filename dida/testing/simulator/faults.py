@@ -242,7 +242,7 @@ class Faults:
             return False
         self.happened["stops"] += 1
         self._then[node.name] = then
-        self.cluster.stop(node, SHORT_DRAIN if self.plan.resizes or self.plan.has_outages else self._drain)
+        self.cluster.stop(node, SHORT_DRAIN if self.plan.has_outages else self._drain)
         return True
 
     def _stays_without(self, node: Node) -> bool:
@@ -280,7 +280,8 @@ class Faults:
 
     @property
     def _drain(self) -> float:
-        return SHORT_DRAIN if self._needs_both else DRAIN
+        """While servers are being removed, the only member that stays may be one that cannot take over."""
+        return SHORT_DRAIN if self._needs_both or self.plan.resizes else DRAIN
 
     @property
     def _needs_both(self) -> bool:
