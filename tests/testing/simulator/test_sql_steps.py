@@ -13,9 +13,9 @@ LONG = pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "seed", "complaint"),
     [
-        ("an SQL step is not settled", 1, "has committed"),
+        ("an SQL step is not settled", 0, "has committed"),
         pytest.param("a waiting SQL step is not settled", 14, "has committed", marks=LONG),
-        ("an SQL fence stops nobody", 1, "has committed"),
+        ("an SQL fence stops nobody", 0, "has committed"),
         pytest.param("a cut SQL commit counts as a rollback", 26, "has committed", marks=LONG),
         ("a retry cannot pass an SQL fence", 26, "has not ended"),
     ],
