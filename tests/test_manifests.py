@@ -70,3 +70,12 @@ def test_servers_have_a_memory_limit():
     assert container["resources"]["limits"]["memory"] == container["resources"]["requests"]["memory"]
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
     assert all("mem_limit" in service for service in services.values() if service["command"] == ["server"])
+
+
+def test_every_compose_command_of_the_manual_gets_the_secrets():
+    """compose.yaml cannot be read without its variables, not even by `exec`."""
+    blocks = [block for page in (ROOT / "docs").rglob("*.md") for block in page.read_text().split("```")[1::2]]
+    without_variable = (block.partition("export COMPOSE_ENV_FILES=dida.env")[0] for block in blocks)
+    commands = [line for block in without_variable for line in block.splitlines() if "docker compose" in line]
+    assert commands
+    assert [line for line in commands if "--env-file dida.env" not in line] == []
