@@ -35,7 +35,7 @@ ITEM_BYTES = 32
 """What each item counts towards the limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
-LEDGER_FORMAT = 6
+LEDGER_FORMAT = 7
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""
 TASKS_FORMAT = 4
 """The format that postponed steps and a framework's tasks need."""
@@ -44,6 +44,8 @@ SHARING_FORMAT = 6
 """The format that fair queues, the rates of keys and operators, and reserved workers need of every scheduler."""
 NO_ROOM = {"full": True}
 """The members of a leader's `unavailable` if it lacks room for a record. Unlike an outage, that fails a step."""
+PACKS_FORMAT = 7
+"""The format in which ended runs, results and keys are compressed. It asks nothing of workers."""
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
 OTHER_ARGUMENTS = (
     "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"

@@ -48,6 +48,10 @@ class LedgerEnvironment:
     """Tells whether somebody is waiting for the next commit (`dida.scheduler.core.urgency`)."""
     has_worker_token: Callable[[], bool] = lambda: False
     """Tells whether a token exists with which a `dida worker` can come."""
+    pack_rows: int = 100
+    """The items that are compressed into one pack."""
+    loose_rows: int = 1000
+    """So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
     clock_jumps: ClockJumps = field(init=False)
     """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
 

@@ -502,6 +502,28 @@ class KnownOutbox(Row, eq=False):
     """These two tell databases of one name apart. See `ReportOutbox`."""
 
 
+class Pack(Row, eq=False):
+    """Compressed items of one kind (`dida.scheduler.ledger.packs`). Its id is KIND/NUMBER, and it needs format 7."""
+
+    kind: str
+    number: int
+    """Its place among the packs of its kind. A later leader may reuse the number of a dropped pack."""
+    data: bytes
+    index: bytes
+    count: int
+    earliest: float
+    time: float
+    """The earliest and the latest time among the items that it was made with, such as their ends."""
+    last: int = 0
+    """The highest number among those items, such as a revision."""
+
+
+class Format(Row, eq=False):
+    """The format that a leader must know (`dida.scheduler.ledger.formats`). From format 7 on there is one such row."""
+
+    number: int
+
+
 TAGS: dict[type[Row], str] = {
     Job: "Job",
     PendingCompensation: "Debt",
@@ -525,5 +547,7 @@ TAGS: dict[type[Row], str] = {
     Rollout: "Rollout",
     Identity: "Identity",
     KnownOutbox: "Outbox",
+    Pack: "Pack",
+    Format: "Format",
 }
 """The tags are part of the stored format, so they stay the same when a class is renamed."""

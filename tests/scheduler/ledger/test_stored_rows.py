@@ -45,7 +45,7 @@ def test_every_kind_of_row_keeps_its_released_tag():
     assert set(TAGS) == set(Row.__subclasses__())
     tags = "Job Debt Segment HeldSignal InlineCall Chunk LatestAttempt OnceRecord Postponed Revocation"
     tags += " Result Published RequestReply"
-    tags += " Key Queue Schedule DeclaredSchedule Bundle BundlePart Rollout Identity Outbox"
+    tags += " Key Queue Schedule DeclaredSchedule Bundle BundlePart Rollout Identity Outbox Pack Format"
     assert " ".join(TAGS.values()) == tags
     stored = {"Debt/a": '{"id":"a","operator":"refund","input":"1","queue":"default"}'}
     rows = table.Table(stored | {"leader": "{}", "staged/0": "{", "+1/Job/b": "}"})
