@@ -1,0 +1,64 @@
+"""The text in which a row's JSON is stored, chosen so that it takes little of the storage's memory.
+
+Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So rows
+are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed.
+
+A framework's task has its arguments up to four times: in its message's body and headers, and twice in its `CallInfo`.
+Workers of any release need all of these as they are. Compression stores them once, and needs no knowledge of messages.
+"""
+
+from __future__ import annotations
+
+import zlib
+from binascii import a2b_base64, b2a_base64
+from json.encoder import encode_basestring_ascii
+
+from dida.blobs.references import PREFIX
+from dida.scheduler.ledger.rows import Job, Row
+
+COMPRESSED = "~"
+"""The first character of a compressed row. Base64 follows it, and then perhaps spaces."""
+SHORT = 2500
+"""The bytes of JSON below which compression is not worth the leader's time."""
+MAX_INPUT = 32 * 1024
+"""The most characters of a task's input that are compressed. Beside a longer one, the shortened copies hardly count."""
+MAX_RATIO = 3
+"""The most by which a row shrinks. The leader holds it uncompressed, and only the storage's limit stops a backlog."""
+WIDE = 1.5
+"""The bytes for each character above which escapes may take more memory than they save."""
+
+
+def to_stored(row: Row, json: str, may_compress: bool) -> str:
+    """Return the text to store for a row with that JSON."""
+    is_ascii = json.isascii()
+    if is_ascii and len(json) < SHORT:
+        return json
+    encoded = json.encode()
+    if len(encoded) >= SHORT:
+        is_wide = len(encoded) > WIDE * len(json)
+        # Backups find the blobs that they need by searching the stored text.
+        if may_compress and (is_wide or _repeats_arguments(row)) and PREFIX not in json:
+            compressed = b2a_base64(zlib.compress(encoded, 1), newline=False).decode()
+            return (COMPRESSED + compressed).ljust(len(encoded) // MAX_RATIO)
+        if is_wide:
+            return json
+    return json if is_ascii else _escaped(json)
+
+
+def from_stored(text: str) -> str:
+    """Return the JSON of a stored row."""
+    if text.startswith(COMPRESSED):
+        return zlib.decompress(a2b_base64(text[1:].rstrip())).decode()
+    return text
+
+
+def _repeats_arguments(row: Row) -> bool:
+    """This must not depend on the phase, or cancelling the backlog of a full storage would need more memory."""
+    return isinstance(row, Job) and row.call is not None and bool(row.call.arguments) and len(row.input) <= MAX_INPUT
+
+
+def _escaped(json: str) -> str:
+    """Return the same JSON in ASCII."""
+    # Quoting it is the only fast way. It also escapes backslashes and quotes, which is undone. JSON never has a NUL.
+    quoted = encode_basestring_ascii(json)[1:-1]
+    return quoted.replace("\\\\", "\0").replace('\\"', '"').replace("\0", "\\")
