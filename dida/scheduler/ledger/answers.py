@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterator
 
 from dida.scheduler.ledger.effects import Answered
 from dida.scheduler.ledger.rows import Published, RequestReply
+from dida.scheduler.ledger.slices import for_each, in_order
 from dida.scheduler.ledger.table import Table
 
 MAX_NAMES = 100
@@ -32,12 +34,17 @@ class Answers:
         self._published_bytes = 0
         self._by_size: defaultdict[int, OrderedDict[Published, None]] = defaultdict(OrderedDict)
         """The published values by the number of bits in their length, each group with its oldest first."""
-        for row in table[Published].values():
-            self._keep(row)
-        for reply in sorted(table[RequestReply].values(), key=lambda each: each.number):
-            run, _, request = reply.id.partition("/")
-            self.replies.setdefault(run, {})[request] = reply
-            self._reply_bytes[run] += len(reply.value)
+
+    def load(self) -> Iterator[None]:
+        """Index the stored rows."""
+        yield from for_each(self._table[Published].values(), self._keep)
+        replies = yield from in_order(self._table[RequestReply].values(), lambda each: each.number)
+        yield from for_each(replies, self._load_reply)
+
+    def _load_reply(self, reply: RequestReply) -> None:
+        run, _, request = reply.id.partition("/")
+        self.replies.setdefault(run, {})[request] = reply
+        self._reply_bytes[run] += len(reply.value)
 
     def _keep(self, row: Published) -> None:
         run, _, name = row.id.partition("/")

@@ -6,7 +6,7 @@ those that it emitted inside a recorded `once`, which no later attempt emits aga
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.live import (
@@ -29,6 +29,7 @@ from dida.protocols.wire.results import AttemptId
 from dida.scheduler.ledger import settlement
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
+from dida.scheduler.ledger.slices import for_each, in_order
 
 MAX_RECORDS, MAX_BYTES = 10_000, 2**26
 """The limits of one step's records."""
@@ -55,12 +56,17 @@ class Attempts:
         self._total_bytes = 0
         self._began_after: dict[str, dict[str, int]] = {}
         """For each call of `once` that has emitted and not ended, the last offset before its first item."""
-        for row in jobs.table[OnceRecord].values():
-            self._keep(row)
-        for chunk in sorted(jobs.table[Chunk].values(), key=lambda chunk: chunk.number):
-            latest = self._latest.get(chunk.items.step)
-            if latest is not None and chunk.items.offset > latest.after:
-                self._note_items(latest.id, chunk.once, chunk.items.offset - 1)
+
+    def load(self) -> Iterator[None]:
+        """Index the stored rows."""
+        yield from for_each(self._table[OnceRecord].values(), self._keep)
+        chunks = yield from in_order(self._table[Chunk].values(), lambda chunk: chunk.number)
+        yield from for_each(chunks, self._load_chunk)
+
+    def _load_chunk(self, chunk: Chunk) -> None:
+        latest = self._latest.get(chunk.items.step)
+        if latest is not None and chunk.items.offset > latest.after:
+            self._note_items(latest.id, chunk.once, chunk.items.offset - 1)
 
     def _keep(self, row: OnceRecord) -> None:
         run, _, name = row.id.partition("/")

@@ -6,11 +6,14 @@ waits for its children to end, and then runs its compensations one by one, newes
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.options import SingleRunOptions, options_of, sent
 from dida.protocols.wire.run_ids import undo_id
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import COMPENSATING, DEFAULT_QUEUE, ENDED, FAILED, Job, PendingCompensation
+from dida.scheduler.ledger.slices import for_each, in_order, slices
 
 
 class Compensations:
@@ -23,11 +26,15 @@ class Compensations:
         self.failed: dict[str, dict[Job, None]] = {}
         """Maps a run's id to the failed compensations among its descendants."""
         self._number = 0
-        for row in sorted(jobs.table[PendingCompensation].values(), key=lambda row: row.number):
-            self.pending.setdefault(row.owner, {}).setdefault(row.origin, []).append(row)
-            self._number = row.number
-        for job in jobs.all.values():
-            self.note_failure(job)
+
+    def load(self) -> Iterator[None]:
+        """Index the stored rows, and find the compensations that have failed."""
+        for rows in slices((yield from in_order(self._table[PendingCompensation].values(), lambda row: row.number))):
+            for row in rows:
+                self.pending.setdefault(row.owner, {}).setdefault(row.origin, []).append(row)
+                self._number = row.number
+            yield
+        yield from for_each(self._jobs.all.values(), self.note_failure)
 
     def register(self, owner: Job, origin: str, row: PendingCompensation) -> None:
         """Store a compensation that the call with the id `origin` has left to a run."""

@@ -7,6 +7,7 @@ comes back.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 
 from msgspec import Struct
 
@@ -33,6 +34,7 @@ from dida.scheduler.ledger.rows import (
     Job,
     Segment,
 )
+from dida.scheduler.ledger.slices import for_each, in_order
 
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
@@ -61,14 +63,8 @@ class Flows:
     """Starts flows, and records timeouts and the outcomes of calls as events in their histories."""
 
     def __init__(self, jobs: Lifecycle) -> None:
-        self._jobs, table = jobs, jobs.table
-        runs = (id[:-2] for id in table[Segment] if id.endswith("/0"))
-        self.histories = {run: History(table, run) for run in runs}
-        for row in sorted(table[HeldSignal].values(), key=number_of):
-            if history := self.histories.get(row.id.rpartition("/")[0]):
-                history.inbox.load(row)
-            else:  # a leader of release 0.2, which knows no such rows, has dropped the run
-                table.remove(row)
+        self._jobs = jobs
+        self.histories: dict[str, History] = {}
         self.builds = Builds(jobs, self.histories)
         self.runnable: OrderedDict[Job, None] = OrderedDict()
         self.sessions: dict[Job, Session] = {}
@@ -76,6 +72,21 @@ class Flows:
         """Why a worker has refused the last turn of a flow."""
         self.result_times: dict[Job, float] = {}
         """For a call that is ending, the time that its flow has already seen for the result."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored histories and signals."""
+        table = self._jobs.table
+        for id in table[Segment]:
+            if id.endswith("/0"):
+                self.histories[id[:-2]] = History(table, id[:-2])
+                yield
+        yield from for_each((yield from in_order(table[HeldSignal].values(), number_of)), self._load_signal)
+
+    def _load_signal(self, row: HeldSignal) -> None:
+        if history := self.histories.get(row.id.rpartition("/")[0]):
+            history.inbox.load(row)
+        else:  # a leader of release 0.2, which knows no such rows, has dropped the run
+            self._jobs.table.remove(row)
 
     def history(self, job: Job) -> History:
         """Return a run's history, which is created if there is none."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
 from sortedcontainers import SortedSet
@@ -56,6 +56,7 @@ from dida.scheduler.ledger.rows import (
     Queue,
 )
 from dida.scheduler.ledger.sensitivity import Sensitivity
+from dida.scheduler.ledger.slices import for_each, in_order, slices
 from dida.scheduler.ledger.start_order import StartOrder
 from dida.scheduler.ledger.streams import Streams
 from dida.scheduler.ledger.table import Table
@@ -124,29 +125,38 @@ class Jobs:
         self.cancellation: Cancellation = Cancellation(self, self.flows, self.compensations)
         self.tasks: Tasks = Tasks(self, self.cancellation.request, self.attempts.has_begun)
         self._postdated = PostdatedTimers(self, self.flows)
-        self._load()
 
-    def _load(self) -> None:
-        for call in list(self.table[InlineCall].values()):
-            self.table.remove(call)
-            self.table.put(call.job)
-        jobs = sorted(self.all.values(), key=lambda job: job.number)
+    def load(self) -> Iterator[None]:
+        """Index the stored runs and all that belongs to them."""
+        for part in (self.retention, self.streams, self.answers, self.attempts, self.compensations, self.flows):
+            yield from part.load()
+        yield from for_each(list(self.table[InlineCall].values()), self._load_inline_call)
+        jobs = yield from in_order(self.all.values(), lambda job: job.number)
         self.all.clear()
-        for job in jobs:
-            self.all[job.id], self.number = job, job.number
-            if job.client_id:
-                self.retention.runs[job.client_id] = job.id
-            if job.phase not in ENDED:
-                self.activate(job)
-            if job.phase == PARKED:
-                self.parked.add(job)
-        for job in sorted((job for job in jobs if job.phase in ENDED), key=lambda job: job.ended):
-            self._retain(job)
-        for parent in filter(None, map(self.all.get, self.families.children)):
-            self.flows.review(parent)
-        times = [max(job.start, job.ended) for job in jobs] + [key.until - KEY_AGE for key in self.table[Key].values()]
-        if times:
-            self.environment.clock_jumps.compare_with_stored(self.environment.now(), max(times), MAX_AGE)
+        yield from for_each(jobs, self._load_job)
+        ended = yield from in_order((job for job in self.all.values() if job.phase in ENDED), lambda job: job.ended)
+        yield from for_each(ended, self._retain)
+        yield from for_each(filter(None, map(self.all.get, self.families.children)), self.flows.review)
+        newest = -NEVER
+        starts_and_ends = (max(job.start, job.ended) for job in self.all.values())
+        for times in slices(chain(starts_and_ends, (key.until - KEY_AGE for key in self.table[Key].values()))):
+            newest = max(newest, *times)
+            yield
+        if newest > -NEVER:
+            self.environment.clock_jumps.compare_with_stored(self.environment.now(), newest, MAX_AGE)
+
+    def _load_inline_call(self, call: InlineCall) -> None:
+        self.table.remove(call)
+        self.table.put(call.job)
+
+    def _load_job(self, job: Job) -> None:
+        self.all[job.id], self.number = job, job.number
+        if job.client_id:
+            self.retention.runs[job.client_id] = job.id
+        if job.phase not in ENDED:
+            self.activate(job)
+        if job.phase == PARKED:
+            self.parked.add(job)
 
     def add_queue(self, queue: Queue, last_start: float) -> None:
         """Begin to keep a queue's runs. Its rates count from `last_start`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import Any
 
@@ -42,6 +42,7 @@ from dida.scheduler.ledger.conditions import etag, holds
 from dida.scheduler.ledger.declarations import Declarations
 from dida.scheduler.ledger.deployments import Deployments
 from dida.scheduler.ledger.effects import LedgerEnvironment, ResultStored
+from dida.scheduler.ledger.formats import check_format, raise_format
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.outboxes import Outboxes
 from dida.scheduler.ledger.queue_load import QueueLoad
@@ -52,6 +53,7 @@ from dida.scheduler.ledger.retries import Retries
 from dida.scheduler.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule, StoredResult
 from dida.scheduler.ledger.schedules import Schedules
 from dida.scheduler.ledger.signals import request_id, send_signal
+from dida.scheduler.ledger.slices import finish
 from dida.scheduler.ledger.stored_starts import StoredStarts
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.ledger.tree import tree
@@ -81,7 +83,7 @@ class Ledger:
 
     `after` covers all that any accepted run or finished step has seen. Each batch depends on it and each step starts
     from it, so no row needs a timestamp of its own. `lost` are the streams that it leaves out. `rates_since` is
-    as in the leader row.
+    as in the leader row. Without `load`, the caller must run `load()` to its end before anything else.
     """
 
     def __init__(
@@ -92,7 +94,10 @@ class Ledger:
         after: Timestamp,
         lost: set[str],
         rates_since: float = NEVER,
+        *,
+        load: bool = True,
     ) -> None:
+        check_format(table)
         self.table = table
         self.environment = environment
         self.term = term
@@ -101,19 +106,28 @@ class Ledger:
         self.storage: Mapping[str, Any] = {}
         """What the storage said with the last commit."""
         self.jobs = Jobs(table, environment)
-        self._starts = StoredStarts(self.jobs, term, rates_since)
+        self._starts = StoredStarts(self.jobs, term)
+        self._rates_since = rates_since
         self.retries = Retries(self.jobs)
         self.commands = Commands(self.jobs, self.retries)
         self.turns = Turns(self.jobs, self.commands, term, after, self.depend)
         self._signals = count()
+        self.results = Results(table, environment)
+        if load:
+            finish(self.load())
+
+    def load(self) -> Iterator[None]:
+        """Index the rows. The parts that have grace periods are made last, so that the loading does not use them up."""
+        yield from self.jobs.load()
+        yield from self._starts.load(self._rates_since)
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
         self.declarations = Declarations(self.jobs, self.schedules, self._queue)
-        self.results = Results(table, environment)
-        self.outboxes = Outboxes(table, environment.now())
+        self.outboxes = Outboxes(self.table, self.environment.now())
 
     def tick(self) -> float:
         """Do what is due. Return the seconds until something may be."""
+        raise_format(self.table, self.environment.scheduler_format)
         self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
         if self.table[StoredResult]:
             self.results.expire(self.environment.clock_jumps.trusted(self.environment.now(), self.environment.wall()))

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from dida.base.interning import MAX_INTERNED, interned
 from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
 from dida.scheduler.ledger.rows import DONE, ENDED, Job, Key
+from dida.scheduler.ledger.slices import for_each, in_order
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.runs.ended_runs import EndedRuns
 
@@ -65,8 +66,10 @@ class Retention:
         """The run that an outbox row has joined, by the id that its own run would have had."""
         self._joined_tasks: OrderedDict[str, Key] = OrderedDict()
         """The keys that begin with JOINED_TASK, in the order in which they were last stored."""
-        for key in sorted(table[Key].values(), key=lambda key: key.until):
-            self._index(key)
+
+    def load(self) -> Iterator[None]:
+        """Index the stored keys."""
+        yield from for_each((yield from in_order(self._table[Key].values(), lambda key: key.until)), self._index)
 
     def _index(self, key: Key) -> None:
         if key.id.startswith(JOINED_TASK):

@@ -6,14 +6,16 @@ the same however many keys a queue has, and is remembered even if its run is not
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import count
 
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.queues import Backlog
 from dida.scheduler.ledger.rates import Starts
 from dida.scheduler.ledger.rows import Job, Key, RateStart
+from dida.scheduler.ledger.slices import slices
 
 MAX_STORED = 100_000
 """The most rows. Beyond that, the keys of a queue share one, so a new leader takes its start for that of each key."""
@@ -23,30 +25,39 @@ _OPERATORS = "operators"
 
 
 class StoredStarts:
-    """Loads and stores them. Leaders have stored them since the time of day `since`; older releases did not."""
+    """Loads and stores them."""
 
-    def __init__(self, jobs: Jobs, term: int, since: float) -> None:
+    def __init__(self, jobs: Jobs, term: int) -> None:
         self._jobs = jobs
         self._environment = jobs.environment
         self._ids = (f"rate/{term}.{number}" for number in count())
         self._rows: dict[tuple[str, str | None], Key] = {}
         """The newest row that this leader has written for each scope and name."""
-        stored = [row for row in jobs.table[Key].values() if row.start]
-        self._expiries = [(row.until, row.id) for row in stored]
+        self._expiries: list[tuple[float, str]] = []
         """A heap with all rows."""
-        heapify(self._expiries)
         self._names: dict[str, tuple[str, str | None]] = {}
         """The scope and name of each row in `_rows`, by its id."""
+
+    def load(self, since: float) -> Iterator[None]:
+        """Inherit the starts. Leaders have stored them since the time of day `since`; older releases did not."""
+        jobs = self._jobs
         scopes = self._attach({_OPERATORS: jobs.labels.operator_starts})
         for backlog in jobs.backlogs.values():
             scopes |= self.attach(backlog)
         now, wall = self._environment.now(), self._environment.wall()
-        for start in (row.start for row in stored):
-            if start and start.scope in scopes:  # the clock may have been set back
-                scopes[start.scope].inherit(start.name, now + min(start.time + CLOCK_MARGIN - wall, start.ahead))
-        for job in jobs.all.values():
-            if 0 < job.began < since:
-                self._inherit_from(job, now, wall)
+        for rows in slices(jobs.table[Key].values()):
+            for row in rows:
+                if start := row.start:
+                    heappush(self._expiries, (row.until, row.id))
+                    if start.scope in scopes:  # the clock may have been set back
+                        ahead = min(start.time + CLOCK_MARGIN - wall, start.ahead)
+                        scopes[start.scope].inherit(start.name, now + ahead)
+            yield
+        for some in slices(jobs.all.values()):
+            for job in some:
+                if 0 < job.began < since:
+                    self._inherit_from(job, now, wall)
+            yield
 
     def attach(self, backlog: Backlog) -> dict[str, Starts]:
         """Store the starts of a queue and of its keys from now on. Return them by their scopes."""

@@ -13,6 +13,7 @@ from dida.protocols.wire.live import ITEM_BYTES, Items
 from dida.scheduler.ledger.effects import Streamed
 from dida.scheduler.ledger.families import Families
 from dida.scheduler.ledger.rows import Chunk, Job
+from dida.scheduler.ledger.slices import in_order, slices
 from dida.scheduler.ledger.table import Table
 
 MAX_BYTES, MAX_TOTAL_BYTES = 8 * 2**20, 2**27
@@ -71,9 +72,14 @@ class Streams:
         """A dict would find its first key only by skipping all that were deleted before it."""
         self._bytes = 0
         self._number = 0
-        for chunk in sorted(table[Chunk].values(), key=lambda chunk: chunk.number):
-            stream = self._keep(chunk)
-            stream.stored = stream.last
+
+    def load(self) -> Iterator[None]:
+        """Index the stored rows."""
+        for chunks in slices((yield from in_order(self._table[Chunk].values(), lambda chunk: chunk.number))):
+            for chunk in chunks:
+                stream = self._keep(chunk)
+                stream.stored = stream.last
+            yield
 
     def _keep(self, chunk: Chunk) -> Stream:
         stream = self._streams.setdefault(chunk.run, Stream())
