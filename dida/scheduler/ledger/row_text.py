@@ -18,31 +18,27 @@ from dida.scheduler.ledger.rows import Job, Row
 
 COMPRESSED = "~"
 """The first character of a compressed row. Base64 follows it, and then perhaps spaces."""
-SHORT = 2500
-"""The bytes of JSON below which compression is not worth the leader's time."""
+MIN_TASK = 2500
+"""The bytes of JSON below which a task's row is not worth the leader's time to compress."""
 MAX_INPUT = 32 * 1024
 """The most characters of a task's input that are compressed. Beside a longer one, the shortened copies hardly count."""
 MAX_RATIO = 3
 """The most by which a row shrinks. The leader holds it uncompressed, and only the storage's limit stops a backlog."""
 WIDE = 1.5
 """The bytes for each character above which escapes may take more memory than they save."""
+MIN_WIDE = 1000
+"""The bytes of JSON below which that does not matter."""
 
 
 def to_stored(row: Row, json: str, may_compress: bool) -> str:
     """Return the text to store for a row with that JSON."""
-    is_ascii = json.isascii()
-    if is_ascii and len(json) < SHORT:
-        return json
-    encoded = json.encode()
-    if len(encoded) >= SHORT:
-        is_wide = len(encoded) > WIDE * len(json)
-        # Backups find the blobs that they need by searching the stored text.
-        if may_compress and (is_wide or _repeats_arguments(row)) and PREFIX not in json:
-            compressed = b2a_base64(zlib.compress(encoded, 1), newline=False).decode()
-            return (COMPRESSED + compressed).ljust(len(encoded) // MAX_RATIO)
-        if is_wide:
-            return json
-    return json if is_ascii else _escaped(json)
+    size = len(json) if json.isascii() else len(json.encode())
+    is_wide = size >= MIN_WIDE and size > WIDE * len(json)
+    is_worth_it = is_wide or (size >= MIN_TASK and _repeats_arguments(row))
+    if is_worth_it and may_compress and PREFIX not in json:  # backups find their blobs by searching the stored text
+        compressed = b2a_base64(zlib.compress(json.encode(), 1), newline=False).decode()
+        return (COMPRESSED + compressed).ljust(size // MAX_RATIO)
+    return json if is_wide or json.isascii() else _escaped(json)
 
 
 def from_stored(text: str) -> str:
