@@ -8,6 +8,7 @@ import gc
 import inspect
 import os
 import signal
+import time
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import pytest_twisted
 from hypothesis import HealthCheck, settings
 from twisted.internet import task
 from twisted.internet.defer import Deferred
+from twisted.internet.process import ProcessReader, ProcessWriter
 from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 from zope.interface import provider
@@ -39,6 +41,8 @@ FROZEN_EACH = 20
 _finished: list[str] = []
 SETTLING_TURNS = 50
 """Turns of the reactor for what a test closed at its end to be gone."""
+EXIT_TIMEOUT = 10.0
+"""Seconds for the exit of a process that a test has ended."""
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -121,7 +125,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def _all_set_up() -> None:
     """The reactor has its own readers; and what was there before the tests is not searched for garbage after each."""
     forked.install(environment())
-    pytest_twisted.blockon(_one_turn())
+    pytest_twisted.blockon(task.deferLater(_reactor(), 0))
     gc.collect()
     gc.freeze()
 
@@ -158,11 +162,7 @@ def _clean(logged_errors: list[LogEvent]) -> Iterator[None]:
     """Fails a test that logged an error, or left a call, a port or a connection behind in the reactor."""
     before = _in_reactor()
     yield
-    for _ in range(SETTLING_TURNS):
-        if not _in_reactor() - before:
-            break
-        pytest_twisted.blockon(_one_turn())
-    left = _in_reactor() - before
+    left = _settle(before)
     gc.collect()  # an error in a Deferred that nobody owned is logged now
     assert not left, "left in the reactor: " + ", ".join(map(repr, left))
     texts = [
@@ -187,8 +187,21 @@ def _in_reactor() -> set[Any]:
     return {*reactor.getDelayedCalls(), *reactor.getReaders(), *reactor.getWriters()}
 
 
-def _one_turn() -> Deferred[None]:
-    return task.deferLater(_reactor(), 0)
+def _settle(before: set[Any]) -> set[Any]:
+    """Let what a test has closed go away, and return what is still left in the reactor.
+
+    The kernel decides when a child's exit closes its pipes, so no number of turns is enough for those.
+    """
+    deadline = time.monotonic() + EXIT_TIMEOUT
+    turns = 0
+    while (left := _in_reactor() - before) and turns < SETTLING_TURNS:
+        has_child = any(isinstance(each, ProcessReader | ProcessWriter) for each in left)
+        if has_child and time.monotonic() < deadline:
+            pytest_twisted.blockon(task.deferLater(_reactor(), 0.01))
+        else:
+            pytest_twisted.blockon(task.deferLater(_reactor(), 0))
+            turns += 1
+    return left
 
 
 @pytest.fixture
