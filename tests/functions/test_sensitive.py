@@ -9,7 +9,7 @@ from dida.errors import NoSuchRun, UserError
 from dida.http.sensitive import filtered
 from dida.protocols.gate import Caller
 from dida.protocols.wire.deployments import Manifest
-from dida.protocols.wire.live import LEDGER_FORMAT
+from dida.protocols.wire.live import SENSITIVE_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import CallInfo, Result
 from dida.scheduler.core.ended import Ended
@@ -61,7 +61,7 @@ def test_a_pattern_lasts_until_a_worker_of_this_release_has_its_task_without_it(
     catalog = Catalog()
     catalog.on_list("w1", ["vault.open"], sensitive=["vault.*"])
     catalog.on_unknown("w1")
-    catalog.set_format("old", LEDGER_FORMAT - 1)
+    catalog.set_format("old", SENSITIVE_FORMAT - 1)
     catalog.on_list("old", ["vault.open"])
     assert catalog.is_sensitive(["other", "vault.new"])
     assert catalog.is_sensitive(["other"], CallInfo(carries=("vault.open",)))
@@ -79,7 +79,8 @@ def test_a_deployment_counts_without_any_worker():
 
 def test_the_status_names_an_older_worker(dida_client):
     machine = dida_client.system.durable.machine
-    machine.runs.catalog.set_format("old", LEDGER_FORMAT - 1)
+    machine.runs.catalog.set_format("hiding", SENSITIVE_FORMAT)
+    machine.runs.catalog.set_format("old", SENSITIVE_FORMAT - 1)
     assert not machine.election.notes
     machine.runs.catalog.on_list("w1", ["log_in"], sensitive=["log_in"])
     assert "are not hidden by old" in machine.election.notes[0]

@@ -13,7 +13,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Inspect
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import SEMANTICS, Turn
-from dida.protocols.wire.live import SHARING_FORMAT
+from dida.protocols.wire.live import LEDGER_FORMAT, SHARING_FORMAT
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import CallInfo, ListOperators
 from dida.worker.core.reservation import Reservation
@@ -80,7 +80,7 @@ async def test_it_offers_nothing_to_an_older_scheduler(stage):
     stage.put(OPERATORS)
     worker = stage.start("w2", queues=["checkout"])
     assert (await worker.cmd_operators(CURRENT)).object["queues"] == ("checkout",)
-    assert (await worker.cmd_operators(OLDER)).object == {"operators": {}, "threads": 0, "format": SHARING_FORMAT}
+    assert (await worker.cmd_operators(OLDER)).object == {"operators": {}, "threads": 0, "format": LEDGER_FORMAT}
 
 
 @pytest_twisted.ensureDeferred

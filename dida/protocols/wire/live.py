@@ -46,6 +46,10 @@ NO_ROOM = {"full": True}
 """The members of a leader's `unavailable` if it lacks room for a record. Unlike an outage, that fails a step."""
 PACKS_FORMAT = 7
 """The format in which ended runs, results and keys are compressed. It asks nothing of workers."""
+WORKERS_FORMAT = 6
+"""The newest format that asks anything of workers."""
+SENSITIVE_FORMAT = 6
+"""Nodes of an earlier format do not hide sensitive arguments and results."""
 NEEDS_DURABLE = "{0} needs a durable run: start it with durable=True or --durable, or call it from a flow"
 OTHER_ARGUMENTS = (
     "ctx.once({0!r}, …) got the result that an earlier attempt recorded for other arguments:"

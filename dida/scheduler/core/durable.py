@@ -137,7 +137,9 @@ class Term:
 
     def on_step_ended(self, run: RunRecord) -> None:
         """Record the outcome of a step. One that has not succeeded is fenced first."""
-        if self.children.has_succeeded(run):
+        if run.result is not None and self.ledger.results.must_wait(run.result):
+            self._context.tasks.start(self._end_in_next_batch(run))
+        elif self.children.has_succeeded(run):
             self._election.guarded(self.children.on_done, run)
             if not self._turns.send():
                 self._election.wake()
@@ -149,6 +151,12 @@ class Term:
                 worker = run.chain[0].worker if is_only_execution else ""
                 self._perform(TellWorkers(CancelStep(run.id, kill=kill), worker))
             self._context.tasks.start(self._fence(run))
+
+    def _end_in_next_batch(self, run: RunRecord) -> Work[None]:
+        self.ledger.table.effects.append(committed := Acknowledge())
+        self._election.wake()
+        if (yield from self._election.acknowledged(committed)):
+            self.on_step_ended(run)
 
     def _fence(self, run: RunRecord) -> Work[None]:
         """Try for as long as the term lasts: without the storage nothing could be recorded anyway."""

@@ -32,6 +32,11 @@ class ResultRequests:
         """Store or delete a result."""
         self._election.ledger()
         self._election.check_format("storing a result", on_workers=False)
+        ends = self._context.now() + request.deadline / 2
+        while self._election.ledger().results.must_wait(request):
+            if self._context.now() >= ends:
+                raise Unavailable("too many old results are being deleted or replaced at once: try again later")
+            yield from self._requests.committed(request, Ok())
         return (yield from self._requests.change(request))
 
     def on_stored(self, results: Results, stored: ResultStored) -> None:

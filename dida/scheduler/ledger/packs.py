@@ -23,6 +23,7 @@ from dida.protocols.wire.live import PACKS_FORMAT
 from dida.scheduler.ledger.effects import LedgerEnvironment
 from dida.scheduler.ledger.formats import stored_format
 from dida.scheduler.ledger.rows import Pack
+from dida.scheduler.ledger.slices import slices
 from dida.scheduler.ledger.table import Table
 
 T = TypeVar("T")
@@ -104,17 +105,18 @@ class Packs(Generic[T]):
         self._buckets: dict[int, bytearray] = {}
         """Eight bytes for each hash in each pack: the hash, and the number of the pack."""
         self._by_time = SortedList()
+        self._by_earliest = SortedList()
         self._cache: dict[int, list[bytes]] = {}
         self._rewritten: list[Pack] = []
         """One entry for each rewrite in the latest batch that had any."""
 
     def load(self) -> Iterator[None]:
         """Index the packs of the table, with pauses."""
-        packs = sorted((pack for pack in self._table[Pack].values() if pack.kind == self._kind), key=lambda p: p.number)
-        for count, pack in enumerate(packs, 1):
-            self._enter(pack)
-            if count % SLICE == 0:
-                yield
+        packs = [pack for pack in self._table[Pack].values() if pack.kind == self._kind]
+        for piece in slices(sorted(packs, key=lambda pack: pack.number), SLICE):
+            for pack in piece:
+                self._enter(pack)
+            yield
 
     def __len__(self) -> int:
         return len(self._packs)
@@ -168,15 +170,25 @@ class Packs(Generic[T]):
     def _enter(self, pack: Pack) -> None:
         self._packs[pack.number] = pack
         self._newest = pack.number
-        self._by_time.add((pack.time, pack.number))
-        self.count += pack.count
-        self.bytes += _size(pack)
+        self._count(pack)
         self.last = max(self.last, pack.last)
         number, buckets = pack.number.to_bytes(4), self._buckets
         for hash in _hashes(pack.index):
             if (bucket := buckets.get(key := _bucket(hash))) is None:
                 bucket = buckets[key] = bytearray()
             bucket += hash + number
+
+    def _count(self, pack: Pack) -> None:
+        self._by_time.add((pack.time, pack.number))
+        self._by_earliest.add((pack.earliest, pack.number))
+        self.count += pack.count
+        self.bytes += _size(pack)
+
+    def _discount(self, pack: Pack) -> None:
+        self._by_time.remove((pack.time, pack.number))
+        self._by_earliest.remove((pack.earliest, pack.number))
+        self.count -= pack.count
+        self.bytes -= _size(pack)
 
     def _lines(self, pack: Pack) -> list[bytes]:
         if self._packs.get(pack.number) is not pack:
@@ -187,13 +199,19 @@ class Packs(Generic[T]):
             self._cache[pack.number] = zlib.decompress(pack.data).split(b"\n")
         return self._cache[pack.number]
 
-    def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
-        """Yield each item that has a name, with its pack and line, newest first. Every search by name ends here."""
-        hash = _hash(name)
+    def _candidates(self, hash: bytes) -> list[Pack]:
         bucket = self._buckets.get(_bucket(hash), b"")
         if hash not in bucket:
-            return
-        for pack in [self._packs[int.from_bytes(bucket[at + 4 : at + 8])] for at in _offsets(bucket, 8, hash)]:
+            return []
+        return [self._packs[int.from_bytes(bucket[at + 4 : at + 8])] for at in _offsets(bucket, 8, hash)]
+
+    def may_have(self, name: str) -> bool:
+        """Return True if an item has a name, and very rarely otherwise. This decompresses nothing."""
+        return bool(self._packs and self._candidates(_hash(name)))
+
+    def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
+        """Yield each item that has a name, with its pack and line, newest first. Every search by name ends here."""
+        for pack in self._candidates(hash := _hash(name)):
             for at in _offsets(pack.index, 5, hash):
                 line = pack.index[at + 4]
                 if name in self._names(item := self._decode(self._lines(pack)[line])):
@@ -201,7 +219,7 @@ class Packs(Generic[T]):
 
     def find(self, name: str) -> Iterator[T]:
         """Yield the items that have a name, newest first. The packs must not change meanwhile."""
-        return (item for _, _, item in self._lookup(name)) if self._packs else iter(())
+        return (item for _, _, item in self._lookup(name)) if self.may_have(name) else iter(())
 
     def items(self, pack: Pack) -> list[T]:
         """Return the items of a pack, oldest first. One that has been dropped has none."""
@@ -219,6 +237,11 @@ class Packs(Generic[T]):
     def due(self, time: float) -> Pack | None:
         """Return a pack in which no item has a later time than that."""
         return self._packs[self._by_time[0][1]] if self._by_time and self._by_time[0][0] <= time else None
+
+    def partly_due(self, time: float) -> Pack | None:
+        """Return a pack in which some item has no later time than that."""
+        first = self._by_earliest[0] if self._by_earliest else None
+        return self._packs[first[1]] if first and first[0] <= time else None
 
     @property
     def is_busy(self) -> bool:
@@ -248,14 +271,15 @@ class Packs(Generic[T]):
             return
         lines, old = self._lines(pack), pack.index
         moved = {line: new for new, line in enumerate(line for line in range(pack.count) if line not in doomed)}
-        self.bytes -= _size(pack)
-        self.count -= len(doomed)
+        self._discount(pack)
         kept = self._cache[pack.number] = [lines[line] for line in moved]
         pack.data, pack.count = zlib.compress(b"\n".join(kept)), len(kept)
         pack.index = b"".join(
             old[at : at + 4] + bytes([moved[old[at + 4]]]) for at in range(0, len(old), 5) if old[at + 4] in moved
         )
-        self.bytes += _size(pack)
+        times = [self._time(self._decode(line)) for line in kept]
+        pack.earliest, pack.time = min(times), max(times)
+        self._count(pack)
         self._forget(pack, _hashes(old) - _hashes(pack.index))
         self._table.put(pack)
 
@@ -263,9 +287,7 @@ class Packs(Generic[T]):
         """Delete a pack with all its items."""
         del self._packs[pack.number]
         self._cache.pop(pack.number, None)
-        self._by_time.remove((pack.time, pack.number))
-        self.count -= pack.count
-        self.bytes -= _size(pack)
+        self._discount(pack)
         self._forget(pack, _hashes(pack.index))
         self._table.remove(pack)
 

@@ -513,9 +513,9 @@ class Pack(Row, eq=False):
     count: int
     earliest: float
     time: float
-    """The earliest and the latest time among the items that it was made with, such as their ends."""
+    """The earliest and the latest time among its items, such as their ends."""
     last: int = 0
-    """The highest number among those items, such as a revision."""
+    """The highest number among the items that it was made with, such as a revision."""
 
 
 class Format(Row, eq=False):

@@ -16,7 +16,7 @@ from dida.protocols.wire.app import APP
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
-from dida.protocols.wire.live import LEDGER_FORMAT, TASKS_FORMAT
+from dida.protocols.wire.live import TASKS_FORMAT, WORKERS_FORMAT
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import Patterns
@@ -84,7 +84,7 @@ class Catalog:
         self.without_blobs: set[str] = set()
         """The workers that are too old for it."""
         self.older_formats: dict[str, int] = {}
-        """The newest ledger format of each worker that is older than this release."""
+        """The newest ledger format of each worker that is older than `WORKERS_FORMAT`."""
         self.outdated_workers: set[str] = set()
         """The workers that are older than ledger format 4."""
         self.has_outdated_scheduler = False
@@ -132,7 +132,7 @@ class Catalog:
     def set_format(self, worker: str, format: int) -> None:
         """Note the newest ledger format that a worker understands."""
         self.forget_format(worker)
-        if format < LEDGER_FORMAT:
+        if format < WORKERS_FORMAT:
             self.older_formats[worker] = format
         if format < TASKS_FORMAT:
             self.outdated_workers.add(worker)
