@@ -19,6 +19,7 @@ from dida.client.disagreements import (
     stalled_storage,
 )
 from dida.protocols.wire.defaults import OLD_WORKERS
+from dida.protocols.wire.loading import LOADING, describe
 
 KEEPS_DYING = 3
 """Failures in a row from which a node is said to keep dying."""
@@ -182,10 +183,16 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
         known = {node["id"] for node in nodes} | _retired(machines)
         yield from (f"{id} is dead" for id in presumed_dead if id not in known)
     if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
-        yield from list(failed_election(nodes)) or ["no scheduler leads"]
+        yield from [*failed_election(nodes), *_loading(nodes)] or ["no scheduler leads"]
     yield from differing_clocks(nodes)
     if not absent:  # a cluster that is still being founded has lost nobody
         yield from last_majority(node for node in nodes if node.get("dead"))
+
+
+def _loading(nodes: Sequence[Node]) -> Iterator[str]:
+    for node in nodes:
+        if LOADING in node:
+            yield f"the new leader {node['id']} is loading the ledger: {describe(node[LOADING], nodes)}"
 
 
 def _problems_of(node: Node, is_presumed_dead: bool, places: Mapping[str, str]) -> Iterator[str]:

@@ -360,7 +360,7 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
     lag = str(sum(says["lag"].values())) if "lag" in says else ""
     did = [] if says.get("ready") else ["not serving yet"]
     if "leading" in says:
-        did.append("leader" if says["leading"] else "standby")
+        did.append("leader" if says["leading"] else "loading the ledger" if "loading" in says else "standby")
     hidden = (*_SHOWN_ELSEWHERE, *_HIDDEN.get(node.role, ()))
     did += [_did(name, value) for name, value in says.items() if name not in hidden and value]
     return [node.id, node.role, at, node.state, view, f"{alive}/{alive + dead}", lag, ", ".join(did)]
@@ -373,7 +373,7 @@ _SHOWN_ELSEWHERE = (
     *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
     *("time", "clock", "release", "problems", "leader_silent", "gateways", "unrevoked", "format", "app_warnings"),
     *("ephemeral", "needs_workers", "worker_tokens", "defaults", "leader_term", "replication_factor"),
-    *("format_in_use", "format_held_by"),
+    *("format_in_use", "format_held_by", "loading"),
 )
 _HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
 """By role, what says nothing to a person."""

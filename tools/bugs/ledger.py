@@ -73,26 +73,26 @@ def _ids_are_forgotten(forget: Any, cache: ReplyCache, name: str, ended: bool = 
     del cache._expired[name]
 
 
-def _nothing_inherited(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _nothing_inherited(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.table.effects.clear()
 
 
-def _after_loading(change: Any, load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _after_loading(change: Any, load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     for backlog in jobs.backlogs.values():
         change(backlog)
 
 
-def _timers_are_lost(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _timers_are_lost(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.timers.clear()
 
 
-def _waits_are_over(load: Any, jobs: Jobs) -> None:
+def _waits_are_over(load: Any, jobs: Jobs) -> Any:
     for row in jobs.table[Postponed].values():
         row.until = 0.0
-    load(jobs)
+    yield from load(jobs)
 
 
 def _journal_is_dropped(postpone: Any, jobs: Jobs, job: Any, wait: Postponed, epoch: int, updates: int) -> None:
@@ -130,8 +130,8 @@ def _keys_are_free(backlog: Any) -> None:
     backlog._is_full = lambda key: is_full(key) and inherited.isdisjoint(backlog._holders.get(key, ()))
 
 
-def _keys_are_lost(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _keys_are_lost(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.retention.runs.clear()
 
 
@@ -144,8 +144,8 @@ def _from_the_start(retry: Any, retries: Retries, job: Any, fresh: bool) -> None
     job.steps = ()
 
 
-def _wake_ups_are_lost(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _wake_ups_are_lost(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.flows.runnable.clear()
 
 
@@ -159,8 +159,8 @@ def _signal_without_id(send: Any, jobs: Jobs, job: Any, name: str, value: str, i
     return send(jobs, job, name, value, str(jobs.environment.now()), *rest)
 
 
-def _compensations_are_lost(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _compensations_are_lost(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.compensations.pending.clear()
 
 
@@ -178,7 +178,7 @@ def _children_are_not_awaited(advance: Any, compensations: Compensations, job: A
 
 
 def _loaded(change: Any) -> Any:
-    return around(Jobs, "_load", partial(_after_loading, change))
+    return around(Jobs, "load", partial(_after_loading, change))
 
 
 def _early(kind: type) -> Any:
@@ -195,11 +195,11 @@ LEDGER_BUGS = tuple(
         ("a successor uses the first epoch", around(Children, "launch", _first_epoch), FAILOVERS),
         ("outcomes do not depend on writes", ((Ledger, "depend", lambda *rest: None),), LAGGING),
         ("a forgotten id is accepted", around(ReplyCache, "forget", _ids_are_forgotten), FAILOVERS),
-        ("open steps are not inherited", around(Jobs, "_load", _nothing_inherited), FAILOVERS),
-        ("delays are not inherited", around(Jobs, "_load", _timers_are_lost), FAILOVERS),
-        ("waits for a retry are not inherited", around(Jobs, "_load", _waits_are_over), FAILOVERS),
+        ("open steps are not inherited", around(Jobs, "load", _nothing_inherited), FAILOVERS),
+        ("delays are not inherited", around(Jobs, "load", _timers_are_lost), FAILOVERS),
+        ("waits for a retry are not inherited", around(Jobs, "load", _waits_are_over), FAILOVERS),
         ("a postponed step takes a new journal", around(Jobs, "on_postponed", _journal_is_dropped), FAILOVERS),
-        ("run ids are not inherited", around(Jobs, "_load", _keys_are_lost), FAILOVERS),
+        ("run ids are not inherited", around(Jobs, "load", _keys_are_lost), FAILOVERS),
         ("slots are not inherited", _loaded(lambda backlog: backlog.running.clear()), FAILOVERS),
         ("keys are not inherited", _loaded(_keys_are_free), FAILOVERS),
         ("the order is not inherited", _loaded(_newest_first), FAILOVERS),
@@ -217,11 +217,11 @@ LEDGER_BUGS = tuple(
         ("a successor skips missed ticks", around(Schedules, "__init__", _cursor_begins_now), FAILOVERS),
         ("a retry takes a new journal", around(Retries, "retry", _new_journal), FAILOVERS),
         ("a retry repeats finished steps", around(Retries, "retry", _from_the_start), FAILOVERS),
-        ("wake-ups are not inherited", around(Jobs, "_load", _wake_ups_are_lost), FAILOVERS),
+        ("wake-ups are not inherited", around(Jobs, "load", _wake_ups_are_lost), FAILOVERS),
         ("timers of flows are not inherited", around(Jobs, "launch", _flow_timers_are_lost), FAILOVERS),
         ("signals have no ids", around(ledger_module, "send_signal", _signal_without_id), FAILOVERS),
         ("a restart drops unread signals", ((History, "carried_over", lambda history: []),), FAILOVERS),
-        ("compensations are not inherited", around(Jobs, "_load", _compensations_are_lost), FAILOVERS),
+        ("compensations are not inherited", around(Jobs, "load", _compensations_are_lost), FAILOVERS),
         ("a compensation stays owed", around(Compensations, "_start", _stays_pending), FAILOVERS),
         ("the loser of a race is not undone", ((Cancellation, "abandon", lambda *rest: None),), FAILOVERS),
         ("a decided step is not settled", ((Attempts, "has_decided", lambda *rest: False),), FAILOVERS),

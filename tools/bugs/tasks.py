@@ -38,8 +38,8 @@ def _saved_at_once(put: Any, results: Results, *arguments: Any) -> Any:
     return weight
 
 
-def _revocations_are_lost(load: Any, jobs: Jobs) -> None:
-    load(jobs)
+def _revocations_are_lost(load: Any, jobs: Jobs) -> Any:
+    yield from load(jobs)
     jobs.tasks._revoked.clear()
 
 
@@ -51,7 +51,7 @@ TASK_BUGS = tuple(
         ("a busy pool gets another step", ((Pools, "free", _always_free),), TASKS),
         ("a superseded attempt stores its result", around(Ledger, "put_result", _from_any_attempt), TASKS),
         ("readers see uncommitted results", around(Results, "put", _saved_at_once), TASKS),
-        ("revocations are not inherited", around(Jobs, "_load", _revocations_are_lost), LONG),
+        ("revocations are not inherited", around(Jobs, "load", _revocations_are_lost), LONG),
         ("a revocation interrupts a running task", ((Tasks, "_stage", lambda *rest: "reserved"),), TASKS),
     )
 )

@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol, TypeVar
 
+from msgspec.structs import asdict
+
 from dida import errors
 from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, SHARING_FORMAT, TASKS_FORMAT
+from dida.protocols.wire.loading import LOADING, describe
 from dida.protocols.wire.messages import LedgerList, Ok, Reply, Status
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
@@ -124,6 +127,8 @@ class Election:
         members = {"leading": self.state.certain, "leader": leader.url, "term": leader.term} if leader else {}
         if self._active and not self.state.certain:
             members["leader_silent"] = round(self.environment.now() - self.state.heard, 1)
+        if self.state.loading is not None:
+            members[LOADING] = asdict(self.state.loading)
         steps = self._context.runs.children.values()
         if self.state.ledger is not None and (problems := problems_of(self.state.ledger, steps)):
             members["problems"] = problems
@@ -149,6 +154,10 @@ class Election:
         self._start()
         if not self.active:
             raise BadRequest(self._refusal) if self._refusal else NotLeading(NO_STORAGE)
+        if self.state.loading is not None and not self.state.problem:
+            loading = asdict(self.state.loading)
+            text = f"the leader is loading the ledger ({describe(loading)}): try again"
+            raise NotLeading(text, object={LOADING: loading})
         raise NotLeading(f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again")
 
     @property

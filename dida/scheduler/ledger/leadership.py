@@ -10,11 +10,14 @@ copy of a refused attempt may still be committed.
 
 A batch that is too large for one line is still atomic. It is first stored whole in staging records; the leader row that
 names them is its commit point, and whoever leads then applies it piece by piece.
+
+A new leader decodes the records page by page and indexes them in slices, with heartbeats in between. So it keeps its
+place for as long as it makes progress, however large the ledger and however slow the machine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -51,8 +54,10 @@ SLOW_COMMIT = 0.05
 """Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
 MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The limits of one commit."""
-ROWS_PER_SECOND = 10_000
-"""How fast even a slow leader indexes its rows."""
+MAX_PAUSELESS = 0.05
+"""The seconds after which a leader that is indexing its rows lets other work in."""
+PAGE_ROWS = 10_000
+MAX_SLICES = 1000
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
 """For one batch. The last attempt has no atomic steps, so users' keys cannot hold up the heartbeat."""
@@ -73,7 +78,7 @@ class Leader(Struct, frozen=True, omit_defaults=True):
     """The number of staging records of a batch that is committed but not yet applied."""
     after: Timestamp = {}
     busy: float = 0.0
-    """Further seconds that standbys must wait while the leader indexes its rows, or while commits are slow."""
+    """Further seconds that standbys must wait while commits are slow, or while an older release indexes its rows."""
     upgraded: bool = False
     """True if all schedulers were known to be newer than release 0.2, so that a successor need not wait to find out."""
     may_postpone: bool = False
@@ -93,6 +98,13 @@ class Leader(Struct, frozen=True, omit_defaults=True):
         if self.may_postpone:
             return 4
         return 3 if self.upgraded else 0
+
+
+class Loading(Struct):
+    """A new leader's progress (`dida.protocols.wire.loading`)."""
+
+    rows: int = 0
+    slices: int = 0
 
 
 class Sleep(Struct, frozen=True):
@@ -122,6 +134,8 @@ class Leadership:
         self.ledger: Ledger | None = None
         """Only while this scheduler leads."""
         self.leader: Leader | None = None
+        self.loading: Loading | None = None
+        """From when it has taken over until it leads."""
         self.problem = ""
         """Why the storage does not take the current request."""
         self.heard = environment.now()
@@ -158,7 +172,7 @@ class Leadership:
                 self._lost.update(problem.object.get("lost", ()))  # reloading verifies the open steps again
             except _Deposed:
                 pass
-            self.ledger, self.leader, self._after = None, None, {}
+            self.ledger, self.leader, self.loading, self._after = None, None, None, {}
             yield RoleChanged()
             yield Sleep(POLL)
 
@@ -191,30 +205,60 @@ class Leadership:
         merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
         yield RoleChanged()
         yield from self._commit({})
-        records = yield from self._load()
-        staging = [key for key in records if key.startswith(STAGED)]
-        if staging:
-            batch: Writes = msgspec.json.decode("".join(records[f"{STAGED}{n}"] for n in range(old.staged)) or "{}")
-            yield from self._apply(batch, staging)
-            records = {key: text for key, text in (records | batch).items() if text is not None}
-        if len(records) > ROWS_PER_SECOND:
-            yield from self._commit({}, busy=len(records) / ROWS_PER_SECOND)
-        return Ledger(Table(records), self._environment, term, self._after, self._lost, rates_since)
+        self.loading = loading = Loading()
+        if old.staged:
+            yield from self._apply_staged(old.staged)
+        table = yield from self._load_table(loading)
+        ledger = Ledger(table, self._environment, term, self._after, self._lost, rates_since, load=False)
+        yield from self._in_slices(ledger.load(), loading)
+        return ledger
 
-    def _load(self) -> Work[dict[str, str]]:
-        records: dict[str, str] = {}
-        start: str | None = ""
+    def _apply_staged(self, count: int) -> Work[None]:
+        """Apply the batch that a predecessor has committed, so that every record can be decoded as it is listed."""
+        staging: dict[str, str] = {}
+        yield from self._list(STAGED, staging.update)
+        batch: Writes = msgspec.json.decode("".join(staging[f"{STAGED}{number}"] for number in range(count)))
+        yield from self._apply(batch, [key for key in staging if key.startswith(STAGED)])
+
+    def _load_table(self, loading: Loading) -> Work[Table]:
+        table = Table({})
+        abandoned: list[str] = []
+
+        def on_page(records: dict[str, str]) -> None:
+            table.load_page(records)
+            abandoned.extend(key for key in records if key.startswith(STAGED))
+            loading.rows += len(records)
+
+        yield from self._list("", on_page)
+        if abandoned:
+            yield from self._apply({}, abandoned)
+        yield from self._in_slices(table.load_long_rows(), loading)
+        return table
+
+    def _list(self, start: str | None, on_page: Callable[[dict[str, str]], None]) -> Work[None]:
         while start is not None:
-            page = yield from self._ask(LedgerList(limit=10_000, from_=start, after=dict(self._after)))
-            records.update((key, versions[0][1]) for key, versions in page.object["records"].items())
+            page = yield from self._ask(LedgerList(limit=PAGE_ROWS, from_=start, after=dict(self._after)))
+            on_page({key: versions[0][1] for key, versions in page.object["records"].items()})
             start = page.object.get("next")
-            if self._environment.now() >= self._confirmed + HEARTBEAT:
-                yield from self._commit({})
-        return records
+            yield from self._beat_if_due()
+
+    def _in_slices(self, work: Iterator[None], loading: Loading) -> Work[None]:
+        """Do the work, with pauses in which the scheduler serves its connections."""
+        pause_at = self._environment.now() + MAX_PAUSELESS
+        for _ in work:
+            loading.slices += 1
+            if self._environment.now() >= pause_at or not loading.slices % MAX_SLICES:
+                yield from self._beat_if_due()
+                yield Sleep(0.0)
+                pause_at = self._environment.now() + MAX_PAUSELESS
+
+    def _beat_if_due(self) -> Work[None]:
+        if self._environment.now() >= self._confirmed + HEARTBEAT:
+            yield from self._commit({})
 
     def _lead(self, ledger: Ledger) -> Work[None]:
         yield from self._commit({})
-        self.ledger, ledger.storage = ledger, self._storage
+        self.ledger, ledger.storage, self.loading = ledger, self._storage, None
         yield RoleChanged()
         while True:
             began = self._environment.now()
@@ -292,7 +336,7 @@ class Leadership:
         attempts: list[tuple[Leader, Sequence[Proposal]]] = []
         sent = self._environment.now()
         usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover
-        busy = changes.setdefault("busy", round(min(3 * usual, MAX_BUSY), 1) if usual > HEARTBEAT else 0.0)
+        busy = changes["busy"] = round(min(3 * usual, MAX_BUSY), 1) if usual > HEARTBEAT else 0.0
         lease = sent + TAKEOVER - HEARTBEAT + busy
         self._certain_until = min(self._certain_until, lease)  # a standby may see this row before the reply is here
         while True:

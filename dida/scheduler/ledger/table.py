@@ -12,7 +12,9 @@ from dida.base.versions import Version
 from dida.blobs.references import PREFIX, digests_in
 from dida.errors import BadRequest
 from dida.scheduler.ledger.effects import LedgerEffect
-from dida.scheduler.ledger.rows import TAGS, Row
+from dida.scheduler.ledger.row_text import from_stored, to_stored
+from dida.scheduler.ledger.rows import TAGS, Format, Row
+from dida.scheduler.ledger.slices import finish
 
 R = TypeVar("R", bound=Row)
 Writes = dict[str, str | None]
@@ -23,6 +25,7 @@ LEADER, STAGED = "leader", "staged/"
 """The key of the leader row and the prefix of staging records. Both belong to `dida.scheduler.ledger.leadership`."""
 
 _encode = msgspec.json.Encoder(enc_hook=str).encode
+_DECODERS = {tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()}
 
 
 def parts(text: str) -> list[str]:
@@ -32,7 +35,7 @@ def parts(text: str) -> list[str]:
 
 def record_of(row: Row) -> Writes:
     """Return the write for a short row that enters its table only if that is committed."""
-    return {f"{TAGS[type(row)]}/{row.id}": _encode(row).decode()}
+    return {f"{TAGS[type(row)]}/{row.id}": to_stored(row, _encode(row).decode(), may_compress=False)}
 
 
 def _names(key: str, count: int) -> Iterator[str]:
@@ -53,21 +56,40 @@ class Table:
         self._dirty: dict[tuple[type[Row], str], None] = {}
         self._long: dict[str, int] = {}
         """The number of records of each row that has several."""
-        decoders = {
-            tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()
-        }
+        self._pieces: dict[str, str] = {}
+        """While loading, the records of the rows that may have several, which can be on different pages."""
+        self.load_page(records)
+        finish(self.load_long_rows())
+
+    def load_page(self, records: Mapping[str, str]) -> None:
+        """Decode some of the stored records. After the last page, `load_long_rows` must follow."""
         for key, text in records.items():
-            if decoder := decoders.get(tag := key.partition("/")[0]):
-                pieces = [text]
-                while len(pieces[-1]) == PART and (more := records.get(f"+{len(pieces)}/{key}")):
-                    pieces.append(more)
-                    self._long[key] = len(pieces)
-                row = decoder.decode(whole := "".join(pieces))
-                self._rows[type(row)][row.id] = row
-                if PREFIX in whole:
-                    self.blobs[type(row), row.id] = digests_in(whole)
-            elif key != LEADER and not key.startswith((STAGED, "+")):
+            if key.startswith("+"):
+                self._pieces[key] = text
+            elif (tag := key.partition("/")[0]) in _DECODERS:
+                if len(text) == PART:
+                    self._pieces[key] = text
+                else:
+                    self._load_row(tag, text)
+            elif key != LEADER and not key.startswith(STAGED):
                 raise BadRequest(f"the ledger has a row of the unknown kind {tag!r}: upgrade this scheduler")
+
+    def load_long_rows(self) -> Iterator[None]:
+        """Join and decode the rows that may have several records, and yield after each."""
+        for key in [key for key in self._pieces if not key.startswith("+")]:
+            pieces = [self._pieces.pop(key)]
+            while len(pieces[-1]) == PART and (more := self._pieces.pop(f"+{len(pieces)}/{key}", "")):
+                pieces.append(more)
+                self._long[key] = len(pieces)
+            self._load_row(key.partition("/")[0], "".join(pieces))
+            yield
+        self._pieces.clear()
+
+    def _load_row(self, tag: str, stored: str) -> None:
+        row = _DECODERS[tag].decode(text := from_stored(stored))
+        self._rows[type(row)][row.id] = row
+        if PREFIX in text:
+            self.blobs[type(row), row.id] = digests_in(text)
 
     def __getitem__(self, kind: type[R]) -> dict[str, R]:
         return self._rows[kind]
@@ -96,9 +118,10 @@ class Table:
     def flush(self) -> tuple[Writes, list[LedgerEffect]]:
         """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
         writes: Writes = {}
+        may_compress = bool(self._rows[Format])  # that row keeps older releases from leading
         for kind, id in self._dirty:
             key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
-            text = writes[key] = None if row is None else _encode(row).decode()
+            text = writes[key] = None if row is None else to_stored(row, _encode(row).decode(), may_compress)
             if text and PREFIX in text:
                 self.blobs[kind, id] = digests_in(text)
             elif self.blobs:

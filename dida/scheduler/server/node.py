@@ -60,6 +60,7 @@ from dida.scheduler.server.blobs import GRACE, Sweeper
 from dida.scheduler.server.control import RemoteControl
 from dida.scheduler.server.deploying import Deploying
 from dida.scheduler.server.driver import SHUTTING_DOWN, Driver
+from dida.scheduler.server.heap import LedgerHeap
 from dida.scheduler.server.history import History
 from dida.scheduler.server.metrics import ledger_metrics
 from dida.scheduler.server.outboxes import OutboxControl
@@ -160,6 +161,7 @@ class SchedulerNode(ClientVerbs):
         self._blob_export = BlobExport(
             reactor, blob_grace, lambda: named_blobs(self.machine) | result_blobs(self.machine)
         )
+        self._heap = LedgerHeap()
         self._warned = False
         self._presence = Presence(me, self._links, self.election.on_presence)
         self._ticking = LoopingCall(self._tick)
@@ -429,6 +431,7 @@ class SchedulerNode(ClientVerbs):
         try:
             if stalled := self.workers.tick():
                 self.machine.on_stall(stalled)
+            self._heap.tick(self.election.state)
             self._warn()
             self._presence.tick(now)
             self._router.tick(now)

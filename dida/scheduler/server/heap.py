@@ -1,0 +1,34 @@
+"""Keeps the garbage collector from stalling a leader that loads a large ledger.
+
+A full collection visits every row, and cannot be cut into slices. On a slow machine it would outlast the lease. Rows
+that are frozen are never visited, and are still freed when they are deleted. Only cycles among them stay, such as that
+of the ledger itself, so one full collection follows when the term is over and there is no lease to keep.
+"""
+
+from __future__ import annotations
+
+import gc
+
+from dida.scheduler.ledger.leadership import Leadership
+
+MANY_ROWS = 10_000
+"""A smaller ledger is left to the collector."""
+
+
+class LedgerHeap:
+    """The part of the process's heap that the loaded rows take."""
+
+    def __init__(self) -> None:
+        self._frozen_term: int | None = None
+
+    def tick(self, state: Leadership) -> None:
+        """Freeze what has been loaded since the last call, or free the ledger of a term that is over."""
+        has_rows = state.loading is not None or state.ledger is not None
+        term = state.leader.term if has_rows and state.leader is not None else None
+        if self._frozen_term not in (None, term):
+            self._frozen_term = None
+            gc.unfreeze()
+            gc.collect()
+        if state.loading is not None and state.loading.rows >= MANY_ROWS:
+            self._frozen_term = term
+            gc.freeze()

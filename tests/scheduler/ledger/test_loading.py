@@ -1,0 +1,151 @@
+"""A new leader keeps its place for as long as its loading makes progress."""
+
+import gc
+import weakref
+
+import pytest
+
+from dida.protocols.wire.messages import LedgerList, Request
+from dida.scheduler.ledger import leadership, slices, table
+from dida.scheduler.ledger.jobs import Jobs
+from dida.scheduler.ledger.leadership import TAKEOVER, Leader, Leadership, Loading, Sleep
+from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.table import STAGED, Table
+from dida.scheduler.server import heap
+from tests.scheduler.ledger.test_leadership import Scheduler, Store, elected
+
+INPUTS = [str(number) for number in range(30)]
+
+
+def with_backlog(inputs=INPUTS):
+    """Return a store, the restarted leader, and a standby."""
+    storage, leader, standby = elected()
+    for each in inputs:
+        leader.submit(each)
+    storage.run(1, leader, standby)
+    return storage, Scheduler(storage, "a:1"), standby
+
+
+def slow_down(monkeypatch, owner, name, storage, standby, seconds):
+    """Let each call of a method take so long, while the standby goes on."""
+    original = getattr(owner, name)
+
+    def slowly(*arguments):
+        storage.run(seconds, standby)
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, name, slowly)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(Table, "_load_row"), (Jobs, "activate")])
+@pytest.mark.parametrize("part", [table.PART, 20])
+def test_a_slow_leader_is_not_deposed_while_it_decodes_or_indexes(monkeypatch, owner, name, part):
+    monkeypatch.setattr(slices, "SLICE", 2)
+    monkeypatch.setattr(table, "PART", part)
+    storage, heir, standby = with_backlog()
+    slow_down(monkeypatch, owner, name, storage, standby, 0.5)
+    storage.run(60, heir, standby, commits=1)
+    storage.now = heir.wakes
+    while heir.ledger is None:
+        heir.step()
+        assert standby.leader.url == "a:1"
+        assert not heir.leader.busy
+    assert (heir.certain, heir.inputs, heir.loading) == (True, INPUTS, None)
+
+
+def test_a_leader_whose_loading_stalls_is_replaced_in_the_usual_time():
+    storage, heir, standby = with_backlog()
+    while not (heir.loading and heir.loading.rows):
+        heir.step()
+    storage.run(TAKEOVER + 1, standby)
+    assert standby.inputs == INPUTS
+    storage.run(1, heir, standby)
+    assert (heir.ledger, heir.loading, heir.leader.url) == (None, None, "b:1")
+
+
+def test_connections_are_served_between_slices_and_the_progress_rises(monkeypatch):
+    monkeypatch.setattr(slices, "SLICE", 2)
+    storage, heir, standby = with_backlog()
+    slow_down(monkeypatch, Jobs, "activate", storage, standby, leadership.MAX_PAUSELESS)
+    given, seen = None, []
+    while heir.ledger is None:
+        step = heir.work.send(given)
+        given = storage.answer(step) if isinstance(step, Request) else None
+        if isinstance(step, Sleep):
+            seen.append((heir.loading.rows, heir.loading.slices))
+    assert len(set(seen)) == len(seen) == len(INPUTS) / 2
+    assert seen[0][0] == len(storage.records)
+
+
+def test_each_page_is_decoded_before_the_next_is_read(monkeypatch):
+    storage, heir, _ = with_backlog()
+    events, answer, load_row = [], storage.answer, Table._load_row
+    storage.answer = lambda request: events.append("L" * isinstance(request, LedgerList)) or answer(request)
+    monkeypatch.setattr(Table, "_load_row", lambda *arguments: events.append("d") or load_row(*arguments))
+    storage.run(0.5, heir)
+    assert "".join(events).startswith("Lddd" * 10)
+
+
+@pytest.mark.parametrize("order", [sorted, lambda keys: sorted(keys, reverse=True)])
+def test_a_long_row_is_whole_on_whichever_pages_its_parts_are(monkeypatch, order):
+    monkeypatch.setattr(table, "PART", 20)
+    written, loaded = Table({}), Table({})
+    inputs = {f"r{length}": "x" * length for length in range(21)}
+    for id, input in inputs.items():
+        written.put(Job(id, input, ("a",)))
+    records = written.flush()[0]
+    for key in order(records):
+        loaded.load_page({key: records[key]})
+    slices.finish(loaded.load_long_rows())
+    assert {id: job.input for id, job in loaded[Job].items()} == inputs
+    for job in list(loaded[Job].values()):
+        loaded.remove(job)
+    assert loaded.flush()[0] == dict.fromkeys(records)
+
+
+def test_the_staging_records_of_a_batch_that_was_never_committed_are_deleted():
+    storage, heir, _ = with_backlog(["kept"])
+    storage.records[f"{STAGED}0"] = '{"Queue/q":'
+    storage.run(0.5, heir)
+    assert heir.inputs == ["kept"]
+    assert f"{STAGED}0" not in storage.records
+
+
+@pytest.mark.parametrize("count", [0, 1, 7, 20])
+def test_sorting_in_slices_is_stable(monkeypatch, count):
+    monkeypatch.setattr(slices, "SORT_SLICE", 3)
+    items, found = [(number * 7 % 4, -number) for number in range(count)], []
+
+    def sort():
+        found.extend((yield from slices.in_order(items, lambda item: item[0])))
+
+    assert len(list(sort())) == (count + 2) // 3
+    assert found == sorted(items, key=lambda item: item[0])
+
+
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+
+@pytest.mark.parametrize("next_term", [None, 2])
+def test_loaded_rows_are_hidden_from_the_collector_until_their_term_is_over(next_term):
+    state, rows = Leadership("a:1", "", Scheduler(Store(), "a:1")._environment), heap.LedgerHeap()
+    state.leader, state.loading, state.ledger = Leader("a:1", "", 1, ()), Loading(heap.MANY_ROWS - 1), Cycle()
+    ledger = weakref.ref(state.ledger)
+    gc.unfreeze()
+    try:
+        rows.tick(state)
+        assert not gc.get_freeze_count()
+        state.loading.rows += 1
+        rows.tick(state)
+        state.loading = None
+        rows.tick(state)
+        assert gc.get_freeze_count()
+        state.ledger = None
+        if next_term:
+            state.leader, state.loading = Leader("a:1", "", next_term, ()), Loading()
+        rows.tick(state)
+        assert ledger() is None
+    finally:
+        gc.unfreeze()
