@@ -35,6 +35,10 @@ class _Detail(Struct):
     due: float | None = 0.0
 
 
+_decode_detail = decoding.decoder(_Detail).decode
+_FAILED, _RUNNING, _QUEUED = "f", "r", "q"
+
+
 class Times(Struct):
     """The figures of one operator. The histograms count milliseconds, rounded to two significant digits."""
 
@@ -70,24 +74,45 @@ class TimesPage(Struct, omit_defaults=True):
 
     def of(self, operator: str) -> Times:
         """Return an operator's figures, which begin empty."""
-        return self.operators.setdefault(operator, Times())
+        if operator not in self.operators:
+            self.operators[operator] = Times()
+        return self.operators[operator]
 
     def add(self, detail: str) -> None:
-        """Count the steps of a successful or failed run. Its time in the queue goes to its first operator."""
-        entry = decoding.decode(detail, type=_Detail)
-        run, steps = entry.outcome, entry.outcome.steps
-        if run.operator:
-            steps.append(_Step(run.operator, run.ms - sum(step.ms for step in steps)))
-            self.of(run.operator).failures += 1
-        for step in steps:
-            _count(self.of(step.operator).running, step.ms)
-        if steps and entry.due is not None and (began := run.began or steps[0].start):
-            _count(self.of(steps[0].operator).queued, 1000 * (began - max(run.start, entry.due)))
+        """Count the steps of a successful or failed run."""
+        for sample in samples(detail):
+            self.add_sample(sample)
+
+    def add_sample(self, sample: str, count: int = 1) -> None:
+        """Count something that `samples` has returned, so many times."""
+        bucket, _, operator = sample[1:].partition(" ")
+        times = self.of(operator)
+        if sample[0] == _FAILED:
+            times.failures += count
+        else:
+            histogram = times.running if sample[0] == _RUNNING else times.queued
+            histogram[bucket] = histogram.get(bucket, 0) + count
 
 
-def _count(histogram: dict[str, int], ms: float) -> None:
-    bucket = f"{max(0.0, round(ms, 1)):.2g}"
-    histogram[bucket] = histogram.get(bucket, 0) + 1
+def samples(detail: str) -> list[str]:
+    """Return what a run adds to the figures. Its time in the queue goes to its first operator.
+
+    Archives store these texts: a letter for the figure, the bucket if it is a time, a space, and the operator.
+    """
+    entry = _decode_detail(detail)
+    run, steps = entry.outcome, entry.outcome.steps
+    found = []
+    if run.operator:
+        steps.append(_Step(run.operator, run.ms - sum(step.ms for step in steps)))
+        found.append(f"{_FAILED} {run.operator}")
+    found += [_sample(_RUNNING, step.ms, step.operator) for step in steps]
+    if steps and entry.due is not None and (began := run.began or steps[0].start):
+        found.append(_sample(_QUEUED, 1000 * (began - max(run.start, entry.due)), steps[0].operator))
+    return found
+
+
+def _sample(figure: str, ms: float, operator: str) -> str:
+    return f"{figure}{max(0.0, round(ms, 1)):.2g} {operator}"
 
 
 def _percentile(histogram: Mapping[str, int], percent: int) -> float | None:

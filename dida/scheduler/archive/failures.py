@@ -55,7 +55,7 @@ def classify(db: sqlite3.Connection) -> None:
     """Give causes to some of the entries that earlier releases have written. The caller commits."""
     query = "SELECT place, id FROM failures WHERE cause IS NULL LIMIT ?"
     for place, id in db.execute(query, (AT_ONCE,)).fetchall():
-        texts = db.execute("SELECT summary, detail FROM runs WHERE id = ?", (id,)).fetchone()
+        texts = db.execute("SELECT summary, expand(detail) FROM runs WHERE id = ?", (id,)).fetchone()
         cause, summary, detail = with_cause(*texts)
         db.execute("UPDATE runs SET summary = ?, detail = ? WHERE id = ?", (summary, detail, id))
         db.execute("UPDATE failures SET cause = ? WHERE place = ? AND id = ?", (cause, place, id))
@@ -88,7 +88,9 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
     {clauses} AND id NOT IN (SELECT value FROM json_each(?)) GROUP BY +cause ORDER BY 1 DESC, cause
     """  # noqa: S608
     rows = db.execute(query, (*parameters, msgspec.json.encode(open_runs).decode())).fetchall()
-    described = "SELECT json_extract(detail, '$.cause'), json_extract(summary, '$.reason') FROM runs WHERE id = ?"
+    described = """
+    SELECT json_extract(expand(detail), '$.cause'), json_extract(summary, '$.reason') FROM runs WHERE id = ?
+    """
     groups = []
     for count, first, last, example, expected in rows[:MAX_CAUSES]:
         cause, reason = db.execute(described, (example,)).fetchone()

@@ -7,6 +7,7 @@ written by one statement, because each statement makes its thread compete with t
 from __future__ import annotations
 
 import sqlite3
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import count
@@ -16,21 +17,24 @@ from secrets import token_hex
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from dida.base import decoding
 from dida.base.file_modes import prepare_private
-from dida.blobs.references import PREFIX, digests_in
+from dida.blobs.references import digests_in
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.history import DELETED, Entry
 from dida.protocols.wire.operator_times import TimesPage
 from dida.protocols.wire.records import SHORT
-from dida.scheduler.archive import failures
+from dida.scheduler.archive import details, failures, seen_packs, times
 from dida.scheduler.archive.trends import load_buckets, save_buckets
 from dida.scheduler.runs.archived import Search, term
 from dida.scheduler.runs.trends import Bucket
 
 FILE = "history.sqlite"
 FORMAT = 1
+COMPRESSED_FORMAT = 2
+"""A file of this format may have compressed details. Releases before ledger format 7 refuse it."""
 OLDEST_SQLITE = (3, 15)
 """The first version that compares rows, as in `(place, id) <= (?, ?)`."""
 SQLITE_PAGE_SIZE = 8192
@@ -47,6 +51,11 @@ MAX_CALLS = 5000
 """The most calls on one level of flows that are deleted at once."""
 TIMES_BYTES = 2**22
 """About the most bytes of entries that are counted for one page of operators' times."""
+MAX_MARKS = 50_000
+"""The most packs of the ledger that are remembered as archived."""
+BYTES_PER_MARK = 2000
+"""A small archive remembers one pack for so many bytes of its size."""
+MARKS_PER_PAGE = 2000
 NEWEST = 100
 """Successes that stay in an archive which is full of failures, so that listings still show what is happening."""
 RECOVERY_GRACE = 7 * 86_400.0
@@ -86,11 +95,17 @@ COMMIT;
 _NAMES = ("id", "place", "ending", "generation", "ended", "terms", "summary", "detail")
 _COLUMNS = ", ".join(_NAMES)
 _GIVEN = "SELECT {} FROM json_each(:entries)".format(  # noqa: S608
-    ", ".join(f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate(_NAMES))
+    ", ".join(f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate((*_NAMES, "length", "times")))
 )
 _RANK = f"({{0}}.place, {{0}}.ending = {DELETED}, {{0}}.generation, {{0}}.ended)"
 _KNOWN = f"SELECT 1 FROM runs WHERE runs.id = given.id AND {_RANK.format('runs')} >= {_RANK.format('given')}"  # noqa: S608
-_PUT = f"REPLACE INTO runs ({_COLUMNS}, source) SELECT *, :source FROM ({_GIVEN}) given WHERE NOT EXISTS ({_KNOWN})"  # noqa: S608
+_PUT = f"""
+REPLACE INTO runs ({_COLUMNS}, times, source)
+SELECT {", ".join(_NAMES[:-1])},
+CASE typeof(detail) WHEN 'text' THEN detail ELSE substr(:compressed, detail, length) END, times, :source
+FROM ({_GIVEN}) given WHERE NOT EXISTS ({_KNOWN})
+"""  # noqa: S608
+"""JSON has no bytes, so a compressed detail is given as its offset in `compressed` and its `length`."""
 _MISSING = f"SELECT json_group_array(id) FROM ({_GIVEN}) given WHERE NOT EXISTS ({_KNOWN} AND ending != {DELETED})"  # noqa: S608
 _TOMBSTONES = f"""
 SELECT json_group_object(id, place) FROM runs WHERE id IN (SELECT value FROM json_each(?)) AND +ending = {DELETED}
@@ -98,12 +113,14 @@ SELECT json_group_object(id, place) FROM runs WHERE id IN (SELECT value FROM jso
 _RANGE = "FROM terms t WHERE term = ? AND ending = ? AND (place, id) <= (?, ?) AND place >= ?"
 _ALSO = " AND EXISTS (SELECT 1 FROM terms WHERE term = ? AND ending = t.ending AND place = t.place AND id = t.id)"
 _ENTRY = "json_array(id, place, ending, generation, ended, json(terms), summary, {})"
+_WHOLE_ENTRY, _LISTED_ENTRY = _ENTRY.format("expand(detail)"), _ENTRY.format("''")
 _DROP = """
 DELETE FROM runs
 WHERE number IN (SELECT number FROM runs WHERE ending = ? AND ended BETWEEN ? AND ? ORDER BY ended LIMIT ?)
 """
 
 _decode_entries = msgspec.json.Decoder(list[Entry]).decode
+_decode_entry = msgspec.json.Decoder(Entry).decode
 
 
 def _json(value: object) -> str:
@@ -137,14 +154,16 @@ def _check_sqlite() -> None:
 class Archive:
     """The archive in a directory. `max_age` is in seconds.
 
-    Its methods block, and raise Unavailable if the file cannot be used. `open`, `put`, `note_recovery`, `trim` and
-    `close` belong to one thread; the others only read, in any thread, once it is open.
+    Its methods block, and raise Unavailable if the file cannot be used. Those that open, change or close it
+    belong to one thread; the others only read, in any thread, once it is open.
     """
 
     def __init__(self, folder: Path, max_age: float, max_bytes: int) -> None:
         self.path = folder / FILE
         self.name = ""
         """Random, and the same for as long as the file exists."""
+        self.compresses = False
+        """True if the file has COMPRESSED_FORMAT."""
         self._max_age = max_age
         self._max_bytes = max_bytes
         self._connection: sqlite3.Connection | None = None
@@ -159,24 +178,35 @@ class Archive:
         with self._errors():
             db = sqlite3.connect(self.path, check_same_thread=False)
             try:
+                db.create_function("expand", 1, details.expand)
                 db.execute(f"PRAGMA page_size = {SQLITE_PAGE_SIZE}")
                 for pragma in ("journal_mode = WAL", "recursive_triggers = ON", "secure_delete = ON"):
                     db.execute(f"PRAGMA {pragma}")
                 db.execute(f"PRAGMA journal_size_limit = {2**23}")
                 if not (found := db.execute("PRAGMA user_version").fetchone()[0]):
                     db.executescript(_SCHEMA.format(token_hex(8)))
-                elif found != FORMAT:
+                elif found not in (FORMAT, COMPRESSED_FORMAT):
                     raise sqlite3.DataError("it was written by a later release")
                 if not db.execute("SELECT name FROM identity").fetchone():  # it is a restored backup
                     with db:
                         db.execute("INSERT INTO identity VALUES (?)", (token_hex(8),))
                 failures.prepare(db)
+                times.prepare(db)
+                seen_packs.prepare(db)
+                self.compresses = found == COMPRESSED_FORMAT
                 (self.name,) = db.execute("SELECT name FROM identity").fetchone()
             except sqlite3.Error:
                 db.close()
                 raise
         self._connection = db
         return db
+
+    def start_compressing(self) -> None:
+        """Compress the details that are stored from now on. Earlier releases can then no longer use the file."""
+        db = self.open()
+        with self._errors():
+            db.execute(f"PRAGMA user_version = {COMPRESSED_FORMAT}")
+        self.compresses = True
 
     def close(self) -> None:
         """Close the file."""
@@ -188,7 +218,7 @@ class Archive:
     def _errors(self) -> Iterator[None]:
         try:
             yield
-        except (sqlite3.Error, msgspec.DecodeError) as problem:
+        except (sqlite3.Error, msgspec.DecodeError, zlib.error) as problem:
             if getattr(problem, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
                 raise BadRequest("the search takes too long: narrow it with since and until") from None
             advice = "free disk space, or move a damaged file away"
@@ -199,17 +229,30 @@ class Archive:
         steps = count()
         with self._errors(), closing(sqlite3.connect(f"{self.path.absolute().as_uri()}?mode=ro", uri=True)) as db:
             db.set_progress_handler(lambda: next(steps) >= MAX_STEPS, 1_000_000)
+            db.create_function("expand", 1, details.expand)
             db.execute("BEGIN")
             yield db
 
-    def put(self, entries: Sequence[Entry], source: str = "", cursor: int = 0) -> dict[str, int]:
+    def put(
+        self, entries: Sequence[Entry], source: str = "", cursor: int = 0, compressed: Mapping[str, bytes] | None = None
+    ) -> dict[str, int]:
         """Store the entries that are newer than what it has. Return the ids and places of those that are deleted.
 
         Copied entries come with the name of their `source`, and the `cursor` at which to go on copying it.
+        `compressed` has those of their details that the caller has already compressed.
         """
         db = self.open()
+        rows, data = [], bytearray()
+        for entry in entries:
+            *head, detail = astuple(entry)
+            length = 0
+            if self.compresses and detail:
+                stream = (compressed and compressed.get(detail)) or details.compress(detail)
+                detail, length = len(data) + 1, len(stream)
+                data += stream
+            rows.append((*head, detail, length, times.column(entry.detail)))
         with self._errors(), db:
-            db.execute(_PUT, {"entries": _json(entries), "source": source})
+            db.execute(_PUT, {"entries": _json(rows), "compressed": data, "source": source})
             if source:
                 failures.classify(db)
                 db.execute("REPLACE INTO cursors VALUES (?, ?)", (source, cursor))
@@ -218,6 +261,28 @@ class Archive:
             with self._errors():
                 db.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the pages of the deleted runs
         return msgspec.json.decode(found, type=dict[str, int])
+
+    def mark_packs(self, marks: Sequence[int]) -> None:
+        """Remember that all runs of the packs with these marks have been stored."""
+        db = self.open()
+        with self._errors(), db:
+            seen_packs.add(db, marks, min(MAX_MARKS, self._max_bytes // BYTES_PER_MARK))
+
+    def unseen_packs(self, marks: Sequence[int]) -> list[int]:
+        """Return the marks of those packs whose runs it may lack."""
+        with self._reading() as db:
+            return seen_packs.unseen(db, marks)
+
+    def tombstones(self, after: tuple[int, int], limit: int) -> list[tuple[int, int, str, int]]:
+        """Return the time, number, id and place of the first tombstones after a time and number."""
+        query = f"""
+        SELECT json_group_array(json_array(ended, number, id, place)) FROM (
+            SELECT * FROM runs WHERE ending = {DELETED} AND (ended, number) > (?, ?) ORDER BY ended, number LIMIT ?
+        )
+        """  # noqa: S608
+        with self._reading() as db:
+            (text,) = db.execute(query, (*after, limit)).fetchone()
+            return sorted(msgspec.json.decode(text, type=list[tuple[int, int, str, int]]))
 
     def load_trends(self) -> list[Bucket]:
         """Return the buckets of the charts. The writing thread calls this before it saves any."""
@@ -274,7 +339,7 @@ class Archive:
     def get(self, name: str, detail: bool = True) -> Entry | None:
         """Return the entry with that id or short id. It may be a tombstone."""
         last = name + "~" * (len(name.partition("-")[2]) == SHORT)
-        entry = _ENTRY.format("detail" if detail else "''")
+        entry = _WHOLE_ENTRY if detail else _LISTED_ENTRY
         query = f"SELECT {entry} FROM runs WHERE id BETWEEN ? AND ? ORDER BY id = ? DESC, place DESC"  # noqa: S608
         with self._reading() as db:
             found = db.execute(query, (name, last, name)).fetchone()
@@ -286,7 +351,7 @@ class Archive:
         with self._reading() as db:
             for clauses, parameters in self._ranges(db, search):
                 ids = f"SELECT id {clauses} ORDER BY place DESC, id DESC LIMIT ?"
-                entry = _ENTRY.format("detail" if detail else "''")
+                entry = _WHOLE_ENTRY if detail else _LISTED_ENTRY
                 query = f"SELECT json_group_array({entry}) FROM runs WHERE id IN ({ids})"  # noqa: S608
                 found += _decode_entries(db.execute(query, (*parameters, limit)).fetchone()[0])
         return sorted(found, key=lambda it: (it.place, it.id), reverse=True)[:limit]
@@ -318,30 +383,18 @@ class Archive:
         self, search: Search, cursor: tuple[int, int, int] | None, open_runs: Sequence[str]
     ) -> TimesPage:
         """Count a page of the successful and then the failed runs that were submitted at `search.last` or later."""
-        query = """
-        SELECT json_group_array(json_array(ended, number, place, id, detail)) FROM (
-            SELECT * FROM runs WHERE ending = ? AND (ended, number) > (?, ?) ORDER BY ended, number LIMIT 200
-        )
-        """
         earliest = search.last // 10**6
         ending, ended, number = cursor or (0, earliest, 0)
-        page, size, skipped = TimesPage(), 0, set(open_runs)
+        page = TimesPage()
         with self._reading() as db:
-            while size < TIMES_BYTES:
-                (text,) = db.execute(query, (ending, ended, number)).fetchone()
-                size += len(text)
-                rows = msgspec.json.decode(text)
-                for _, _, place, id, detail in rows:
-                    if detail and place >= search.last and id not in skipped:
-                        page.add(detail)
-                if rows:
-                    ended, number = max(rows)[:2]
-                elif ending == failures.FAILED:
+            while True:
+                last = times.count(db, page, ending, (ended, number), search.last, open_runs, TIMES_BYTES)
+                if last != times.END:
+                    page.next = ending, *last
                     return page
-                else:
-                    ending, ended, number = failures.FAILED, earliest, 0
-        page.next = ending, ended, number
-        return page
+                if ending == failures.FAILED:
+                    return page
+                ending, ended, number = failures.FAILED, earliest, 0
 
     def descendants(self, ids: Sequence[str]) -> tuple[dict[str, int], bool]:
         """Return the ids and places of the calls of those flows, of their calls, and so on; and if those are all.
@@ -373,11 +426,11 @@ class Archive:
 
     def blobs(self, ids: Sequence[str]) -> dict[str, float]:
         """Return the hashes of the blobs that those runs name, each with the end of the last one."""
-        query = "SELECT ended, detail FROM runs WHERE id IN (SELECT value FROM json_each(?)) AND instr(detail, ?)"
+        query = "SELECT ended, detail FROM runs WHERE id IN (SELECT value FROM json_each(?))"
         uses: dict[str, float] = {}
         with self._reading() as db:
-            for ended, detail in db.execute(query, (_json(ids), PREFIX)):
-                for digest in digests_in(detail):
+            for ended, detail in db.execute(query, (_json(ids),)):
+                for digest in digests_in(details.expand(detail)):
                     uses[digest] = max(uses.get(digest, 0.0), ended / 1000)
         return uses
 
@@ -390,21 +443,30 @@ class Archive:
         """Return the next page of `entries` for the archive `reader`, its new `cursor`, and if there are `more`.
 
         After a recovery, the page has its time as `recovered`, so that the reader keeps old runs equally long.
+        It has the marks of `packs` if the reader, once it has stored the page, has all their runs.
         """
         query = f"""
-        SELECT number, CASE WHEN source = ? THEN '' ELSE {_ENTRY.format("detail")} END
-        FROM runs WHERE number > ? ORDER BY number
+        SELECT number, CASE WHEN source = :reader THEN '' ELSE {_LISTED_ENTRY} END,
+        CASE WHEN source = :reader THEN '' ELSE detail END
+        FROM runs WHERE number > :start AND number <= :cursor ORDER BY number
         """  # noqa: S608
         with self._reading() as db:
-            (end,) = db.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()
-            start = cursors.get(self.name, 0)
-            cursor, size, page = end, 0, []
-            for number, text in db.execute(query, (reader, start if start <= end else 0)):  # an older copy was put back
-                page += [text] if text else []
-                if (size := size + 50 + len(text.encode())) > PAGE_BYTES:
+            end = seen_packs.last_number(db)
+            if (start := cursors.get(self.name, 0)) > end:  # an older copy was put back
+                start = 0
+            marks = seen_packs.after(db, start, MARKS_PER_PAGE)
+            cursor = marks[-1][0] if len(marks) == MARKS_PER_PAGE else end
+            size, entries = 0, []
+            for number, text, stored in db.execute(query, {"reader": reader, "start": start, "cursor": cursor}):
+                size += 50
+                if text:
+                    entries.append(replace(_decode_entry(text), detail=details.expand(stored)))
+                    size += len(msgspec.json.encode(entries[-1]))
+                if size > PAGE_BYTES:
                     cursor = number
                     break
-            entries = _decode_entries(f"[{','.join(page)}]")
             recovered = _last_recovery(db)
         reply = {"archive": self.name, "entries": entries, "cursor": cursor, "more": cursor < end}
+        if packs := [mark for number, mark in marks if number <= cursor]:
+            reply["packs"] = packs
         return reply | {"recovered": recovered} if recovered else reply

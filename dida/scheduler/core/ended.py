@@ -9,6 +9,7 @@ from typing import Any
 from dida.errors import BadRequest, NoSuchRun
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DELETED, DeleteRuns, Entry
+from dida.protocols.wire.live import PACKS_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import GOING_ON, ListRuns
 from dida.scheduler.core.machine import SchedulerMachine
@@ -46,6 +47,12 @@ class Ended:
     @property
     def _jobs(self) -> Mapping[str, Job]:
         return self._machine.term.ledger.jobs.all if self._machine.term else {}
+
+    @property
+    def may_compress(self) -> bool:
+        """True if the ledger says that no scheduler runs a release that cannot read a compressed archive."""
+        leader = self._machine.election.state.leader
+        return leader is not None and leader.format >= PACKS_FORMAT
 
     def get(self, id: str) -> RunRecord | Job | None:
         """Return the run with that whole id, open or ended."""

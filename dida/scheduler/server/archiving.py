@@ -23,6 +23,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.history import Entry, PullHistory, PushHistory
 from dida.protocols.wire.messages import Ok
+from dida.scheduler.archive.details import compress
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.ledger.clock_jumps import ClockJumps
 from dida.scheduler.ledger.rows import Job
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 BATCH = 500
+SMALL_DETAIL = 4096
+"""The most characters of a detail that the reactor compresses. In the writing thread, each call of zlib would wait for
+the interpreter lock, which takes far longer than a small detail does."""
 MAX_PENDING = 2**26
 """The most bytes of entries that wait for the disk."""
 MAX_REQUESTS = 1000
@@ -155,7 +159,11 @@ class Archiver:
 
     async def put(self, entries: Sequence[Entry], source: str = "", cursor: int = 0) -> None:
         """Store entries, and erase from memory the runs that turn out to be deleted. Raises Unavailable."""
-        self._ended.erase(await self._in(self._writer, self.archive.put, entries, source, cursor))
+        if not self.archive.compresses and self._ended.may_compress:
+            await self._in(self._writer, self.archive.start_compressing)
+        small = (entry.detail for entry in entries if 0 < len(entry.detail) <= SMALL_DETAIL)
+        compressed = {detail: compress(detail) for detail in small} if self.archive.compresses else {}
+        self._ended.erase(await self._in(self._writer, self.archive.put, entries, source, cursor, compressed))
 
     async def flush(self) -> None:
         """Return when all runs that have ended so far are in the archive, or there is a `problem`."""

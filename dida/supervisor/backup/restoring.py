@@ -169,9 +169,19 @@ def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> 
         archive.restore(Path(between, "records"), folder)
 
 
-def write_history(repository: Repository, manifest: Manifest, folder: Path) -> None:
-    """Create the directory of the scheduler whose id is its name."""
+def has_format_row(state: ReplicaState) -> bool:
+    """Return True if a group has a ledger of format 7 or later, which no earlier release leads."""
+    return state.store.current(f"{LEDGER}Format/ledger") is not None
+
+
+def write_history(repository: Repository, manifest: Manifest, folder: Path, compress: bool = False) -> None:
+    """Create the directory of the scheduler whose id is its name.
+
+    A history that was compressed must be so again, or it may not fit the archive's size.
+    """
     with closing(DataFolder(str(folder), "scheduler", folder.name)), closing(Archive(folder, inf, 0)) as runs:
+        if compress:
+            runs.start_compressing()
         for page in filter(None, repository.read_lines(f"{manifest.name}.history")):
             runs.put(decoding.convert(page, list[history.Entry]))
 

@@ -1,0 +1,55 @@
+"""The marks of the ledger's packs whose runs an archive has stored, so that a new leader need not read those again.
+
+A mark takes its number from the sequence of the entries. So another archive copies it after the entries that it
+vouches for, and it is as true there. Earlier releases ignore the table.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+
+import msgspec
+
+_CREATE = "CREATE TABLE IF NOT EXISTS packs (number INTEGER PRIMARY KEY, mark INTEGER NOT NULL UNIQUE)"
+_UNSEEN = """
+SELECT json_group_array(value) FROM json_each(?) given WHERE NOT EXISTS (SELECT 1 FROM packs WHERE mark = given.value)
+"""
+_TRIM = "DELETE FROM packs WHERE number <= (SELECT number FROM packs ORDER BY number DESC LIMIT 1 OFFSET ?)"
+
+
+def prepare(db: sqlite3.Connection) -> None:
+    """Create the table if the archive lacks it."""
+    db.execute(_CREATE)
+
+
+def last_number(db: sqlite3.Connection) -> int:
+    """Return the highest number that an entry or a mark has had."""
+    return int(db.execute("SELECT coalesce(max(seq), 0) FROM sqlite_sequence").fetchone()[0])
+
+
+def unseen(db: sqlite3.Connection, marks: Sequence[int]) -> list[int]:
+    """Return the marks that are not stored."""
+    (text,) = db.execute(_UNSEEN, (msgspec.json.encode(marks).decode(),)).fetchone()
+    return msgspec.json.decode(text, type=list[int])
+
+
+def add(db: sqlite3.Connection, marks: Sequence[int], most: int) -> None:
+    """Store marks, and keep the `most` newest. The caller commits."""
+    if not (new := unseen(db, marks)):
+        return
+    last = last_number(db)
+    given = msgspec.json.encode(new).decode()
+    db.execute("INSERT OR IGNORE INTO packs SELECT ? + key + 1, value FROM json_each(?)", (last, given))
+    db.execute("DELETE FROM sqlite_sequence")
+    db.execute("INSERT INTO sqlite_sequence VALUES ('runs', ?)", (last + len(new),))
+    db.execute(_TRIM, (most,))
+
+
+def after(db: sqlite3.Connection, number: int, most: int) -> list[tuple[int, int]]:
+    """Return the first marks after a number, each as its number and itself."""
+    query = """
+    SELECT json_group_array(json_array(number, mark))
+    FROM (SELECT * FROM packs WHERE number > ? ORDER BY number LIMIT ?)
+    """
+    return sorted(msgspec.json.decode(db.execute(query, (number, most)).fetchone()[0], type=list[tuple[int, int]]))
