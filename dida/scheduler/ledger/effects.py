@@ -52,6 +52,12 @@ class LedgerEnvironment:
     """The items that are compressed into one pack."""
     loose_rows: int = 1000
     """So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
+    keep_packed: int | None = None
+    """The most successful runs that are kept once they are packed; None means `keep`."""
+    page_rows: int = 10_000
+    """The most records that a new leader asks for at once."""
+    max_slices: int = 1000
+    """The most slices that it indexes without a pause, however quick they are."""
     clock_jumps: ClockJumps = field(init=False)
     """It lasts as long as the scheduler, so that a standby knows of a jump when it takes over."""
 

@@ -205,9 +205,13 @@ class Packs(Generic[T]):
             return []
         return [self._packs[int.from_bytes(bucket[at + 4 : at + 8])] for at in _offsets(bucket, 8, hash)]
 
+    def holding(self, name: str) -> list[Pack]:
+        """Return the packs that may have an item with a name, newest first."""
+        return self._candidates(_hash(name))
+
     def may_have(self, name: str) -> bool:
         """Return True if an item has a name, and very rarely otherwise. This decompresses nothing."""
-        return bool(self._packs and self._candidates(_hash(name)))
+        return bool(self._packs and self.holding(name))
 
     def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
         """Yield each item that has a name, with its pack and line, newest first. Every search by name ends here."""
