@@ -66,9 +66,10 @@ class LiveRequests:
         jobs = ledger.jobs
         root = jobs.families.root(ledger.job(request.run))
         while True:
-            job, items = ledger.job(root), jobs.streams.read(root, request.after)
+            job, streams = ledger.job(root), jobs.streams_of(root)
+            items = streams.read(root, request.after)
             last = items[-1].offset + max(0, len(items[-1].values) - 1) if items else request.after
-            ended = job.phase in ENDED and job not in jobs.unsaved and last >= jobs.streams.last(root)
+            ended = job.phase in ENDED and job not in jobs.unsaved and last >= streams.last(root)
             if items or ended or not (yield from self._wait(ledger, ("stream", root), ends)):
                 return Ok((), {"run": root, "items": items, "ended": ended})
 
@@ -80,7 +81,7 @@ class LiveRequests:
             yield from self._wait(ledger, ("turn", job.id), self._context.now() + VERDICT_TIMEOUT)
         values: dict[str, str] = {}
         omitted, room = [], 2 * PAGE_BYTES
-        for name, row in sorted(jobs.answers.published.get(job.id, {}).items()):
+        for name, row in sorted(jobs.answers_of(job.id).published.get(job.id, {}).items()):
             if request.name in (None, name):
                 room -= len(row.value)
                 omitted.append(name) if room < 0 else values.update({name: row.value})
@@ -97,7 +98,7 @@ class LiveRequests:
         self._election.check_upgraded("ask")
         job, jobs = ledger.job(request.run), ledger.jobs
         id = self._known_id(ledger, job, request) or (yield from self._requests.change(request)).object["id"]
-        while not (reply := jobs.answers.replies.get(job.id, {}).get(id)):
+        while not (reply := jobs.answers_of(job.id).replies.get(job.id, {}).get(id)):
             if problem := self._never_answered(ledger, job, id):
                 yield from self._when_saved(ledger, job, request, Ok())
                 raise problem
@@ -110,15 +111,16 @@ class LiveRequests:
 
     def _known_id(self, ledger: Ledger, job: Job, request: AskFlow) -> str:
         """Return the id of a request that has been answered, or is stored and has not."""
-        history, id = ledger.jobs.flows.histories.get(job.id), request_id(request)
-        return id if id in ledger.jobs.answers.replies.get(job.id, ()) or (history and history.has_signal(id)) else ""
+        history, id = ledger.jobs.history_of(job.id), request_id(request)
+        replies = ledger.jobs.answers_of(job.id).replies.get(job.id, ())
+        return id if id in replies or (history and history.has_signal(id)) else ""
 
     def _never_answered(self, ledger: Ledger, job: Job, id: str) -> DidaError | None:
         try:
             unread = is_unread(ledger.jobs, job.id, id)
         except BadRequest as rejected:
             return rejected
-        history = ledger.jobs.flows.histories.get(job.id)
+        history = ledger.jobs.history_of(job.id)
         if job.phase in (*ENDED, COMPENSATING) or (not (unread or job.flow) and job.steps):
             return BadRequest(f"run {job.id} has ended ({job.outcome or job.phase}) without replying to the request")
         if history is not None and id in history.carried:

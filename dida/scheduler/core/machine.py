@@ -5,6 +5,8 @@ A method that cannot reply at once returns a procedure, which the driver passes 
 
 from __future__ import annotations
 
+from itertools import islice
+
 from msgspec.structs import replace
 
 from dida.base.records import is_child
@@ -42,6 +44,7 @@ from dida.scheduler.core.verification import Verifier
 from dida.scheduler.ledger.aliases import run_id_for
 from dida.scheduler.ledger.effects import LedgerEffect, LedgerEnvironment, ResultStored
 from dida.scheduler.ledger.ledger import check_plain_retry
+from dida.scheduler.ledger.packed_runs import MAX_NAMESAKES
 from dida.scheduler.ledger.rows import Job
 from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs import adoption, endings
@@ -102,7 +105,7 @@ class SchedulerMachine:
             return Ok((known,), {"repeated": True} if request.mark else {})
         jobs = self.term.ledger.jobs if self.term else None
         needs_ledger = self.runs.catalog.needs_ledger(request.operator, jobs.code if jobs else "")
-        if request.durable or needs_ledger or (jobs and request.id in jobs.retention.runs):
+        if request.durable or needs_ledger or (jobs and jobs.retention.run_of(request.id)):
             self.election.ledger()
             return self.requests.submit(request)
         self.election.check_code()
@@ -132,8 +135,13 @@ class SchedulerMachine:
         """Return the ids of the runs in memory that have a number such as `r7`, the plain ones first."""
         prefix = f"{number}-"
         plain = [run.id for run in self.runs.newest_first() if run.id.startswith(prefix)]
-        jobs = reversed(self.term.ledger.jobs.all.values()) if self.term else ()
-        return [*plain, *(job.id for job in jobs if job.id.startswith(prefix) and not job.parent)]
+        if self.term is None:
+            return plain
+        jobs = self.term.ledger.jobs
+        found = [job for job in jobs.all.values() if job.id.startswith(prefix) and not job.parent]
+        if "-" not in number:
+            found += islice(jobs.packed.named(number), MAX_NAMESAKES)
+        return [*plain, *(job.id for job in sorted(found, key=lambda job: -job.number))]
 
     def on_request(
         self, view: RunView, request: Cancel | Retry | Tree | Signal | AboutLiveRun, seconds: float

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dida.base.timestamps import covers
 from dida.errors import INTERNAL, DidaError, LostUpdate, UnknownOutcome
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, Retry, Signal
+from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import IN_DOUBT, Ok, Request
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.runs import Run
@@ -86,12 +87,16 @@ class LedgerRequests:
         """Return the reply once all changes so far are committed."""
         ledger = self._election.state.ledger
         assert ledger is not None
-        ledger.table.effects.append(acknowledge := Acknowledge())
-        self._election.wake()
-        if not (yield from self._election.acknowledged(acknowledge)):
-            if repeatable(request):
-                raise NotLeading(LEADER_CHANGED, object={IN_DOUBT: True})
-            raise UnknownOutcome(LEADER_CHANGED)
+        is_last = False
+        while not is_last:  # erasing packed runs may take several batches
+            is_last = not (isinstance(request, DeleteRuns) and ledger.jobs.packed.erasing)
+            ledger.table.effects.append(acknowledge := Acknowledge())
+            self._election.wake()
+            is_committed = yield from self._election.acknowledged(acknowledge)
+            if not is_committed or not (is_last or self._election.state.ledger is ledger):
+                if repeatable(request):
+                    raise NotLeading(LEADER_CHANGED, object={IN_DOUBT: True})
+                raise UnknownOutcome(LEADER_CHANGED)
         return reply
 
     def read(self, request: Request) -> Work[Ok]:
@@ -106,7 +111,7 @@ class LedgerRequests:
             problem = yield ConfirmUpdates(run.after, request.deadline / 2)
             if problem is not None and not isinstance(problem, LostUpdate):  # the ledger recovers from that by itself
                 raise problem
-        if run.id in (ledger := self._election.ledger()).jobs.all:
+        if (ledger := self._election.ledger()).jobs.get(run.id):
             return (yield from self.change(request))
         reply = yield from self.committed(request, ledger.take_over(run, request))
         self._plain.drop(run)

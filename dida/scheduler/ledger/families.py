@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 
 from dida.scheduler.ledger.rows import Job
 
@@ -10,8 +10,8 @@ from dida.scheduler.ledger.rows import Job
 class Families:
     """Finds the ancestors and the open children of runs."""
 
-    def __init__(self, jobs: Mapping[str, Job]) -> None:
-        self._jobs = jobs
+    def __init__(self, get: Callable[[str], Job | None]) -> None:
+        self._get = get
         self.children: dict[str, dict[Job, None]] = {}
         """Maps a run's id to its open children. A run without any has no entry."""
 
@@ -42,16 +42,16 @@ class Families:
         """Yield a job and its ancestors."""
         while job is not None:
             yield job
-            job = self._jobs.get(job.parent)
+            job = self._get(job.parent)
 
     def scheduled_at(self, job: Job) -> float:
         """Return the time of the schedule that a job or its outermost ancestor stands for; 0 if there is none."""
-        while not job.schedule and job.parent in self._jobs:
-            job = self._jobs[job.parent]
+        while not job.schedule and (parent := self._get(job.parent)):
+            job = parent
         return job.not_before if job.schedule else 0.0
 
     def root(self, job: Job) -> str:
         """Return the id of a job's outermost ancestor, or its own."""
-        while job.parent in self._jobs:
-            job = self._jobs[job.parent]
+        while parent := self._get(job.parent):
+            job = parent
         return job.parent or job.id

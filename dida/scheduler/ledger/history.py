@@ -158,6 +158,11 @@ class History:
     def __iter__(self) -> Iterator[Entry]:
         return (entry for segment in self._segments for entry in segment.entries)
 
+    @property
+    def segments(self) -> tuple[Segment, ...]:
+        """Its rows."""
+        return tuple(self._segments)
+
     def append(self, entry: Entry) -> None:
         """Record an entry."""
         self._last().entries.append(entry)

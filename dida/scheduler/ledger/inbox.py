@@ -37,6 +37,11 @@ class Inbox:
     def __bool__(self) -> bool:
         return bool(self.signals)
 
+    @property
+    def rows(self) -> tuple[HeldSignal, ...]:
+        """Its rows, in the order of arrival."""
+        return tuple(sorted((row for rows in self._by_name.values() for row in rows), key=number_of))
+
     def load(self, row: HeldSignal) -> None:
         """Take note of a stored signal; call it in the order of arrival."""
         self._by_name.setdefault(row.event.name, deque()).append(row)

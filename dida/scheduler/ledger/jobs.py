@@ -24,12 +24,15 @@ from dida.scheduler.ledger.answers import Answers
 from dida.scheduler.ledger.attempts import Attempts
 from dida.scheduler.ledger.cancellation import Cancellation
 from dida.scheduler.ledger.compensations import Compensations
-from dida.scheduler.ledger.effects import Changed, Launch, LedgerEnvironment, Release
+from dida.scheduler.ledger.crowding import Crowding
+from dida.scheduler.ledger.effects import Acknowledge, Changed, Launch, LedgerEnvironment, Release
 from dida.scheduler.ledger.epilogues import epilogue_of, would_loop
 from dida.scheduler.ledger.families import Families
 from dida.scheduler.ledger.flows import Flows
-from dida.scheduler.ledger.history import digest
+from dida.scheduler.ledger.history import History, digest
 from dida.scheduler.ledger.labels import LabelledSteps
+from dida.scheduler.ledger.packed_runs import PackedRuns
+from dida.scheduler.ledger.packing import Packing
 from dida.scheduler.ledger.postdated import PostdatedTimers
 from dida.scheduler.ledger.postponed import PostponedSteps
 from dida.scheduler.ledger.queues import NEVER, Backlog
@@ -56,7 +59,7 @@ from dida.scheduler.ledger.rows import (
     Queue,
 )
 from dida.scheduler.ledger.sensitivity import Sensitivity
-from dida.scheduler.ledger.slices import for_each, in_order, slices
+from dida.scheduler.ledger.slices import finish, for_each, in_order, slices
 from dida.scheduler.ledger.start_order import StartOrder
 from dida.scheduler.ledger.streams import Streams
 from dida.scheduler.ledger.table import Table
@@ -77,11 +80,14 @@ class Jobs:
         self.table = table
         self.environment = environment
         self.all = table[Job]
-        """In the order of arrival."""
+        """The runs that are rows, in the order of arrival. `get` also finds the packed ones."""
+        self.packed = PackedRuns(table, environment)
         self.code = ""
         """The current deployment."""
         self.crowded = False
         """True while the storage is nearly full."""
+        self.storage_limit = 0
+        """Its limit in bytes while it is, or 0 if that is unknown."""
         self.halted = False
         """True while it is so full that no run or turn may start."""
         self.open = 0
@@ -101,7 +107,9 @@ class Jobs:
         self._rotation = Rotation()
         self._labels_seen = ("", 0)
         """The deployment and the version of the catalog by which runs were set aside for labels."""
-        self.retention = Retention(table, environment.keep)
+        self.retention = Retention(table, environment, self.packed)
+        self.packing = Packing(self)
+        self.crowding = Crowding(self.retention, environment)
         self.backlogs: dict[str, Backlog] = {}
         self.active: dict[Backlog, None] = {}
         """The queues that may not be idle. A tick visits only these."""
@@ -109,8 +117,8 @@ class Jobs:
             self.add_queue(queue, environment.now())
         self.timers = SortedSet()
         """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
-        self.families = Families(self.all)
-        self.sensitivity = Sensitivity(self.all, environment.catalog)
+        self.families = Families(self.get)
+        self.sensitivity = Sensitivity(self.get, environment.catalog)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
         self.attempts = Attempts(
@@ -128,16 +136,20 @@ class Jobs:
 
     def load(self) -> Iterator[None]:
         """Index the stored runs and all that belongs to them."""
+        yield from self.packed.load()
         for part in (self.retention, self.streams, self.answers, self.attempts, self.compensations, self.flows):
             yield from part.load()
         yield from for_each(list(self.table[InlineCall].values()), self._load_inline_call)
         jobs = yield from in_order(self.all.values(), lambda job: job.number)
         self.all.clear()
         yield from for_each(jobs, self._load_job)
+        self.number = max(self.number, self.packed.runs.last, self.packed.calls.last)
         ended = yield from in_order((job for job in self.all.values() if job.phase in ENDED), lambda job: job.ended)
         yield from for_each(ended, self._retain)
+        roots = (job for job in self.all.values() if job.phase == DONE and not job.parent)
+        yield from for_each((yield from in_order(roots, lambda job: job.ended)), self.packing.offer)
         yield from for_each(filter(None, map(self.all.get, self.families.children)), self.flows.review)
-        newest = -NEVER
+        newest = self.retention.newest_packed()
         starts_and_ends = (max(job.start, job.ended) for job in self.all.values())
         for times in slices(chain(starts_and_ends, (key.until - KEY_AGE for key in self.table[Key].values()))):
             newest = max(newest, *times)
@@ -157,6 +169,43 @@ class Jobs:
             self.activate(job)
         if job.phase == PARKED:
             self.parked.add(job)
+
+    def get(self, id: str) -> Job | None:
+        """Return the run with that whole id. Of a packed one it returns a copy, which is only for reading."""
+        if (job := self.all.get(id)) or not id:
+            return job
+        return run.job if (run := self.packed.get(id)) else None
+
+    def has_history(self, id: str) -> bool:
+        """Return True if a run is or was a flow, or has received a signal."""
+        if id in self.all:
+            return id in self.flows.histories
+        return (run := self.packed.get(id)) is not None and bool(run.segments)
+
+    def history_of(self, id: str) -> History | None:
+        """Return a run's history, if it has one. That of a packed run is a copy."""
+        if id in self.all or (run := self.packed.get(id)) is None or not run.segments:
+            return self.flows.histories.get(id)
+        history = History(run.table(), id)
+        for row in run.signals:
+            history.inbox.load(row)
+        return history
+
+    def streams_of(self, id: str) -> Streams:
+        """Return the streams among which a run's can be read."""
+        if id in self.all or (run := self.packed.get(id)) is None:
+            return self.streams
+        streams = Streams(run.table(), self.families)
+        finish(streams.load())
+        return streams
+
+    def answers_of(self, id: str) -> Answers:
+        """Return the answers among which a run's can be read."""
+        if id in self.all or (run := self.packed.get(id)) is None:
+            return self.answers
+        answers = Answers(run.table())
+        finish(answers.load())
+        return answers
 
     def add_queue(self, queue: Queue, last_start: float) -> None:
         """Begin to keep a queue's runs. Its rates count from `last_start`."""
@@ -179,7 +228,8 @@ class Jobs:
         if self.open >= self.environment.max_backlog:
             raise Unavailable(f"the backlog is full ({self.open} runs): try again later, or raise --max-backlog")
         if self.crowded:
-            raise Unavailable("the storage is nearly full, so it takes no new durable runs: raise --max-memory")
+            advice = "let the queues drain, purge one, or raise --max-memory"
+            raise Unavailable(f"the storage is nearly full, so it takes no new durable runs: {advice}")
 
     def add(self, job: Job) -> None:
         """Queue a new run. Raises BadRequest."""
@@ -299,12 +349,24 @@ class Jobs:
             self.labels.pin(job)
             self.enter(job, RUNNING)
             self.launch(job)
-        for job in self.retention.expire(self.environment.clock_jumps.trusted(now, wall), self.crowded):
-            self._forget(job)
+        self._tidy(self.environment.clock_jumps.trusted(now, wall))
         if self.lines.pass_unused_turns():
             return 0.0
         waits = [backlog.wait(room, now) for backlog in self.active if free > 0]
         return min([self.timers[0][0] - wall if self.timers else NEVER, self._postdated.next_limit - now, *waits])
+
+    def _tidy(self, wall: float) -> None:
+        """Erase, pack and drop ended runs."""
+        if self.packed.erasing:
+            self.packed.go_on_erasing()
+            if not self.table.effects:
+                self.table.effects.append(Acknowledge())  # so that the batch is written now
+        self.packing.tick()
+        for job in self.retention.expire(wall):
+            self.forget(job)
+        if self.crowded:
+            for job in self.crowding.make_room(wall, self.open, self.storage_limit):
+                self.forget(job)
 
     def _on_due(self, job: Job) -> None:
         job.phase = QUEUED
@@ -317,9 +379,10 @@ class Jobs:
     def erase(self, job: Job) -> None:
         """Delete an ended run before its time."""
         self.retention.drop(job, self.environment.wall())
-        self._forget(job)
+        self.forget(job)
 
-    def _forget(self, job: Job) -> None:
+    def forget(self, job: Job) -> None:
+        """Delete the rows that belong to a run whose own row is gone."""
         self.compensations.forget(job)
         self.flows.forget(job)
         self.attempts.forget(job)
@@ -549,17 +612,25 @@ class Jobs:
         if job.schedule or job.application:
             self.on_scheduled_end(job)
         if not job.parent:
+            if phase == DONE:
+                self.packing.offer(job)
             return
         self.families.remove(job)
         self.compensations.note_failure(job)
         if parent := self.all.get(job.parent):
             self.flows.on_child_ended(parent, job)
+            if parent.phase == DONE and not parent.parent:  # it has left this call behind
+                self.packing.offer(parent)
             self.compensations.advance(parent)
 
     def _retain(self, job: Job) -> None:
         if job.id in self.compensations.failed or (job.undoing and job.failure):
             self.retention.hold(job)
         else:
-            history = self.flows.histories.get(job.id)
-            live = self.streams.bytes_of(job.id) + self.answers.bytes_of(job.id) + self.attempts.bytes_of(job.id)
-            self.retention.add(job, live + (history.bytes + history.inbox.bytes if history else 0))
+            self.retention.add(job, self.bytes_with(job))
+
+    def bytes_with(self, job: Job) -> int:
+        """Return about the bytes of the other rows that belong to a run."""
+        history = self.flows.histories.get(job.id)
+        live = self.streams.bytes_of(job.id) + self.answers.bytes_of(job.id) + self.attempts.bytes_of(job.id)
+        return live + (history.bytes + history.inbox.bytes if history else 0)

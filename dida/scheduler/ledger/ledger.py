@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import count
+from itertools import count, islice
 from typing import Any
 
 from msgspec.structs import replace
@@ -45,12 +45,13 @@ from dida.scheduler.ledger.effects import LedgerEnvironment, ResultStored
 from dida.scheduler.ledger.formats import check_format, raise_format
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.outboxes import Outboxes
+from dida.scheduler.ledger.packed_runs import MAX_NAMESAKES
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.queues import NEVER, Backlog
 from dida.scheduler.ledger.results import Results
 from dida.scheduler.ledger.retention import KEY_AGE, RESEND_AGE
 from dida.scheduler.ledger.retries import Retries
-from dida.scheduler.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule, StoredResult
+from dida.scheduler.ledger.rows import DEFAULT_QUEUE, Job, Key, Queue, Schedule
 from dida.scheduler.ledger.schedules import Schedules
 from dida.scheduler.ledger.signals import request_id, send_signal
 from dida.scheduler.ledger.slices import finish
@@ -97,7 +98,6 @@ class Ledger:
         *,
         load: bool = True,
     ) -> None:
-        check_format(table)
         self.table = table
         self.environment = environment
         self.term = term
@@ -108,6 +108,7 @@ class Ledger:
         self.jobs = Jobs(table, environment)
         self._starts = StoredStarts(self.jobs, term)
         self._rates_since = rates_since
+        self.jobs.packing.is_needed = lambda job: self._starts.is_read_from(job, rates_since)
         self.retries = Retries(self.jobs)
         self.commands = Commands(self.jobs, self.retries)
         self.turns = Turns(self.jobs, self.commands, term, after, self.depend)
@@ -118,7 +119,9 @@ class Ledger:
 
     def load(self) -> Iterator[None]:
         """Index the rows. The parts that have grace periods are made last, so that the loading does not use them up."""
+        check_format(self.table)
         yield from self.jobs.load()
+        yield from self.results.load()
         yield from self._starts.load(self._rates_since)
         self.deployments = Deployments(self.jobs)
         self.schedules = Schedules(self.jobs)
@@ -129,8 +132,8 @@ class Ledger:
         """Do what is due. Return the seconds until something may be."""
         raise_format(self.table, self.environment.scheduler_format)
         self.jobs.crowded, self.jobs.halted = "crowded" in self.storage, "brimming" in self.storage
-        if self.table[StoredResult]:
-            self.results.expire(self.environment.clock_jumps.trusted(self.environment.now(), self.environment.wall()))
+        self.jobs.storage_limit = self.storage.get("limit", 0)
+        self.results.tick()
         self.declarations.tick()
         return min(self.schedules.tick(self.environment.wall()), self.jobs.tick())
 
@@ -142,9 +145,11 @@ class Ledger:
         """Return the job with that id, or the newest one with that short id."""
         jobs = self.jobs.all
         if name in jobs or len(name.partition("-")[2]) >= LENGTH:
-            return jobs.get(name)
+            return self.jobs.get(name)
         near = (id for id in reversed(jobs) if id.startswith(name) and ("-" in name or not jobs[id].parent))
-        return next((jobs[id] for id in near if name in (short_id(id), id.partition("-")[0])), None)
+        loose = next((jobs[id] for id in near if name in (short_id(id), id.partition("-")[0])), None)
+        candidates = [loose, self.jobs.get(name), *islice(self.jobs.packed.named(name), MAX_NAMESAKES)]
+        return max(filter(None, candidates), key=lambda job: job.number, default=None)
 
     def job(self, name: str) -> Job:
         """Do the same; raise no-such-run."""
@@ -259,7 +264,7 @@ class Ledger:
         name = it.id or f"{self.term}:{self.jobs.number + 1}"
         is_from_outbox = name.startswith(OUTBOX_KEY)
         id = outbox_run_id(name) if is_from_outbox else computed(name, it.input, it.operator, it.application)
-        known = self.jobs.retention.runs.get(it.id or "")
+        known = self.jobs.retention.run_of(it.id)
         warning = self._warning()
         if known is None:
             self.jobs.check_room()
@@ -283,7 +288,7 @@ class Ledger:
                     until = self.environment.wall() + (KEY_AGE if it.retry else RESEND_AGE)
                     self.jobs.retention.add_key(Key(it.id, known, until, id))
             self.depend(it.after)
-        elif not (key.request if (key := self.table[Key].get(it.id or "")) and key.request else known).startswith(id):
+        elif not (self.jobs.retention.request_of(it.id or "") or known).startswith(id):
             text = f"run {known} has that id, with another input, chain or application: give this one another id"
             raise DidaError(errors.ID_IN_USE, it.id or "", text)
         return Ok((known or id,), {"durable": True, **warning, **({"repeated": True} if known and it.mark else {})})

@@ -22,6 +22,7 @@ MANY_LOST_TURNS = 20
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
+    problems += ledger.jobs.crowding.problems()
     problems += ledger.declarations.problems()
     problems += _unserved_queues(ledger)
     problems += _late_sendings(ledger)

@@ -47,7 +47,7 @@ class Schedules:
 
     def _follow_task(self, job: Job) -> None:
         """Let a new periodic task take the place of the run that has sent it."""
-        sender = self._jobs.all.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
+        sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
         schedule = self._all.get(sender.schedule) if sender else None
         if sender is None or schedule is None:
             return
@@ -75,7 +75,7 @@ class Schedules:
             return schedule.last_run == job.id and not is_of_task
         if old is None or old.run == job.id:
             return True
-        other = self._jobs.all.get(old.run)
+        other = self._jobs.get(old.run)
         if other is not None and _sender_of(job) and _sender_of(other) == _sender_of(job):
             return other.phase != FAILED  # of the runs for one time, a failure counts
         return time >= old.time or (not job.schedule and not is_of_task and old.phase == DONE)
@@ -125,7 +125,7 @@ class Schedules:
         """Return the time from which a periodic task's new interval counts. As in Celery, that is its last run."""
         if schedule.next and schedule.spec.every:
             return schedule.next - schedule.spec.every
-        last = self._jobs.all.get(schedule.last_run) or schedule.outcome
+        last = self._jobs.get(schedule.last_run) or schedule.outcome
         return last.start if last else now
 
     def tick(self, now: float) -> float:
@@ -158,7 +158,7 @@ class Schedules:
 
     def _start(self, spec: ChangeSchedule, time: float) -> str:
         id = _run_id(spec.name, time) + self._jobs.environment.id_suffix
-        if id not in self._jobs.all:
+        if self._jobs.get(id) is None:
             self._jobs.check_room()
             job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
             job.set_options(spec)
@@ -195,7 +195,7 @@ class Schedules:
         times = [schedule.next] if schedule.next and not problem else []
         while 0 < len(times) < 3:
             times.append(calendar.following(spec, times[-1]))
-        outcome, kept = schedule.outcome, self._jobs.all.get(schedule.last_run)
+        outcome, kept = schedule.outcome, self._jobs.get(schedule.last_run)
         last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
         names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
         return {name: getattr(spec, name) for name in names} | {

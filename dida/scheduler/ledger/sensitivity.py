@@ -9,7 +9,7 @@ A run that comes from another one gets its mark from `pass_on`, since that other
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from dida.protocols.wire.flows import Event
 from dida.protocols.wire.hidden_errors import hide_reason
@@ -31,8 +31,8 @@ def _spellings(text: str) -> set[str]:
 class Sensitivity:
     """The calls, compensations and epilogues of a sensitive run are sensitive too."""
 
-    def __init__(self, jobs: Mapping[str, Job], catalog: Catalog) -> None:
-        self._jobs = jobs
+    def __init__(self, get: Callable[[str], Job | None], catalog: Catalog) -> None:
+        self._get = get
         self._catalog = catalog
 
     def covers(self, job: Job) -> bool:
@@ -41,11 +41,11 @@ class Sensitivity:
             return True
         if job.undo and self._catalog.is_sensitive(job.undo[:1], job.undo_call):  # it gets the same arguments
             return True
-        return job.parent in self._jobs and self.covers(self._jobs[job.parent])
+        return bool(job.parent) and (parent := self._get(job.parent)) is not None and self.covers(parent)
 
     def covers_call(self, flow: Job, name: str, run: str) -> bool:
         """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""
-        child = self._jobs.get(run)
+        child = self._get(run)
         return self._catalog.is_sensitive(name.split()) or self.covers(child or flow)
 
     def hides_error(self, job: Job) -> bool:
@@ -61,7 +61,7 @@ class Sensitivity:
         """Return True if an event gives a flow an error whose message is hidden, or whose run is gone."""
         if event.kind != "error":
             return False
-        call = self._jobs.get(event.id)
+        call = self._get(event.id)
         return bool(self._catalog.sensitive) if call is None else self.hides_error(call)
 
     def quotes_error(self, text: str, events: Iterable[Event]) -> bool:

@@ -12,7 +12,7 @@ from dida.scheduler.ledger.rows import COMPENSATING, ENDED, Job
 
 def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str = "signals") -> str:
     """Deliver a signal or request, once for each name and idempotency key, and return its id. Raises BadRequest."""
-    history, code = jobs.flows.histories.get(job.id), jobs.code if job.code is None else job.code
+    history, code = jobs.history_of(job.id), jobs.code if job.code is None else job.code
     id = history.signal_id(key, name) if history else key
     if history and history.has_signal(id):
         return id
@@ -37,7 +37,7 @@ def request_id(request: AskFlow) -> str:
 
 def is_unread(jobs: Jobs, run: str, signal: str) -> bool:
     """Return True if a flow has not read the signal with that id. Raises BadRequest if it has rejected it."""
-    fate = jobs.flows.histories[run].signals.get(signal) if run in jobs.flows.histories else None
+    fate = history.signals.get(signal) if (history := jobs.history_of(run)) else None
     if fate and isinstance(fate, str):
         raise BadRequest(f"{fate}; the flow is still waiting")
     return bool(fate)

@@ -59,6 +59,13 @@ class StoredStarts:
                     self._inherit_from(job, now, wall)
             yield
 
+    def is_read_from(self, job: Job, since: float) -> bool:
+        """Return True if only a run's row tells the next leader of a start that counts against its queue's rates."""
+        if not 0 < job.began < since or (backlog := self._jobs.backlogs.get(job.queue)) is None:
+            return False
+        rates = [rate for rate in (backlog.settings.rate, backlog.settings.per_key_rate) if rate]
+        return bool(rates) and self._environment.wall() < job.ended + CLOCK_MARGIN + 1 / min(rates)
+
     def attach(self, backlog: Backlog) -> dict[str, Starts]:
         """Store the starts of a queue and of its keys from now on. Return them by their scopes."""
         name = backlog.settings.id

@@ -169,6 +169,10 @@ class Streams:
             room -= _size(items)
         return page
 
+    def chunks_of(self, run: str) -> tuple[Chunk, ...]:
+        """Return the rows of a run's stream."""
+        return tuple(self._streams[run].chunks) if run in self._streams else ()
+
     def bytes_of(self, run: str) -> int:
         """Return about the memory that a run's stream takes."""
         return self._streams[run].bytes if run in self._streams else 0

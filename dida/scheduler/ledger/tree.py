@@ -102,7 +102,7 @@ def awaited_signals(history: History) -> list[dict[str, object]]:
 
 def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
     """Return the reply to `tree`: one page of one level."""
-    history = jobs.flows.histories.get(job.id)
+    history = jobs.history_of(job.id)
     items = list(_items(jobs, job, history)) if history else []
     wanted = (n for n in range(request.from_, len(items)) if request.phase in (None, items[n][2]))
     numbers = list(islice(wanted, request.limit + 1))
@@ -143,13 +143,15 @@ def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
                 phase = CANCELLED if job.phase in (*ENDED, COMPENSATING) else WAITING
             else:
                 phase = {"drop": CANCELLED, "error": FAILED, "timeout": FAILED if it.name else DONE}.get(end.kind, DONE)
+            if child is None and phase != DONE:  # a call may have succeeded after the flow gave up on it
+                child = jobs.get(it.run)
             yield it, end, child.phase if child else phase
     for marker in history:
         if isinstance(marker, Marker) and marker.kind == "compensation":
             child = jobs.all.get(marker.id)
             yield marker, None, child.phase if child else DONE
     for marker in history.earlier():
-        child = jobs.all.get(marker.id)
+        child = jobs.all.get(marker.id) if marker.kind == "result" else jobs.get(marker.id)
         yield marker, None, child.phase if child else DONE if marker.kind == "result" else FAILED
 
 
@@ -174,8 +176,8 @@ def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase
         shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
     if is_sensitive:
         shown |= {name: HIDDEN for name in ("input", "output") if name in shown}
-    if child := jobs.all.get(shown.get("run", "")):
-        shown.update(start=child.start, began=child.began, end=child.ended, flow=child.id in jobs.flows.histories)
+    if child := jobs.get(shown.get("run", "")):
+        shown.update(start=child.start, began=child.began, end=child.ended, flow=jobs.has_history(child.id))
         shown["waiting_for"] = awaited_attempt(jobs, child)
         if child.failure and "reason" not in shown:
             shown["reason"] = jobs.sensitivity.shown_reason(child)[:200]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from heapq import merge
 from itertools import dropwhile, islice
 
 from msgspec.structs import replace
@@ -33,11 +34,20 @@ from dida.scheduler.ledger.rows import (
 from dida.scheduler.ledger.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
 from dida.scheduler.runs.pools import NO_FREE_PROCESS
 from dida.scheduler.runs.reservations import worker_with
-from dida.scheduler.runs.run_index import RunIndex
+from dida.scheduler.runs.run_index import PageEnd, RunIndex
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import NO_CALL, Durable, Lineage, RunFailure, RunView, StepContext
 
 _PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
+
+
+def _phases(wanted: ListRuns) -> Collection[str]:
+    return (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
+
+
+def _may_succeed(wanted: ListRuns) -> bool:
+    """Return False if a listing has no successes, and so needs no pack."""
+    return DONE in _phases(wanted) and not wanted.cause
 
 
 class Views:
@@ -52,21 +62,39 @@ class Views:
         return None if job is None else self.of(job)
 
     def with_key(self, key: str) -> RunView | None:
-        job = self._ledger.jobs.all.get(self._ledger.jobs.retention.runs.get(key, ""))
+        job = self._ledger.jobs.get(self._ledger.jobs.retention.run_of(key) or "")
         return None if job is None else self.of(job)
 
-    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView]:
-        jobs: Iterator[Job] = reversed(self._ledger.jobs.all.values())
-        if first is not None:
-            jobs = dropwhile(lambda job: job.id != first.id if first.durable else job.start > first.start, jobs)
-        request = wanted or ListRuns()
-        return (self.of(job) for job in jobs if self.may_match(job, request))
+    def seek(self, first: RunView, wanted: ListRuns) -> bool:
+        if not _may_succeed(wanted):
+            return True
+        number = self._number_of(first)
+        packed, calls = self._ledger.jobs.packed, wanted.lists_calls
+        return packed.seek(lambda pack: pack.time >= first.start if number is None else pack.last > number, calls)
+
+    def _number_of(self, cursor: RunView | None) -> int | None:
+        job = self._ledger.jobs.get(cursor.id) if cursor and cursor.durable else None
+        return job.number if job else None
+
+    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView | PageEnd]:
+        highest, request = self._number_of(first), wanted or ListRuns()
+
+        def is_due(number: int, start: float) -> bool:
+            return first is None or (start <= first.start if highest is None else number <= highest)
+
+        loose = dropwhile(lambda job: not is_due(job.number, job.start), reversed(self._ledger.jobs.all.values()))
+        packed = self._ledger.jobs.packed.newest_first(is_due, request.lists_calls) if _may_succeed(request) else ()
+        for job, ends_page in merge(((job, False) for job in loose), packed, key=lambda each: -each[0].number):
+            if ends_page:
+                yield PageEnd(job.id, job.start)
+            elif self.may_match(job, request):
+                yield self.of(job)
 
     def may_match(self, job: Job, wanted: ListRuns) -> bool:
         """Return False for most jobs that a listing leaves out. A snapshot costs far more than this test."""
         phase = RUNNING if job in self._ledger.jobs.unsaved else job.phase
         return (
-            phase in ((wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES))
+            phase in _phases(wanted)
             and wanted.queue in (None, job.queue)
             and wanted.sent_by in (None, job.call and job.call.sent_by)
             and (wanted.operator is None or wanted.operator in job.operators)
@@ -119,7 +147,7 @@ class Views:
                 priority=job.priority,
                 schedule=job.schedule,
                 waiting_for=self._obstacle(job, child),
-                flow=history is not None,
+                flow=history is not None or (phase == DONE and jobs.has_history(job.id)),
                 build=job.build or "",
                 parent=job.parent,
                 failed_compensations=[each.id for each in unpaid],
@@ -136,7 +164,7 @@ class Views:
         )
         if phase not in ENDED:
             return run
-        parent = jobs.all.get(job.parent)
+        parent = jobs.get(job.parent)
         caller = (parent.id, parent.began, min(len(parent.steps), len(parent.operators) - 1)) if parent else None
         also = "".join(f"{FAILED_COMPENSATION}: {jobs.sensitivity.shown_reason(each)}" for each in unpaid[:3])
         return replace(

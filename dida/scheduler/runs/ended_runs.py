@@ -29,6 +29,16 @@ class EndedRuns(Generic[T]):
     def __contains__(self, run: T) -> bool:
         return run in self._successes or run in self._failures
 
+    @property
+    def failures(self) -> int:
+        """The number of failures."""
+        return len(self._failures)
+
+    @property
+    def failure_bytes(self) -> int:
+        """The size of the failures."""
+        return self.bytes - self._success_bytes
+
     def add(self, run: T, size: int, failed: bool, oldest: bool = False) -> None:
         """Add a run as the newest one, or as the oldest."""
         self.discard(run)

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from heapq import merge
 from itertools import dropwhile
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from dida.base.records import is_child
 from dida.errors import NO_SUCH_RUN, DidaError
@@ -49,6 +49,13 @@ def listed(run: RunView, request: ListRuns) -> dict[str, object]:
     return summary(run) | ({"wrote": run.wrote(request.record)} if request.record is not None else {})
 
 
+class PageEnd(NamedTuple):
+    """Says that a page has taken enough work. The next one begins with this run."""
+
+    id: str
+    start: float
+
+
 class DurableRuns(Protocol):
     """Snapshots of the runs in the ledger."""
 
@@ -58,7 +65,10 @@ class DurableRuns(Protocol):
     def with_key(self, key: str) -> RunView | None:
         """Return the run that has this idempotency key."""
 
-    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView]:
+    def seek(self, first: RunView, wanted: ListRuns) -> bool:
+        """Prepare to list from `first` on. Return False if there is more to do than one request may."""
+
+    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView | PageEnd]:
         """Return those that are no newer than `first`; it may leave out some that are not `wanted`."""
 
 
@@ -152,7 +162,7 @@ class RunIndex:
         if len(self._cursors) > MAX_CURSORS:
             self._cursors.popitem(last=False)
 
-    def _page(self, request: ListRuns, first: RunView | None) -> tuple[list[RunView], RunView | None]:
+    def _page(self, request: ListRuns, first: RunView | None) -> tuple[list[RunView], RunView | PageEnd | None]:
         """Return the newest of the matching runs, from `first` on, and the first run of the next page.
 
         It looks at no more than `max_looked` runs, so there may be fewer though there are more.
@@ -163,7 +173,7 @@ class RunIndex:
             plain = dropwhile(lambda run: run.start > first.start, plain)
         elif first is not None:  # among runs of the same millisecond, plain ones come first
             plain = dropwhile(lambda run: run.start >= first.start if first.durable else run.id != first.id, plain)
-        runs: Iterator[RunView] = map(RunView.of, plain)
+        runs: Iterator[RunView | PageEnd] = map(RunView.of, plain)
         if request.key is not None:
             keyed, durable = (
                 self.ids.with_key(request.key),
@@ -171,9 +181,11 @@ class RunIndex:
             )
             runs = filter(None, [RunView.of(keyed) if keyed else durable])
         elif self.durable is not None:
+            if first is not None and not self.durable.seek(first, request):
+                return [], PageEnd(first.id or request.from_, first.start)
             runs = merge(runs, self.durable.newest_first(first, request), key=lambda run: -run.start)
         for looked, run in enumerate(runs):
-            if looked == self.max_looked:
+            if looked == self.max_looked or isinstance(run, PageEnd):
                 return found, run
             if matches(run, request):
                 if len(found) == request.limit:

@@ -122,8 +122,8 @@ class ClientVerbs(NodeCommands, ABC):
 
     def cmd_kept_runs(self, request: KeptRuns) -> Answer:
         def here(request: KeptRuns) -> Answer:
-            jobs = self.election.ledger().jobs.all
-            return ok(runs=[run for run in request.runs if run in jobs or self.runs.shown(run)])
+            jobs = self.election.ledger().jobs
+            return ok(runs=[run for run in request.runs if jobs.get(run) or self.runs.shown(run)])
 
         return self._router.route(request, here)
 

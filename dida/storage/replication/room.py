@@ -84,7 +84,8 @@ def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Repl
     most, view = state.context.config.max_memory, state.context.view
     flags = {"crowded": most is not None and used(state) >= most, "memory": view is not None and not view.disks}
     flags["brimming"] = most is not None and used(state) >= LEDGER_BRAKE * most
-    return Ok((), {**reply.object, **{name: True for name, holds in flags.items() if holds}})
+    limit = {"limit": most} if flags["crowded"] else {}
+    return Ok((), {**reply.object, **{name: True for name, holds in flags.items() if holds}, **limit})
 
 
 def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:

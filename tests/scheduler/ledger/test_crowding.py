@@ -1,0 +1,76 @@
+"""A storage that is nearly full costs successes first and failures last, and the leader says so."""
+
+import pytest
+
+from dida.scheduler.ledger import crowding, retention
+from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.retention import CROWDED_AGE
+from tests.scheduler.ledger.test_packed_runs import Aged
+
+
+@pytest.fixture
+def it():
+    warnings = []
+    ledger = Aged(warn=warnings.append)
+    ledger.warnings = warnings
+    ledger.failures = [ledger.fail() for _ in range(4)]
+    ledger.successes = ledger.succeed(8, key="k")
+    ledger.ledger.storage = {"crowded": True}
+    return ledger
+
+
+def kept(it, runs):
+    return [run for run in runs if it.jobs.get(run)]
+
+
+def reports(it):
+    return [problem for problem in problems_of(it.ledger, ()) if "dropped" in problem]
+
+
+def test_young_outcomes_stay(it):
+    it.advance(CROWDED_AGE - 1)
+    assert len(kept(it, it.failures + it.successes)) == 12
+    assert not reports(it)
+
+
+def test_successes_go_first_and_their_keys_hold(it):
+    it.advance(CROWDED_AGE)
+    assert (kept(it, it.successes), kept(it, it.failures)) == ([], it.failures)
+    assert reports(it) == it.warnings
+    assert "dropped 8 successful runs" in it.warnings[0]
+    assert [it.submit(id=f"k{number}", retry=True) for number in range(8)] == it.successes
+
+
+def test_no_more_goes_until_the_storage_could_say_that_it_was_enough(it, monkeypatch):
+    monkeypatch.setattr(retention, "AT_ONCE", 3)
+    it.advance(CROWDED_AGE)
+    it.advance(crowding.INTERVAL / 2)
+    it.ledger.storage = {}
+    it.advance(crowding.INTERVAL)
+    assert kept(it, it.successes) == it.successes[3:]
+
+
+def test_failures_go_last_and_oldest_first_if_they_fill_the_storage(it, monkeypatch):
+    monkeypatch.setattr(crowding, "FAILURES_AT_ONCE", 3)
+    it.advance(CROWDED_AGE)
+    it.advance(crowding.INTERVAL)
+    assert kept(it, it.failures) == it.failures[3:]
+    assert "8 successful and 3 failed runs" in it.warnings[-1]
+    it.ledger.storage = {}
+    it.advance(crowding.REPORTED_FOR - 1)
+    assert reports(it) == it.warnings[-1:]
+    it.advance(1)
+    assert not reports(it)
+
+
+@pytest.mark.parametrize("cause", ["backlog", "records"])
+def test_failures_stay_if_something_else_fills_the_storage(it, cause):
+    if cause == "backlog":
+        for _ in range(4):
+            it.submit(delay=1000.0)
+    else:
+        it.ledger.storage = {"crowded": True, "limit": 2**20}
+    for _ in range(3):
+        it.advance(CROWDED_AGE)
+    assert kept(it, it.failures) == it.failures
+    assert len(it.warnings) == 1
