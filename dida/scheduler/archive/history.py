@@ -262,9 +262,11 @@ class Archive:
                 db.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the pages of the deleted runs
         return msgspec.json.decode(found, type=dict[str, int])
 
-    def mark_packs(self, marks: Sequence[int]) -> None:
-        """Remember that all runs of the packs with these marks have been stored."""
+    def mark_packs(self, marks: Sequence[int], name: str) -> None:
+        """Remember that all runs of those packs were stored in the archive `name`, unless that has been replaced."""
         db = self.open()
+        if name != self.name:
+            return
         with self._errors(), db:
             seen_packs.add(db, marks, min(MAX_MARKS, self._max_bytes // BYTES_PER_MARK))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from heapq import merge
+from itertools import chain, islice
 from typing import Any
 
 from dida.errors import BadRequest, NoSuchRun
@@ -14,8 +15,9 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import GOING_ON, ListRuns
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.rows import DONE, ENDED, Job
+from dida.scheduler.ledger.rows import DONE, ENDED, Job, Pack
 from dida.scheduler.ledger.tree import tree
+from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import MAX_CHILDREN, Position, entry_of, listed, position
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.run_view import RunView, summary
@@ -24,6 +26,8 @@ LATER_FAILURES = 100
 """The most failed calls that a flow's entry keeps beyond its first ones."""
 FIRST_CALLS = MAX_CHILDREN - LATER_FAILURES
 """How many of a flow's first calls and waits its entry keeps."""
+MAX_ERASED_CALLS = 2000
+"""The most calls of successful flows that are erased from the ledger at once. Packs may hold a million."""
 
 
 def _generation(run: RunRecord | Job) -> int:
@@ -33,6 +37,11 @@ def _generation(run: RunRecord | Job) -> int:
 
 def _end(run: RunRecord | Job) -> float:
     return run.ended if isinstance(run, Job) else run.start + run.ms / 1000
+
+
+def mark_of(pack: Pack) -> int:
+    """Return the hash by which archives remember a pack. Its id is not enough, since a recovery may reuse that."""
+    return archived.term("pack", f"{pack.id} {pack.last} {pack.earliest} {pack.time}")
 
 
 class Ended:
@@ -55,12 +64,18 @@ class Ended:
         return leader is not None and leader.format >= PACKS_FORMAT
 
     def get(self, id: str) -> RunRecord | Job | None:
-        """Return the run with that whole id, open or ended."""
+        """Return the run with that whole id, open or ended. Of a packed run it returns a copy."""
+        return self._unpacked(id) or (self._machine.term.ledger.jobs.get(id) if self._machine.term else None)
+
+    def _unpacked(self, id: str) -> RunRecord | Job | None:
         return self._jobs.get(id) or self._runs.get(id)
 
     def has(self, run: RunRecord | Job) -> bool:
         """Return True if the run is still kept, and its end is stored."""
-        if self.get(run.id) is not run:
+        if self._unpacked(run.id) is None:
+            packed = self.get(run.id)
+            return isinstance(packed, Job) and isinstance(run, Job) and self.stamp(packed) == self.stamp(run)
+        if self._unpacked(run.id) is not run:
             return False
         if isinstance(run, RunRecord):
             return run.state != GOING_ON and not run.unsaved
@@ -70,16 +85,28 @@ class Ended:
 
     def is_open(self, id: str) -> bool:
         """Return True if there is such a run, and clients do not see it as ended."""
-        return (run := self.get(id)) is not None and not self.has(run)
+        return (run := self._unpacked(id)) is not None and not self.has(run)
 
     def open_jobs(self) -> list[str]:
         """Return the ids of the open durable runs, which include all runs that are being retried."""
         return [job.id for job in self._jobs.values() if job.phase not in ENDED]
 
     def all(self) -> list[RunRecord | Job]:
-        """Return the ended runs, newest first."""
+        """Return the ended runs that are not packed, newest first. Only successes are ever packed."""
         jobs = (job for job in reversed(list(self._jobs.values())) if job.phase in ENDED)
         return [*(run for run in self._runs.newest_first() if run.state != GOING_ON), *jobs]
+
+    def packs(self, after: Mapping[str, int]) -> list[Pack]:
+        """Return the packs of runs whose numbers are higher than those given for their kinds, oldest first."""
+        if self._machine.term is None:
+            return []
+        packed = self._machine.term.ledger.jobs.packed
+        found = [pack for pack in (*packed.runs, *packed.calls) if pack.number > after.get(pack.kind, 0)]
+        return sorted(found, key=lambda pack: pack.time)
+
+    def runs_in(self, pack: Pack) -> list[Job]:
+        """Return the runs of a pack. It has none once it is dropped, or this scheduler no longer leads."""
+        return self._machine.term.ledger.jobs.packed.jobs_in(pack) if self._machine.term else []
 
     def stamp(self, run: RunRecord | Job) -> Entry:
         """Return as much of a run's entry as shows whether an archive has it."""
@@ -92,7 +119,7 @@ class Ended:
         term, calls = self._machine.term, None
         if term is None:
             return None
-        if run.id in term.ledger.jobs.flows.histories:
+        if term.ledger.jobs.has_history(run.id):
             calls = tree(term.ledger.jobs, run, Tree(run.id, limit=FIRST_CALLS))
             if rest := calls.pop("next", 0):
                 failed = tree(term.ledger.jobs, run, Tree(run.id, rest, LATER_FAILURES, "failed"))
@@ -119,14 +146,44 @@ class Ended:
 
         `orphans`: also those whose flows have left the ledger.
         """
-        family, found, term, jobs = set(ids), dict[str, int](), self._machine.term, self._jobs
-        if term is None or not (orphans or any(id in term.ledger.jobs.flows.histories for id in ids)):
-            return found
-        for job in jobs.values():  # parents come first
-            if (job.parent in family or (orphans and job.parent and job.parent not in jobs)) and job.phase in ENDED:
-                family.add(job.id)
-                found[job.id] = position(job.start, job.id)[0]
-        return found
+        inner_first = list(self._calls_below(ids, orphans))
+        return {job.id: position(job.start, job.id)[0] for job in reversed(inner_first)}
+
+    def surplus_calls(self, ids: Collection[str]) -> dict[str, int]:
+        """Return the ids and places of the calls to erase first if those flows have too many for one round.
+
+        These are calls of successful flows, which no retry needs, and the remaining ones are still found afterwards.
+        """
+        flows = [id for id in ids if (run := self.get(id)) and run.phase == DONE]
+        first = list(islice(self._calls_below(flows, False), MAX_ERASED_CALLS))
+        return {job.id: position(job.start, job.id)[0] for job in first} if len(first) == MAX_ERASED_CALLS else {}
+
+    def _calls_below(self, ids: Collection[str], orphans: bool) -> Iterator[Job]:
+        """Yield the calls for `descendants`, each after its own calls."""
+        if self._machine.term is None:
+            return
+        jobs = self._machine.term.ledger.jobs
+        if not (orphans or any(map(jobs.has_history, ids))):
+            return
+        loose: dict[str, list[Job]] = {}
+        for job in jobs.all.values():
+            if job.parent and job.phase in ENDED:
+                loose.setdefault(job.parent, []).append(job)
+        flows = list(ids)
+        if orphans:
+            parents = {*loose, *(job.parent for pack in jobs.packed.calls for job in jobs.packed.jobs_in(pack))}
+            flows += sorted(id for id in parents if jobs.get(id) is None)
+        seen: set[str] = set()
+
+        def below(flow: str) -> Iterator[Job]:
+            for job in chain(loose.get(flow, ()), jobs.packed.calls_of(flow)):
+                if job.id not in seen:
+                    seen.add(job.id)
+                    yield from below(job.id)
+                    yield job
+
+        for flow in flows:
+            yield from below(flow)
 
     def named(self, name: str, entry: Entry | None = None) -> list[Mapping[str, Any]]:
         """Return the listing of a run that is to be deleted by its id; it is empty if its `entry` is a tombstone.
@@ -161,8 +218,12 @@ class Ended:
         if not request.runs:
             page = self._runs.listing(request, self._runs.cursor(request.from_))
         places = self.deletable(page["runs"])
-        self.erase(places | self.descendants(places, request.is_everything and "next" not in page))
-        reply = Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
+        if surplus := self.surplus_calls(places):
+            self.erase(surplus)
+            reply = Ok((), {"deleted": 0, "next": request.from_})
+        else:
+            self.erase(places | self.descendants(places, request.is_everything and "next" not in page))
+            reply = Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}))
         return (yield from self._machine.requests.committed(request, reply)) if self._machine.term else reply
 
     def erase(self, places: Mapping[str, int]) -> None:

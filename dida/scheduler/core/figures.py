@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator
+from itertools import chain
 from typing import Any
 
 from msgspec import to_builtins
@@ -53,7 +54,9 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
 def operator_times(ended: Ended, request: OperatorTimes) -> Scan:
     """Count the steps of the successful and failed runs, all in one page."""
     page = TimesPage()
-    for run in ended.all():
+    packs = [pack for pack in ended.packs({}) if pack.time >= request.since]
+    packed = (run for pack in packs for run in ended.runs_in(pack))
+    for run in chain(ended.all(), packed):
         yield
         is_counted = run.start >= request.since and run.phase in (DONE, FAILED) and ended.has(run)
         if is_counted and (entry := ended.entry(run, late=True)):

@@ -1,7 +1,8 @@
 """Keeps a scheduler's archive up to date: with the runs that end here, and with the other schedulers' archives.
 
 Runs are written in batches, after their end was announced. What a crash, a failover or a full disk has left out is
-still in the ledger or in the table of plain runs, so the archive catches up with those afterwards.
+still in the ledger or in the table of plain runs, so the archive catches up with those afterwards. It remembers the
+ledger's packs whose runs it has, and the other archives copy that, so a new leader reads only the remaining packs.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.history import Entry, PullHistory, PushHistory
 from dida.protocols.wire.messages import Ok
 from dida.scheduler.archive.details import compress
-from dida.scheduler.core.ended import Ended
+from dida.scheduler.core.ended import Ended, mark_of
 from dida.scheduler.ledger.clock_jumps import ClockJumps
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.rows import Job, Pack
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.trends import TrendPage, Trends
 from dida.scheduler.server.driver import SHUTTING_DOWN
@@ -46,6 +47,11 @@ MAX_REQUESTS = 1000
 """The most requests that wait for a batch, and the most that wait for a query."""
 BUSY = "too many requests are waiting for the history: try again"
 INCOMPLETE = "archived runs may be missing: the scheduler has not finished copying the history from {}"
+CATCHING_UP = "archived runs may be missing: the scheduler has not finished archiving the runs in its ledger"
+CATCH_UP_BATCH = 100
+"""The most entries that are made without a pause while the archive catches up."""
+CATCH_UP_WAIT = 5.0
+"""Seconds for which requests wait while packs are archived. After that, searches warn that they are incomplete."""
 INTERVAL = 1.0
 """Seconds between two rounds of copying and trimming."""
 PULL_TIMEOUT = 10.0
@@ -80,6 +86,13 @@ class Archiver:
         self._pending: dict[str, Entry] = {}
         self._pending_bytes = 0
         self._behind = True
+        self._unread: list[Pack] = []
+        """The packs whose runs the archive may lack, oldest first."""
+        self._newest_packs: dict[str, int] = {}
+        """For each kind, the number of the last pack that is marked or `_unread`."""
+        self._next_tombstone: tuple[int, int] | None = None
+        """The cursor of the tombstones that have not yet been compared with the packs."""
+        self._waits_until = 0.0
         self._reads = 0
         self._pulling: set[Address] = set()
         self._copied: dict[Address, bool] = {}
@@ -90,14 +103,20 @@ class Archiver:
 
     @property
     def incomplete(self) -> str:
-        """The warning that searches lack runs, until the first copy of another archive has finished."""
+        """The warning that searches lack runs, until the packs and the first copy of another archive are stored."""
         source = next((each for each, finished in self._copied.items() if not finished), None)
-        return INCOMPLETE.format(source) if source else ""
+        if source:
+            return INCOMPLETE.format(source)
+        return CATCHING_UP if self._unread else ""
 
     @property
     def is_copying(self) -> bool:
-        """True if it is `incomplete`, and the scheduler that has the rest is running."""
-        return not all(self._copied.get(each, True) for each in self._others())
+        """True if it is `incomplete`, and the rest is in the ledger or on a scheduler that is running."""
+        return bool(self._unread) or not all(self._copied.get(each, True) for each in self._others())
+
+    @property
+    def _has_packs_to_check(self) -> bool:
+        return bool(self._unread or self._next_tombstone) and not (self._behind or self._closing)
 
     def start(self) -> None:
         """Start the threads."""
@@ -166,7 +185,10 @@ class Archiver:
         self._ended.erase(await self._in(self._writer, self.archive.put, entries, source, cursor, compressed))
 
     async def flush(self) -> None:
-        """Return when all runs that have ended so far are in the archive, or there is a `problem`."""
+        """Return when all runs that have ended so far are in the archive, or there is a `problem`.
+
+        Packed runs that ended under earlier leaders may still be missing while it is `incomplete`.
+        """
         if self._writing or (not self.problem and (self._pending or self._behind)):
             if len(self._waiting) >= MAX_REQUESTS and not self._closing:
                 raise Unavailable(BUSY)
@@ -192,7 +214,7 @@ class Archiver:
                 if not (self.problem or self._closing):
                     _log.error("ended runs are not archived: {problem}", problem=text)
                 self.problem, self._behind = text, True
-            more = self._writing = bool(self._waiting)
+            more = self._writing = bool(self._waiting) or self._has_packs_to_check
             trim = False
             for each in waiting:
                 each.callback(None)
@@ -201,14 +223,27 @@ class Archiver:
 
     async def _write(self, trim: bool) -> None:
         entries, self._pending, self._pending_bytes = list(self._pending.values()), {}, 0
+        # Each run of a pack made in this term was either there at the last catch-up, or has been added since.
+        packs = self._ended.packs(self._newest_packs) if trim and not self._behind else []
         for at in range(0, len(entries), BATCH):
             await self.put(entries[at : at + BATCH])
+        if packs:
+            await self._in(self._writer, self.archive.mark_packs, [*map(mark_of, packs)], self._name)
+            self._note_newest(packs)
         if trim:
             by_age = self._jumps.is_plausible(self._reactor.seconds(), wall := self._ended.wall())
             await self._in(self._writer, self.archive.trim, wall if by_age else 0.0)
             await self._save_trends()
         if (self._behind or self.archive.name != self._name) and (trim or not self.problem) and not self._closing:
             await self._catch_up()
+        while self._has_packs_to_check:
+            await (self._erase_deleted() if self._next_tombstone else self._archive_pack())
+            if self._reactor.seconds() >= self._waits_until:
+                break
+
+    def _note_newest(self, packs: Sequence[Pack]) -> None:
+        for pack in packs:
+            self._newest_packs[pack.kind] = max(pack.number, self._newest_packs.get(pack.kind, 0))
 
     async def _save_trends(self) -> None:
         now = self._ended.wall()
@@ -227,14 +262,39 @@ class Archiver:
         await self._in(self._writer, self.archive.open)
         if self._name not in ("", self.archive.name):
             self._copied.clear()
-        self._name, runs = self.archive.name, self._ended.all()
-        for at in range(0, len(runs), BATCH):
+        self._name, runs, packs = self.archive.name, self._ended.all(), self._ended.packs({})
+        self._waits_until = self._reactor.seconds() + CATCH_UP_WAIT
+        self._newest_packs, self._unread = {}, []
+        self._note_newest(packs)
+        self._next_tombstone = (0, 0) if packs else None
+        for at in range(0, len(packs), BATCH):
+            marks = {mark_of(pack): pack for pack in packs[at : at + BATCH]}
+            unseen = set(await self._in(self._writer, self.archive.unseen_packs, list(marks)))
+            self._unread += [pack for mark, pack in marks.items() if mark in unseen]
+        await self._add_missing(runs)
+
+    async def _add_missing(self, runs: Sequence[RunRecord | Job]) -> None:
+        for at in range(0, len(runs), CATCH_UP_BATCH):
             if self._closing:
+                self._behind = True
                 return
-            batch = {run.id: run for run in runs[at : at + BATCH]}
+            batch = {run.id: run for run in runs[at : at + CATCH_UP_BATCH]}
             missing = await self._in(self._writer, self.archive.missing, [*map(self._ended.stamp, batch.values())])
             if entries := [self._ended.entry(batch[id], late=True) for id in missing if self._ended.has(batch[id])]:
                 await self.put([*filter(None, entries)])
+
+    async def _archive_pack(self) -> None:
+        mark = mark_of(pack := self._unread[-1])
+        await self._add_missing(self._ended.runs_in(pack))
+        if not self._behind:  # else runs were skipped, as they are when the term ends
+            await self._in(self._writer, self.archive.mark_packs, [mark], self._name)
+        self._unread.pop()
+
+    async def _erase_deleted(self) -> None:
+        """Erase the packed runs that have tombstones, as after the ledger was restored from an older backup."""
+        page = await self._in(self._writer, self.archive.tombstones, self._next_tombstone, BATCH)
+        self._ended.erase({id: place for _, _, id, place in page})
+        self._next_tombstone = page[-1][:2] if page else None
 
     async def _pull(self, other: Address) -> None:
         self._pulling.add(other)
@@ -260,6 +320,8 @@ class Archiver:
                             await self._in(self._writer, self.archive.note_recovery, page["recovered"])
                         entries = grammar.structure({"entries": page["entries"]}, PushHistory).entries
                         await self.put(entries, page["archive"], page["cursor"])
+                        if "packs" in page:
+                            await self._in(self._writer, self.archive.mark_packs, page["packs"], request.archive)
                     if not page["more"]:
                         self._copied[other] = True
                         return

@@ -18,6 +18,7 @@ from dida.scheduler.core import figures
 from dida.scheduler.core.blobs import last_uses
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.ledger.slices import finish
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import Position
 from dida.scheduler.runs.run_index import listed, matches
@@ -30,6 +31,8 @@ MAX_PAGE = 1000
 """The most runs in one reply; clients ask for the rest."""
 MAX_DETAILS = 50
 """The same for a search by record, which reads each run's steps."""
+AT_ONCE = 100
+"""The most runs that are looked up in the ledger without a pause, since each may be in another pack."""
 
 
 def _entry_named(archiver: Archiver, name: str, detail: bool = True) -> Entry | None:
@@ -164,9 +167,10 @@ class History:
         await archiver.flush()
         entries = await archiver.read(archiver.archive.find, search, limit + 1, request.record is not None)
         unseen += [(entry.place, entry.id) for entry in entries[limit:]]
+        kept = await self._kept(entries[:limit])
         for entry in entries[:limit]:
             if not self._ended.is_open(entry.id):  # else it is being retried
-                gone = {} if self._ended.get(entry.id) else {"archived": True}
+                gone = {} if entry.id in kept else {"archived": True}
                 found[entry.place, entry.id] = archived.listed(entry, request.record) | gone
         order = sorted(found, reverse=True)
         following = max([*unseen, *order[limit:]], default=None)
@@ -174,6 +178,22 @@ class History:
             self._runs.note_cursor(following[1], archived.start_of(following))
         page = [found[at] for at in order if following is None or at > following]
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
+
+    async def _kept(self, entries: Sequence[Entry]) -> set[str]:
+        """Return the ids of the entries whose runs are still in memory."""
+        kept: set[str] = set()
+
+        def look_up() -> Iterator[None]:
+            for entry in entries:
+                if self._ended.get(entry.id):
+                    kept.add(entry.id)
+                yield
+
+        if len(entries) > AT_ONCE:
+            await coiterate(look_up())
+        else:
+            finish(look_up())
+        return kept
 
     @property
     def warning(self) -> dict[str, str]:
@@ -187,6 +207,9 @@ class History:
         """
         page = await self._to_delete(request)
         places = self._ended.deletable(page["runs"])
+        if page["runs"] and (surplus := self._ended.surplus_calls(places)):
+            await self._erase_from_ledger(surplus, request)
+            return Ok((), {"deleted": 0, "next": request.from_})
         orphans = request.is_everything and "next" not in page
         calls, complete = await self._archived_calls(list(places), orphans)
         # Their SQL rows go first: after a recovery has lost the tombstones, an outbox row could be resent.
@@ -215,6 +238,15 @@ class History:
         if not complete:
             return Ok((), {"deleted": 0, "next": request.from_})
         return Ok((), {"deleted": len(places)} | ({"next": page["next"]} if "next" in page else {}) | self.warning)
+
+    async def _erase_from_ledger(self, calls: dict[str, int], request: DeleteRuns) -> None:
+        """Erase calls whose flows stay for now. A later round finds their entries through those flows."""
+        await self._outboxes.erase(list(calls), request.deadline)
+        self._machine.election.ledger()
+        uses = last_uses(self._machine, calls)
+        self._ended.erase(calls)
+        await self._driver.run(self._machine.requests.committed(request, Ok()))
+        await self._sweeper.erase(uses)
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:
         """Return the listing of the runs that a request names or matches."""

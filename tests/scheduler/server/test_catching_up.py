@@ -1,0 +1,347 @@
+"""A new leader's archive catches up through the ledger's packs, and reads only those that it lacks."""
+
+from copy import copy
+from itertools import count
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import Clock
+
+import dida
+from dida.base.addresses import Address
+from dida.protocols.wire.grammar import unstructure
+from dida.protocols.wire.history import DELETED, DeleteRuns, Entry, OperatorTimes
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.runs import ListRuns
+from dida.scheduler.archive.history import Archive
+from dida.scheduler.core import ended, figures
+from dida.scheduler.core.effects import RunEnded
+from dida.scheduler.core.ended import Ended, mark_of
+from dida.scheduler.ledger.slices import finish
+from dida.scheduler.server import archiving, history
+
+
+@dida.operator
+def double(number: int) -> int:
+    if number < 0:
+        raise ValueError("negative")
+    return 2 * number
+
+
+@dida.flow
+async def inner(flow, number: int) -> int:
+    return await flow.call(double, number)
+
+
+@dida.flow
+async def outer(flow, number: int) -> int:
+    try:
+        await flow.call(double, -1)
+    except dida.StepFailed:
+        return await flow.call(inner, number)
+
+
+class System:
+    """A leader that packs three runs at a time, and archivers whose threads are the test's own."""
+
+    def __init__(self, client, folder, monkeypatch):
+        self.client, self.scheduler = client, client.system.durable
+        self.clock, self.ended = Clock(), Ended(self.scheduler.machine)
+        self.leader = None
+        """The archiver that hears of ended runs, and that the others copy."""
+        self.read, self.archives = [], []
+        self.before = lambda method: None
+        self._folders = (folder / str(number) for number in count())
+        environment = self.scheduler.machine.election.environment
+        environment.pack_rows, environment.loose_rows = 3, 0
+        runs_in = self.ended.runs_in
+        self.ended.runs_in = lambda pack: self.read.append(pack) or runs_in(pack)
+        monkeypatch.setattr(self.scheduler.machine.term, "_perform", self._on_effect)
+        monkeypatch.setattr(archiving, "deferToThreadPool", self._in_thread)
+        monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor: SimpleNamespace(ask=self._ask))
+
+    def _on_effect(self, effect):
+        if not isinstance(effect, RunEnded):
+            self.scheduler._perform(effect)
+        elif self.leader:
+            self.leader.add(effect.run)
+
+    def _in_thread(self, reactor, pool, method, *arguments):
+        held = self.before(method.__name__)
+        if isinstance(held, Deferred):
+            return held.addCallback(lambda _: method(*arguments))
+        return maybeDeferred(method, *arguments)
+
+    async def _ask(self, host, port, request, timeout):
+        return Ok((), unstructure(self.leader.archive.changes(request.archive, request.cursors)))
+
+    def archiver(self, archive=None):
+        if archive is None:
+            (folder := next(self._folders)).mkdir()
+            self.archives.append(archive := Archive(folder, 86_400, 2**30))
+        return archiving.Archiver(self.clock, archive, self.ended, list)
+
+    def tick(self, archiver):
+        self.clock.advance(archiving.INTERVAL)
+        archiver.tick(self.clock.seconds())
+        assert not archiver.problem
+        return archiver
+
+    def run(self, runs, operator=double):
+        ids = [self.client.options(durable=True).submit(operator, number).id for number in range(runs)]
+        self.scheduler.settle()
+        return ids
+
+    def is_packed(self, id):
+        return id not in self.scheduler.ledger.jobs.all and self.ended.get(id) is not None
+
+
+@pytest.fixture
+def it(dida_client, tmp_path, monkeypatch):
+    system = System(dida_client, tmp_path, monkeypatch)
+    yield system
+    for archive in system.archives:
+        archive.close()
+
+
+def ids_in(archiver):
+    return {each.id for each in archiver.archive.changes("test", {})["entries"] if each.ending != DELETED}
+
+
+def test_an_empty_archive_gets_packed_runs_as_they_were_when_they_ended(it):
+    it.leader = it.tick(it.archiver())
+    runs = it.run(3, outer) + it.run(7)
+    it.tick(it.leader)
+    assert it.is_packed(runs[0])
+    it.scheduler.crash()
+    late = it.tick(it.archiver())
+    assert ids_in(late) == ids_in(it.leader) > set(runs)
+    for id in ids_in(late):
+        assert late.archive.get(id) == it.leader.archive.get(id)
+    assert not (late.incomplete or late.is_copying)
+    it.read.clear()
+    it.tick(it.archiver(late.archive))
+    assert not it.read
+
+
+def test_neither_a_leader_nor_its_restart_reads_the_packs_of_its_term(it):
+    it.leader = it.tick(it.archiver())
+    for _ in range(2):
+        it.run(4)
+        it.run(2, outer)
+        it.tick(it.leader)
+    it.scheduler.crash()
+    it.tick(it.archiver(it.leader.archive))
+    assert {pack.kind for pack in it.ended.packs({})} == {"Run", "Call"}
+    assert not it.read
+
+
+def test_a_pack_is_marked_once(it):
+    it.leader = it.tick(it.archiver())
+    it.run(3)
+    it.tick(it.leader)
+    called = []
+    it.before = called.append
+    it.tick(it.leader)
+    assert "mark_packs" not in called
+
+
+def test_a_standby_reads_only_the_packs_that_were_made_while_it_was_away(it):
+    it.leader, standby = it.tick(it.archiver()), it.tick(it.archiver())
+    runs = it.run(6)
+    it.tick(it.leader)
+    Deferred.fromCoroutine(standby._pull(Address("leader", 1)))
+    copied = len(it.ended.packs({}))
+    runs += it.run(6)
+    it.tick(it.leader)
+    it.scheduler.crash()
+    standby.catch_up()
+    it.tick(standby)
+    assert ids_in(standby) == set(runs)
+    assert it.read[::-1] == it.ended.packs({})[copied:] != []
+
+
+def test_runs_that_are_packed_while_the_archiver_is_overloaded_are_not_skipped(it, monkeypatch):
+    it.leader = it.tick(it.archiver())
+    monkeypatch.setattr(archiving, "MAX_PENDING", 1)
+    runs = it.run(6)
+    assert ids_in(it.tick(it.leader)) == set(runs)
+
+
+def test_a_pack_is_not_marked_if_its_runs_could_not_be_written(it, logged_errors):
+    def fail(method):
+        if method == "put":
+            raise dida.errors.Unavailable("the disk is full")
+
+    it.leader = it.tick(it.archiver())
+    runs, it.before = it.run(3), fail
+    it.leader.tick(it.clock.seconds() + archiving.INTERVAL)
+    assert it.leader.problem and logged_errors.pop()
+    it.before = lambda method: None
+    assert ids_in(it.tick(it.archiver(it.leader.archive))) == set(runs)
+
+
+def test_a_file_that_is_moved_away_is_filled_again(it):
+    it.leader = it.tick(it.archiver())
+    runs = it.run(3)
+    it.tick(it.leader)
+    runs += it.run(3)
+
+    def move(method):
+        if method == "mark_packs" and not it.read:
+            for file in it.leader.archive.path.parent.iterdir():
+                file.unlink()
+
+    it.before = move
+    assert ids_in(it.tick(it.leader)) == set(runs)
+
+
+def test_a_run_that_is_packed_during_the_catch_up_is_archived(it):
+    (run,) = it.run(1)
+    it.before = lambda method: method == "missing" and not it.is_packed(run) and it.run(2)
+    assert run in ids_in(it.tick(it.archiver()))
+    assert it.is_packed(run)
+
+
+def test_a_pack_is_not_marked_if_the_term_ends_while_it_is_read(it, monkeypatch):
+    runs, archiver = it.run(3), it.archiver()
+    with monkeypatch.context() as patch:
+
+        def depose(method):
+            if method == "missing":
+                patch.setattr(it.scheduler.machine, "term", None)
+                archiver.catch_up()
+
+        it.before = depose
+        it.tick(archiver)
+    it.before = lambda method: None
+    assert ids_in(it.tick(archiver)) == set(runs)
+
+
+def test_requests_stop_waiting_for_a_long_catch_up_and_are_warned(it):
+    runs, archiver, held = it.run(12), it.archiver(), []
+    it.ended.all = list
+    runs = set(filter(it.is_packed, runs))
+    it.before = lambda method: method == "missing" and (held.append(Deferred()) or held[-1])
+    flushed = Deferred.fromCoroutine(archiver.flush())
+    held.pop().callback(None)
+    assert not flushed.called
+    it.clock.advance(archiving.CATCH_UP_WAIT)
+    held.pop().callback(None)
+    assert flushed.called
+    assert archiver.incomplete and archiver.is_copying
+    assert ids_in(archiver) == {run.id for pack in it.ended.packs({})[-2:] for run in it.ended.runs_in(pack)}
+    while held:
+        held.pop().callback(None)
+    assert ids_in(archiver) == set(runs)
+    assert not (archiver.incomplete or archiver.is_copying)
+
+
+def test_a_tombstone_erases_the_run_from_a_pack_that_is_not_read(it, monkeypatch):
+    monkeypatch.setattr(archiving, "BATCH", 1)
+    runs = list(filter(it.is_packed, it.run(9)))[:6]
+    archive = it.tick(it.archiver()).archive
+    archive.put([Entry(id, archive.get(id).place, DELETED, 0, archive.get(id).ended) for id in runs[1::3]])
+    it.tick(it.archiver(archive))
+    it.run(1)
+    it.scheduler.crash()
+    assert [it.is_packed(id) for id in runs] == [True, False, True] * 2
+
+
+def test_a_pack_with_a_reused_id_has_another_mark(it):
+    it.run(3)
+    (pack,) = it.ended.packs({})
+    for name in ("last", "earliest", "time"):
+        setattr(other := copy(pack), name, getattr(pack, name) + 1)
+        assert mark_of(other) != mark_of(pack)
+
+
+def test_a_packed_run_is_kept_but_not_as_it_was_before_a_retry(it):
+    run = it.ended.get(it.run(3)[0])
+    assert it.ended.has(copy(run)) and not it.ended.is_open(run.id)
+    (earlier := copy(run)).phase = "failed"
+    assert not it.ended.has(earlier)
+
+
+def test_deleting_a_packed_flow_deletes_its_packed_and_its_failed_calls(it):
+    first, second = it.run(2, outer)
+    it.run(6)
+    assert it.is_packed(first)
+    calls, spared = (list(it.ended.descendants([id], False)) for id in (first, second))
+    assert sorted(map(it.is_packed, calls)) == [False, True, True]
+    assert all(it.ended.get(id).parent in [first, *calls[:at]] for at, id in enumerate(calls))
+    assert it.client.delete_runs(first) == 1
+    assert not any(map(it.ended.get, [first, *calls]))
+    assert not it.ended.descendants([], orphans=True)
+    it.scheduler.ledger.jobs.erase(it.ended.get(second))
+    assert set(it.ended.descendants([], orphans=True)) == set(spared)
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_a_flow_with_many_calls_is_deleted_in_rounds(it, monkeypatch, has_archive):
+    monkeypatch.setattr(ended, "MAX_ERASED_CALLS", 2)
+    (flow,) = it.run(1, outer)
+    it.run(6)
+    family, replies, left = [flow, *it.ended.descendants([flow], False)], [], []
+    request, archiver = DeleteRuns(runs=(flow,)), it.tick(it.archiver())
+    driver = Mock(run=AsyncMock(side_effect=lambda work: it.scheduler.answer(lambda: work)))
+    outboxes = AsyncMock()
+    server = history.History(it.scheduler.machine, driver, it.ended, archiver, lambda id: None, AsyncMock(), outboxes)
+    for _ in range(2):
+        if has_archive:
+            Deferred.fromCoroutine(server.delete(request)).addBoth(replies.append)
+        else:
+            replies.append(it.scheduler.answer(lambda: it.ended.delete(request)))
+        left.append(sum(it.ended.get(id) is not None for id in family))
+    assert [reply.object for reply in replies] == [{"deleted": 0, "next": request.from_}, {"deleted": 1}]
+    assert left == [2, 0]
+    if has_archive:
+        assert len(outboxes.erase.await_args_list[0].args[0]) == 2
+        assert ids_in(archiver).isdisjoint(family)
+
+
+def test_the_calls_of_a_failed_flow_are_not_erased_before_it(it, monkeypatch):
+    @dida.flow
+    async def failing(flow, number: int) -> None:
+        await flow.call(double, -1)
+
+    monkeypatch.setattr(ended, "MAX_ERASED_CALLS", 1)
+    assert not it.ended.surplus_calls(it.run(1, failing))
+
+
+def test_packed_runs_count_for_the_times_without_an_archive(it):
+    it.run(7)
+    pages = []
+
+    def scan():
+        pages.append((yield from figures.operator_times(it.ended, OperatorTimes())))
+
+    finish(scan())
+    (times,) = pages[0]["operators"].values()
+    assert sum(times["running"].values()) == 7
+
+
+@pytest.mark.parametrize("at_once", [1, 100])
+def test_a_list_does_not_call_packed_runs_archived(it, monkeypatch, at_once):
+    paused = []
+    monkeypatch.setattr(history, "AT_ONCE", at_once)
+    monkeypatch.setattr(history, "coiterate", lambda work: maybeDeferred(paused.extend, work))
+    runs, archiver = it.run(3), it.archiver()
+    it.tick(archiver)
+    it.scheduler.ledger.jobs.erase(it.ended.get(runs[0]))
+    lists, pages = history.History(it.scheduler.machine, None, it.ended, archiver, None, None, None), []
+    Deferred.fromCoroutine(lists.listing(ListRuns())).addBoth(pages.append)
+    assert [run.get("archived") for run in pages[0]["runs"]] == [None, None, True]
+    assert len(paused) == (3 if at_once == 1 else 0)
+
+
+@pytest.mark.parametrize(("format", "kind"), [(6, "text"), (7, "blob")])
+def test_details_are_compressed_only_once_all_schedulers_can_read_them(it, monkeypatch, format, kind):
+    it.run(1)
+    state = it.scheduler.machine.election.state
+    monkeypatch.setattr(state, "leader", replace(state.leader, format=format))
+    db = it.tick(it.archiver()).archive.open()
+    assert db.execute("SELECT typeof(detail) FROM runs").fetchall() == [(kind,)]
