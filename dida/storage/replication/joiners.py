@@ -3,6 +3,10 @@
 A joiner gets a snapshot: one atomic copy of the state, sent in parts. From then on the giver keeps new updates for it
 as for a member, and the change of the view levels it like the others. Only the giver has kept those updates, so a
 snapshot is of no use to any other leader. `dida.storage.replication.joining` is the receiving side.
+
+Nothing is committed during a change, and a large snapshot takes so long that levelling the joiner would take seconds.
+So it first catches up by gossip, while the view still serves. Its state is then that of a later snapshot of the same
+giver. It does so in rounds, each with the updates that came during the one before (Ongaro, "Consensus", 2014, 4.2.1).
 """
 
 from __future__ import annotations
@@ -12,15 +16,31 @@ from typing import Any
 
 from attrs import Factory, define
 
+from dida.base.timestamps import Timestamp, covers
 from dida.protocols.wire.messages import Epoch
 from dida.storage.replication.context import ReplicaContext
 from dida.storage.replication.detection import FOREVER
 from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.messages import Join, Load, Member
+from dida.storage.replication.losses import beyond
+from dida.storage.replication.messages import Gossip, Join, Load, Member
 from dida.storage.replication.snapshot import parts_of
 
 MAX_PROMISES = 500
 """The most promises that are kept for a joiner. Beyond that it gets another snapshot."""
+SMALL_LAG = 4
+"""The most updates that a joiner may lack without catching up first."""
+
+
+@define
+class Round:
+    """One round of a joiner's catching up."""
+
+    goal: Timestamp = Factory(dict)
+    """What the giver had when the round began."""
+    lag: float = FOREVER
+    """How many of those updates the joiner lacked."""
+    is_sending: bool = False
+    """True while gossip is on its way."""
 
 
 @define(eq=False)
@@ -47,6 +67,8 @@ class Joiner:
     asked: float = -FOREVER
     promises: dict[str, Epoch] = Factory(dict)
     """The epochs to which runs were fenced since the snapshot was taken."""
+    round: Round | None = None
+    """None if it need not catch up before the view is changed."""
 
     @property
     def member(self) -> Member:
@@ -87,7 +109,7 @@ class Joiners:
 
     def ready(self) -> list[Member]:
         """Return the joiners that can be levelled."""
-        return [joiner.member for joiner in self if joiner.loaded == self._view]
+        return [joiner.member for joiner in self if joiner.loaded == self._view and joiner.round is None]
 
     def returning(self) -> list[Member]:
         """Return the members that were restarted, and still have this view's state and their vote."""
@@ -121,6 +143,7 @@ class Joiners:
             joiner.copy = self._copies
             joiner.parts = parts_of(self.state, now, self._changed_keys(joiner.request))
             joiner.promises.clear()
+            joiner.round = Round() if self.context.view is not None else None
             self.state.table[joiner.member.component] = dict(self.state.log.have)
             joiner.part = next(joiner.parts)
             joiner.following = next(joiner.parts, None)
@@ -149,7 +172,7 @@ class Joiners:
 
     def on_loaded(self, peer: str, message: Load, arrived: bool, now: float) -> None:
         """Process the reply to a part of a snapshot."""
-        joiner = next((each for each in self if each.member.component == peer), None)
+        joiner = self._find(peer)
         if joiner is None or joiner.parts is None or (message.copy, message.part) != (joiner.copy, joiner.number):
             return
         if not arrived or message.view != self._view:
@@ -164,6 +187,41 @@ class Joiners:
             joiner.following = next(joiner.parts, None)
             joiner.number += 1
             self._send_part(joiner, now)
+
+    # --- catching up ----------------------------------------------------------------------------
+
+    def catch_up(self, joiner: Joiner) -> None:
+        """Send a joiner that has its snapshot the next of the updates since then, or find that it is ready."""
+        if joiner.round is None or joiner.round.is_sending or joiner.loaded != self._view:
+            return
+        log, known = self.state.log, self.state.table[joiner.member.component]
+        if covers(known, joiner.round.goal):
+            lag = beyond(log.have, known)
+            # A joiner that gains no ground can only be levelled while nothing is committed.
+            if lag <= SMALL_LAG or lag >= joiner.round.lag:
+                joiner.round = None
+                return
+            joiner.round = Round(log.have, lag)
+        joiner.round.is_sending = True
+        ranges = log.since(known, joiner.round.goal)
+        self.context.send(joiner.member, Gossip(**self.context.stamp(), ranges=ranges, hurry=True))
+
+    def on_gossiped(self, peer: str, message: Gossip, have: Timestamp | None, refused: bool) -> None:
+        """Process the reply to such updates. `have` is None if they were refused, or did not get through."""
+        joiner = self._find(peer)
+        if joiner is None or joiner.round is None or not joiner.round.is_sending or message.view != self._view:
+            return
+        joiner.round.is_sending = False
+        if have is None and not refused:
+            return  # the next tick sends them again
+        before = self.state.table[peer]
+        self.state.confirm(peer, have or {})
+        if self.state.table[peer] == before:
+            joiner.round = None  # earlier releases take updates only during the change
+        self.catch_up(joiner)
+
+    def _find(self, incarnation: str) -> Joiner | None:
+        return next((joiner for joiner in self if joiner.member.component == incarnation), None)
 
     # --- fences of runs -------------------------------------------------------------------------
 

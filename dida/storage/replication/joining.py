@@ -137,6 +137,10 @@ class Joining:
         """Return True if the state in use is a snapshot that this leader did not give."""
         return self._given is not None and self._given.sender != leader
 
+    def has_snapshot_of(self, giver: str, view: str) -> bool:
+        """Return True if the state in use is a snapshot that this node gave in that view."""
+        return self._given is not None and (self._given.sender, self._given.view) == (giver, view)
+
     def on_disk(self) -> Recovered | None:
         """Without a view: return what a restart would recover now."""
         if self.recovered is None or self._given is None:
@@ -397,8 +401,10 @@ class Joining:
         return request.slow is not None and not self.context.speeds.admits(request.slow, staying, self.majority)
 
     def load_joiners(self, now: float) -> None:
-        """As the leader of a view, give the joiners their snapshots."""
+        """As the leader of a view, give the joiners their snapshots, and the updates since then."""
         self.joiners.drop_silent(now)
+        for joiner in self.joiners:
+            self.joiners.catch_up(joiner)
         if not self.joiners or not self.detection.leads(now):
             return
         majority = self.context.config.majority

@@ -100,6 +100,9 @@ class PeerReplies:
             case Stop():
                 have = grammar.structure(ok.object, Has).have if ok is not None else None
                 self.membership.leaving.on_stopped(peer, message, have)
+            case Gossip() if self.context.member(peer) is None:
+                have = grammar.structure(ok.object, Has).have if ok is not None else None
+                self.membership.joining.joiners.on_gossiped(peer, message, have, isinstance(reply, Error))
             case Gossip():
                 have = grammar.structure(ok.object, Has).have if ok is not None and in_force else None
                 self.state.on_gossiped(peer, have, now)

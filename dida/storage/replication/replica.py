@@ -277,6 +277,8 @@ class Replica:
                 reply = self.membership.on_level(message, now)
             case Fetch() if self.context.view is None and message.view == self.context.recovered_view != "":
                 reply = self.state.on_fetch(message, now)
+            case Gossip() if self.joining.has_snapshot_of(message.sender, message.view):
+                reply = self.state.on_gossip(message, now)
             case _ if not same_view or member is None:
                 reply = self.context.other_view()
             case Fetch():
