@@ -45,6 +45,7 @@ from dida.storage.replication.entries import GATHER, SYNCED_AT_ONCE
 from dida.storage.replication.messages import Member
 from dida.storage.replication.outputs import Persist
 from dida.storage.replication.recovery import Recovered
+from dida.storage.server.free_memory import MIN_FREED, trim_heap
 
 NEVER = float("inf")
 MOST_UNSYNCED = 10_000
@@ -128,11 +129,12 @@ class DiskLog:
 
     def start(self) -> None:
         """Start the process that writes; the first batch begins a new segment."""
-        found = self._found
-        arguments = [str(self._folder.path), str(found.mark), str(found.end)]
+        arguments = [str(self._folder.path), str(self._found.mark), str(self._found.end)]
         self._writer.start(self._reactor, arguments, self._folder.lock)
-        self._send(found.beyond, 0, 0, True)
-        self._found = Found()
+        self._send(self._found.beyond, 0, 0, True)
+        replayed, self._found = len(self._found.content), Found()
+        if replayed >= MIN_FREED:
+            trim_heap()
 
     def keep(self, versions: Iterable[Mapping[str, str | None]]) -> None:
         """Write versions that were given up into a file that is made for people."""

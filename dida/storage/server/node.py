@@ -51,8 +51,10 @@ from dida.storage.replication.messages import INTRODUCTIONS, PEER, PROTOCOL, Joi
 from dida.storage.replication.outputs import Answer, FlushRequested, GivenUp, LogMessage, Output, Persist, Send
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.replica import Replica
+from dida.storage.replication.room import used
 from dida.storage.replication.ticks import TickSchedule
 from dida.storage.server.fast_path import FastPath, Token
+from dida.storage.server.free_memory import FreeMemory
 from dida.storage.server.rescue import rescue
 from dida.storage.server.served import ServedMark
 from dida.storage.server.snapshots import Snapshots
@@ -113,6 +115,7 @@ class StorageNode(NodeCommands):
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
         self._snapshots = Snapshots(self.replica)
+        self._free_memory = FreeMemory()
         self._served = served
         self._corruption = ""
         self._views = 0
@@ -271,6 +274,7 @@ class StorageNode(NodeCommands):
                 self._disk.sync_within(1.0)  # unsynced updates and deletes hold memory
             now = self._reactor.seconds()
             self._snapshots.tick(now)
+            self._free_memory.tick(used(self.replica.state))
             if self._served is not None:
                 self._served.tick(lambda: self.replica.status(now)["ready"], now)
             if self._corruption:

@@ -1,0 +1,35 @@
+"""Gives memory back to the system when a node's state has shrunk.
+
+glibc's `free` only returns the end of the heap, so one remaining record keeps all deleted ones before it resident.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+MIN_FREED = 8 * 2**20
+"""The fewest bytes that are worth giving back."""
+MIN_SHARE = 1 / 8
+"""The same as a share of the state, since the time that it takes grows with the heap."""
+
+
+def trim_heap() -> None:
+    """Return the heap's free pages to the system. Only glibc needs this, and offers it."""
+    with suppress(ImportError, OSError, AttributeError):
+        import ctypes  # most nodes never need it
+
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+class FreeMemory:
+    """Decides when to trim the heap."""
+
+    def __init__(self) -> None:
+        self._peak = 0
+
+    def tick(self, used: int) -> None:
+        """Note how many bytes the state takes now."""
+        self._peak = max(self._peak, used)
+        if self._peak - used >= max(MIN_FREED, MIN_SHARE * self._peak):
+            trim_heap()
+            self._peak = used
