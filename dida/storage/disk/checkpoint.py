@@ -236,11 +236,10 @@ class Checkpoint:
     def advance(self, upto: int) -> bool:
         """Take in the log up to the segment `upto`, which the node writes to; return False if it is too early: a copy
         of the whole state is coming in."""
-        found = read(self._folder, self.position, upto)
-        content = found.content + found.beyond
-        if content.rfind(b'{"type":"copy"') > max(content.rfind(b'{"type":"view"'), content.rfind(b'{"type":"life"')):
+        if self._ends_in_copy(upto):
             return False
-        entries = list(entries_of(content, self._folder))
+        found = read(self._folder, self.position, upto)
+        entries = list(entries_of(found.content + found.beyond, self._folder))
         keys, names = self._touched(entries)
         self._load_records(f"{RECORDS} WHERE key = ? ORDER BY number DESC, replica", keys)
         for name in names:
@@ -253,6 +252,20 @@ class Checkpoint:
         copied = self.recovery.recovered.state is not before
         self._save(None if self.recovery.replaced else keys, None if copied else names, upto)
         return True
+
+    def _ends_in_copy(self, upto: int) -> bool:
+        """Return True if the log before `upto` has a part of a copy that neither a view nor a restart follows.
+
+        This is asked after each segment of a copy, so it reads from the end, and no further than it must.
+        """
+        for start in reversed(segments(self._folder)):
+            if self.position <= start < upto:
+                data = path_of(self._folder, start).read_bytes()
+                copy = data.rfind(b'{"type":"copy"')
+                end = max(data.rfind(b'{"type":"view"'), data.rfind(b'{"type":"life"'))
+                if copy != end:
+                    return copy > end
+        return False
 
     def replace(self, recovered: Recovered, owner: Mapping[str, Any]) -> None:
         """Save another life, which `owner` describes, in place of what is there; its log begins after that."""

@@ -16,7 +16,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import LedgerCommit
 from dida.storage.disk import archive, checkpoint
 from dida.storage.disk.checkpoint import Checkpoint, recover
-from dida.storage.disk.log import Found, Log, Rot, path_of, segments
+from dida.storage.disk.log import Found, Log, Rot, path_of, read, segments
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.messages import Prepared, Record, View
@@ -194,6 +194,21 @@ def test_segments_stay_while_a_snapshot_delays_the_checkpoint(tmp_path: Path, mo
     monkeypatch.setattr(os, "nice", lambda by: None)
     assert checkpoint.main([str(tmp_path), str(before[-1])]) == 0
     assert segments(tmp_path) == before
+
+
+def test_the_log_is_read_only_once_a_snapshot_is_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A checkpoint is tried after each segment, so reading them all would take quadratic time."""
+    reads = []
+    monkeypatch.setattr(checkpoint, "read", lambda *arguments: reads.append(arguments) or read(*arguments))
+    entered = Entered(ME.component, View(1, ME.component, (ME,)), {}, (), "", False)
+    log = Log(tmp_path, Found(), segment=4000)
+    for entry in (Began(ME.component, 10), Copied({}, (), True, ""), Forgotten(()), entered, Forgotten(())):
+        log.write(grammar.encode_lines([entry, Forgotten(("x" * 4000,))]))
+        log.sync()
+    log.close()
+    for upto, expected in zip(segments(tmp_path)[2:], (False, False, True, True), strict=True):
+        with closing(Checkpoint(tmp_path, Config(), ME, 0.0)) as file:
+            assert file.advance(upto) == bool(reads) == expected
 
 
 def test_a_backup_keeps_the_ledger_and_that_transactions_are_enabled(tmp_path: Path) -> None:
