@@ -93,14 +93,16 @@ def from_backup(
         generation = _next_generation(target, setup.system, heard, known if secrets else [])
     with _replacing(folder, target.data, node_folders(target.data), reporter) as (new_keys, new_data):
         number = identity.create(new_keys, new_data, target, setup, secrets, generation)
+        has_format_row = False
         for index, group in enumerate(manifest.groups, 1):
             with progress.stage("restoring the records"):
                 recovered = restoring.load_records(repository, manifest, index)
                 replica = group.replica if len(manifest.groups) > 1 else number
                 _write_storage(recovered, new_data, target, replica, group.shard, is_new, reporter)
                 lost.find_users(recovered.state)
+                has_format_row |= restoring.has_format_row(recovered.state)
         with progress.stage("restoring the history"):
-            restoring.write_history(repository, manifest, new_data / f"sc{number}")
+            restoring.write_history(repository, manifest, new_data / f"sc{number}", compress=has_format_row)
             _keep_history(new_data / f"sc{number}", reporter)
         if target.blobs:
             is_in_data = Path(target.blobs) == target.data / "blobs" and not is_elsewhere(Path(target.blobs))

@@ -25,7 +25,7 @@ from dida.protocols.wire.durable import ChangeSchedule
 from dida.protocols.wire.messages import Commit, Error, No, Ok, Replace
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.ledger.leadership import Leader
-from dida.scheduler.ledger.rows import DONE, WAITING, Job, Queue, RecordedCommand, Schedule, Segment
+from dida.scheduler.ledger.rows import DONE, WAITING, Format, Job, Queue, RecordedCommand, Schedule, Segment
 from dida.scheduler.ledger.table import LEADER, STAGED, Table, record_of
 from dida.storage.disk import archive
 from dida.storage.replication.snapshot import Snapshot, parts_of
@@ -346,3 +346,12 @@ def test_verifying_mentions_blobs_that_were_lost_before_the_backup(dest):
     manifest = dest.manifest(back_up(dest))
     dest.commit(msgspec.structs.replace(manifest, vanished_blobs=2, vanished_example=BAD))
     assert "may lack 2 blobs" in dida(f"backup verify {dest.where}")
+
+
+@pytest.mark.parametrize("is_format_7", [False, True])
+def test_the_history_is_compressed_only_if_no_earlier_release_can_lead(dest, is_format_7):
+    back_up(dest, rows=record_of(Format("ledger", 7)) if is_format_7 else {})
+    dida(f"recover {dest.where}")
+    with closing(Archive(Path("data/sc1"), DAY, 2**30)) as runs:
+        runs.open()
+        assert runs.compresses == is_format_7
