@@ -24,7 +24,7 @@ from dida.protocols.wire.results import SMALL_VALUE, GetResults, PutResult
 from dida.scheduler.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
 from dida.scheduler.ledger.packs import MAX_BYTES, Packs
 from dida.scheduler.ledger.rows import StoredResult
-from dida.scheduler.ledger.slices import finish, for_each, in_order
+from dida.scheduler.ledger.slices import for_each, in_order
 from dida.scheduler.ledger.table import Table
 
 BUDGET = 128 * 2**20
@@ -97,7 +97,7 @@ class _Shelf:
 
 
 class Results:
-    """The results of one ledger. Times are seconds since 1970."""
+    """The results of one ledger, once `load` has run. Times are seconds since 1970."""
 
     def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
         self.dropped = 0
@@ -121,18 +121,13 @@ class Results:
         self._ceiling = BUDGET
         """The bytes that all results may take. It is lower while the storage is crowded."""
         self._tidied: list[LedgerEffect] | None = None
-        """The effects of the last batch that has had chores. The table begins a new list with each batch."""
+        """Identifies the last batch that has had its chores, since the table begins a new list with each one."""
         self.revision = 0
         self.saved = 0
         """The revision up to which all results are known to be committed."""
-        self._is_loaded = False
-        finish(self.load())
 
     def load(self) -> Iterator[None]:
         """Index the stored results, with pauses."""
-        if self._is_loaded:
-            return
-        self._is_loaded = True
         yield from for_each((yield from in_order(self._rows.values(), lambda row: row.revision)), self._index)
         for shelf in self._shelves:
             yield from shelf.packs.load()
@@ -265,17 +260,15 @@ class Results:
         return page
 
     def tick(self) -> None:
-        """Delete some of the results whose time is over, and pack some of the older ones."""
-        if not self._bytes:
+        """Once for each batch, delete some of the results whose time is over, and pack some of the older ones."""
+        if self._tidied is self._table.effects or not self._bytes:
             return
-        self.expire(now := self._now())
-        if self._tidied is self._table.effects:
-            return
+        self._tidied = self._table.effects
+        self._expire(now := self._now())
         for shelf in self._shelves:
             for _ in range(MAX_CHORES):
                 if not self._do_chore(shelf, now):
                     break
-                self._tidied = self._table.effects
             else:
                 self._table.effects.append(Acknowledge())  # there may be more, so commit at once
 
@@ -301,7 +294,7 @@ class Results:
             self._remove(row)
         shelf.packs.add(rows)
 
-    def expire(self, now: float) -> None:
+    def _expire(self, now: float) -> None:
         for _ in range(MAX_EXPIRED):
             if not self._expiry or self._expiry[0][0] > now:
                 return
