@@ -23,14 +23,14 @@ def main(words: Sequence[str]) -> int:
     """Run the command; return 1 if a target is missed, 2 if something could not be measured."""
     options = argparse.ArgumentParser(prog="make bench", description=__doc__.partition("`python")[0])
     options.add_argument(
-        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all but the last four)"
+        "--rows", default="", help=f"groups of rows: {', '.join(rows.GROUPS)} (default: all but the last five)"
     )
     options.add_argument("--full", action="store_true", help="measure longer, with more turns, and all groups")
     options.add_argument("--seconds", type=float, help="length of one measurement in seconds (default 1, full 3)")
     options.add_argument("--turns", type=int, help="number of measurements of each side (default 3, full 5)")
     options.add_argument("--writes", type=int, help="number of writes of the memory row (default 1,000,000)")
     options.add_argument("--backlog", type=int, help="number of queued runs and sleeping flows (default 100,000)")
-    options.add_argument("--tasks", type=int, help="number of Celery tasks of the day rows (default 1,000,000)")
+    options.add_argument("--tasks", type=int, help="number of Celery tasks that age a system (default 300,000)")
     options.add_argument("--no-peers", action="store_true", help="leave out other systems")
     options.add_argument("--peers-python", default="", help="interpreter that has the peers' Python packages")
     options.add_argument("--json", type=Path, default=ROOT / "build" / "bench.json", help="file for the raw data")

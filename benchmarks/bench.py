@@ -23,9 +23,9 @@ class Bench:
     writes: int = 1_000_000
     """Of the memory row. By a fifth of fewer not all is there yet that is always there under such a load."""
     backlog: int = 100_000
-    """Queued runs and sleeping flows. The largest `map` has a tenth as many children."""
-    tasks: int = 1_000_000
-    """The Celery tasks of a day."""
+    """Queued runs and sleeping flows. The largest `map` and the backlog of large tasks are a tenth of this."""
+    tasks: int = 300_000
+    """The Celery tasks that age a system. The row of ended workflows has a twentieth as many of those."""
     with_peers: bool = True
     peers_python: str = ""
     """The interpreter that has the peers' Python packages."""

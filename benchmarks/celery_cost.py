@@ -13,10 +13,8 @@ from attrs import evolve
 from benchmarks.bench import Bench
 from benchmarks.celery_systems import Setup, System, on_dida, on_redis
 from benchmarks.ledger import at_most, in_turns_row
-from benchmarks.nodes import cpu_seconds
 from benchmarks.process_tree import descendants, proc_files, proc_number
 from benchmarks.report import Beside, Figure, Row, Target
-from tools.harness.nodes import until
 
 LARGE = Setup(slots=4, modules=3000)
 BASELINE = "Celery on Redis"
@@ -38,45 +36,29 @@ def _counters(system: System, pattern: str, name: str) -> dict[Path, int]:
     return {path: proc_number(text, name) for path, text in files if text}
 
 
-def _cpu(system: System) -> float:
-    return sum(map(cpu_seconds, system.roots))
-
-
-def _settled_cpu(system: System) -> float:
-    """Return the CPU seconds so far, once processes that are still starting have finished."""
-
-    def settled() -> bool:
-        before = _cpu(system)
-        time.sleep(0.3)
-        return _cpu(system) - before < 0.06
-
-    until("the system is idle", settled, 120)
-    return _cpu(system)
-
-
 def _footprint(system: System) -> dict[str, float]:
-    _settled_cpu(system)
+    system.settled_cpu()
     memory = _counters(system, "smaps_rollup", "Pss")
     return {"processes": len(memory), "memory": sum(memory.values()) / 1024}
 
 
 def _at_rest(bench: Bench, system: System) -> dict[str, float]:
     """Measure a system that has just started. A wake-up is a voluntary context switch of any thread."""
-    start = _settled_cpu(system)
+    start = system.settled_cpu()
     time.sleep(2 * bench.seconds)
     switches = partial(_counters, system, "task/*/status", "voluntary_ctxt_switches")
-    switches_before, cpu_before = switches(), _cpu(system)
+    switches_before, cpu_before = switches(), system.cpu()
     seconds = 4 * bench.seconds
     time.sleep(seconds)
-    idle = _cpu(system) - cpu_before
+    idle = system.cpu() - cpu_before
     wakeups = sum(count - switches_before.get(thread, 0) for thread, count in switches().items())
     return {**_footprint(system), "start": start, "idle": 1000 * idle / seconds, "wakeups": wakeups / seconds}
 
 
 def _cpu_per_task(bench: Bench, system: System) -> float:
-    before, count = _settled_cpu(system), bench.scaled(12)
+    before, count = system.settled_cpu(), bench.scaled(12)
     system.measure("latency", count)
-    return 1000 * (_settled_cpu(system) - before) / count
+    return 1000 * (system.settled_cpu() - before) / count
 
 
 def _one_at_a_time(

@@ -7,16 +7,17 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from benchmarks import peers
 from benchmarks.load import LoadFailed, compiled
-from benchmarks.nodes import listens
+from benchmarks.nodes import cpu_seconds, listens
 from tools.harness.nodes import environment, free_port, until
 
 APPLICATION = Path(__file__).with_name("celery_app") / "celery_load.py"
@@ -56,12 +57,32 @@ class System:
     roots: tuple[int, ...]
     variables: dict[str, str]
 
-    def measure(self, name: str, *arguments: float) -> dict[str, float]:
+    @property
+    def port(self) -> int:
+        """The broker's port."""
+        return int(self.url.rpartition(":")[2])
+
+    def cpu(self) -> float:
+        """Return the CPU seconds that all processes have taken."""
+        return sum(map(cpu_seconds, self.roots))
+
+    def settled_cpu(self) -> float:
+        """Return the CPU seconds so far, once the processes have finished what they were doing."""
+
+        def settled() -> bool:
+            before = self.cpu()
+            time.sleep(0.3)
+            return self.cpu() - before < 0.06
+
+        until("the system is idle", settled, 120)
+        return self.cpu()
+
+    def measure(self, name: str, *arguments: float | str) -> dict[str, float]:
         """Call one of the application's measurements in a process of its own."""
         return _call(name, arguments, {"BENCH_BROKER": self.url, **self.variables})
 
 
-def _call(name: str, arguments: Sequence[float], variables: dict[str, str]) -> dict[str, float]:
+def _call(name: str, arguments: Sequence[float | str], variables: dict[str, str]) -> dict[str, float]:
     command = [sys.executable, str(APPLICATION), name, json.dumps(arguments)]
     return dict(json.loads(_output(command, APPLICATION.parent, environment(variables))))
 
@@ -90,27 +111,64 @@ def _start(
     return process
 
 
+@define
+class Project:
+    """The project that `dida init` writes. Its data outlasts a stop."""
+
+    folder: Path
+    setup: Setup
+    options: Sequence[str]
+    """The options of `dida up`."""
+    system: System = field(init=False)
+    """The system that was started last."""
+    _running: ExitStack = field(init=False, factory=ExitStack)
+
+    def start(self) -> System:
+        """Run `dida up`, and return once every slot is warm."""
+
+        def ready() -> bool:
+            if process.poll() is not None:
+                raise LoadFailed(f"dida up has ended: {(self.folder / 'output').read_text().strip()}")
+            return state.exists()
+
+        state = self.folder / ".dida/system.json"
+        command = [*DIDA, "up", "--quiet", *self.options]
+        process = _start(self._running, command, self.folder, self.setup.variables(self.folder))
+        self._running.callback(process.wait, peers.TIMEOUT)  # an old system may need long, and must not be killed
+        self._running.callback(process.terminate)
+        until("dida up is ready", ready, peers.TIMEOUT)
+        address = json.loads(state.read_text())["urls"][0]
+        variables = self.setup.application_variables(self.folder)
+        self.system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,), variables)
+        self.system.measure("warm", self.setup.slots)
+        return self.system
+
+    def run(self, *words: str) -> str:
+        """Return the output of a `dida` command in this project."""
+        return _output([*DIDA, *words], self.folder, environment())
+
+    def stop(self) -> None:
+        """Stop the system, if it is running."""
+        self._running.close()
+
+
+@contextmanager
+def project(setup: Setup, *options: str) -> Iterator[Project]:
+    """Write a project that starts with these options of `dida up`, and stop it at the end."""
+    with ExitStack() as stack:
+        it = Project(_project(stack), setup, ("--ports", str(free_port()), *options))
+        stack.callback(it.stop)
+        it.run("init", "--celery", "celery_load:app")
+        if setup.outbox:
+            _call("migrate", (), setup.application_variables(it.folder))
+        yield it
+
+
 @contextmanager
 def on_dida(setup: Setup, *options: str) -> Iterator[System]:
     """Run the project that `dida init` writes, with these options of `dida up`. Every slot is warm."""
-
-    def ready() -> bool:
-        if process.poll() is not None:
-            raise LoadFailed(f"dida up has ended: {(folder / 'output').read_text().strip()}")
-        return (folder / ".dida/system.json").exists()
-
-    with ExitStack() as stack:
-        folder = _project(stack)
-        _output([*DIDA, "init", "--celery", "celery_load:app"], folder, environment())
-        if setup.outbox:
-            _call("migrate", (), setup.application_variables(folder))
-        command = [*DIDA, "up", "--quiet", "--ports", str(free_port()), *options]
-        process = _start(stack, command, folder, setup.variables(folder))
-        until("dida up is ready", ready, peers.TIMEOUT)
-        address = json.loads((folder / ".dida/system.json").read_text())["urls"][0]
-        system = System(f"dida://{address.rpartition('/')[2]}", (process.pid,), setup.application_variables(folder))
-        system.measure("warm", setup.slots)
-        yield system
+    with project(setup, *options) as it:
+        yield it.start()
 
 
 @contextmanager

@@ -4,6 +4,7 @@ Each side is measured by a separate process, in its clone and with that clone's 
 runs) per second, and the CPU seconds that all nodes together take for 100,000 of them, which depend less on what else
 the machine does. Both systems stay up and take short turns, so that a change in the machine's speed hits both alike.
 The row `leader` has Celery's tasks at saturation with simulated workers, and counts only the scheduler's CPU time.
+The row `packing` is the same with the default retention, once the leader is packing the tasks that have ended.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -35,10 +36,12 @@ CHAINS = {
     "chain-state": (4, "ReadWriteOperator", 500),
 }
 """Rows of chains of three: storage nodes, operator, number of runs for each second of `--seconds`."""
-DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000}
+DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing": 2000}
 """Rows of durable runs on three storage nodes, each with its number of runs for each second of `--seconds`."""
 ROWS = (*REQUESTS, *CHAINS, *DURABLE, "calls")
 CELERY_SENDERS = 4
+TASKS_BEFORE_PACKING = 3000
+"""Well beyond the newest thousand, which stay unpacked."""
 HERE = Path(__file__).resolve().parent.parent
 
 
@@ -87,7 +90,8 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
     benchmarks.__path__.append(str(HERE / "benchmarks"))  # an older clone gets the modules that it lacks
     from benchmarks import celery_systems, leader, ledger
     from benchmarks.load import pipelined
-    from benchmarks.nodes import RUN_DEADLINE, cpu_seconds
+    from benchmarks.nodes import RUN_DEADLINE, chains, cpu_seconds
+    from benchmarks.stand_ins import QUEUE, crowd
 
     def measure(load: Callable[[], float], pids: Sequence[int]) -> Turn:
         before = sum(map(cpu_seconds, pids))
@@ -96,6 +100,15 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
 
     if row == "leader":
         with leader.simulated() as simulated:
+            yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
+    elif row == "packing":
+        with (
+            chains(3, "--data", "sc1", workers=0, storage_options=("--membership", "majority"), disks=True) as system,
+            crowd(system.port, leader.WORKERS, leader.PROCESSES) as stand_ins,
+        ):
+            simulated = leader.Simulated(system, stand_ins)
+            simulated.change([f"queue set {QUEUE}"])
+            simulated.cost(TASKS_BEFORE_PACKING)
             yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
     elif row == "celery":
         with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:

@@ -10,6 +10,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
+from benchmarks.aged import aged, aged_flows, celery_backlog
 from benchmarks.backup import backup
 from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
@@ -19,7 +20,6 @@ from benchmarks.celery_cost import cost
 from benchmarks.celery_rows import celery
 from benchmarks.cluster import resize, slow_server
 from benchmarks.contention import contention
-from benchmarks.day import day
 from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
@@ -369,6 +369,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "runners": runners,
     "pool": pool,
     "celery": celery,
+    "celery-backlog": celery_backlog,
     "sender": sender,
     "cost": cost,
     "sql": sql,
@@ -396,8 +397,9 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "sizes": sizes,
     "mixed": mixed,
     "watched": watched,
-    "day": day,
+    "aged": aged,
+    "aged-flows": aged_flows,
 }
 """The rows by the name of their group."""
-DEFAULT = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched", "day"))
+DEFAULT = tuple(name for name in GROUPS if name not in ("sizes", "mixed", "watched", "aged", "aged-flows"))
 """The groups that are measured without `--full`."""

@@ -202,7 +202,7 @@ class Crowd:
     async def gather(self, workers: int, processes: int) -> None:
         """Start the senders, and workers that have so many processes together."""
         for number in range(workers):
-            worker = _Worker(self, f"w{number + 1}", processes // workers)
+            worker = _Worker(self, f"simulated{number + 1}", processes // workers)
             self._workers.append(asyncio.create_task(worker.serve()))
             await asyncio.wait_for(worker.is_listed.wait(), 10)
         self._senders = [await self.connect(partial(self._on_stored, number)) for number in range(SENDERS)]

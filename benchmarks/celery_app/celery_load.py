@@ -4,10 +4,12 @@ import json
 import marshal
 import multiprocessing
 import os
+import secrets
 import statistics
 import sys
 import tempfile
 import time
+import uuid
 from pathlib import Path
 
 from celery import Celery
@@ -122,6 +124,42 @@ def steady(count):
     return {}
 
 
+def store_result(task_id):
+    """Run a task with that id."""
+    confirm.apply_async([0, "first@example.com"], task_id=task_id).get(TIMEOUT)
+    return {}
+
+
+def has_result(task_id):
+    """Return whether the result of that task can be read."""
+    return {"found": app.AsyncResult(task_id).successful()}
+
+
+def copy_results(count):
+    """Store a task's result in Redis under so many new ids, as Celery's backend does."""
+    backend, result = app.backend, confirm.delay(count, "last@example.com")
+    result.get(TIMEOUT)
+    value = backend.get(backend.get_key_for_task(result.id))
+    for first in range(0, count, 1000):
+        with backend.client.pipeline(transaction=False) as pipeline:
+            for _ in range(min(1000, count - first)):
+                pipeline.setex(backend.get_key_for_task(str(uuid.uuid4())), backend.expires, value)
+            pipeline.execute()
+    return {}
+
+
+def send_large(size):
+    """Send a task with an argument of so many random characters."""
+    confirm.delay(0, secrets.token_hex(size // 2))
+
+
+def enqueue(count, size):
+    """Send so many tasks with large arguments, without waiting for them."""
+    with multiprocessing.get_context("fork").Pool(SENDERS) as pool:
+        pool.map(send_large, [size] * count)
+    return {}
+
+
 def latency(count):
     """Return the medians of `delay()` and of `delay().get()` in milliseconds."""
     sent, done = [], []
@@ -135,5 +173,5 @@ def latency(count):
 
 
 if __name__ == "__main__":
-    measure = {"migrate": migrate, "warm": warm, "rate": rate, "steady": steady, "latency": latency}[sys.argv[1]]
+    measure = globals()[sys.argv[1]]
     print(json.dumps(measure(*json.loads(sys.argv[2]))))
