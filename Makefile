@@ -100,6 +100,7 @@ release-check: $(READY)
 	@$(MAKE) manifests lowest parity-5.5 celery
 	@$(MAKE) evaluate EVALUATE="--quick --folder build/quick-evaluation"
 	@$(MAKE) chaos SCENARIO=starved
+	@$(MAKE) chaos SCENARIO=aged
 	@$(MAKE) bugs
 	@$(MAKE) bugs BUGS=--simulator
 	@first=$$((0x$$(git rev-parse --short=7 HEAD | cut -c1-7) * 10000)); $(MAKE) simulate SEEDS=$$first-$$((first + 1999))
@@ -136,6 +137,12 @@ restarts: $(READY) ## restart one machine, and each server of a cluster, under C
 starved: $(READY) ## convert, deploy, restart and fail over beside ten spinning processes for each core (needs root; 12 minutes)
 	$(compile)
 	@$(BIN)/pytest -s --fail-on-skip tests/system/test_starved.py
+
+AGE ?= 100000
+BACKLOG ?= 0
+aged: $(READY) ## fail over three old servers at a tenth of a core each, and recover their backup; AGE=100000 BACKLOG=0 (needs root)
+	$(compile)
+	@DIDA_AGE=$(AGE) DIDA_BACKLOG=$(BACKLOG) $(BIN)/pytest -s --fail-on-skip tests/system/test_aged.py
 
 ORDERS ?= 60
 majority: $(READY) ## stop, kill and start three servers in every order under load; ORDERS=60 (needs root; 30 minutes)
