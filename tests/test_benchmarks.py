@@ -6,14 +6,17 @@ import gc
 import json
 import re
 import shutil
+import sqlite3
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import browser, compare, leader, load, nodes, peers, report, rows, scale, scripts
+from benchmarks import aged, browser, compare, leader, load, nodes, peers, report, rows, scale, scripts
+from benchmarks.celery_systems import Project
 from benchmarks.evaluate import PARTS, where
 from benchmarks.load import Load, LoadFailed, pipelined
 from benchmarks.nodes import KEYS, bare, chains, populate, storage
@@ -258,3 +261,21 @@ def test_simulated_workers_finish_their_tasks():
     assert (status["done"], status["failed"], status["going_on"]) == (10 * leader.KEEP_RUNS + 50, 0, 0)
     del simulated
     gc.collect()  # a socket that is still open warns now, which is an error
+
+
+def test_growth_counts_scheduler_and_storage_from_the_first_round():
+    sizes = [(100, 50, 10), (101, 50, 90), (103, 51, 200)]
+    samples = [aged.Memory(dict(zip(("scheduler", "storage", "worker"), each, strict=True)), 0) for each in sizes]
+    row = aged._growth(samples, 2048)
+    assert (row.dida.value, row.reached) == (1, False)
+    assert row.more == "scheduler 0.75, storage 0.25; from 2,048 to 6,144 tasks"
+
+
+def test_an_archive_that_lacks_tasks_is_no_measurement(tmp_path):
+    path = tmp_path / "history.sqlite"
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript("CREATE TABLE runs (id); INSERT INTO runs VALUES (1), (2)")
+    project = Project(tmp_path, aged.SETUP, ())
+    assert aged._archive(project, 2).dida.value == path.stat().st_size / 2 / 1024
+    with pytest.raises(LoadFailed, match="only 2 of 3 tasks"):
+        aged._archive(project, 3)
