@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.base.adapters import declared_databases
+from dida.base.addresses import Address
 from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
 from dida.client.blob_calls import BlobCalls, input_text
@@ -20,6 +21,7 @@ from dida.client.connecting import deadline_with
 from dida.client.effects import Call, Pause
 from dida.client.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
+from dida.client.restarts import RestartWatch, pcs_beside
 from dida.client.results import RunInfo, RunPage
 from dida.errors import (
     BadRequest,
@@ -32,6 +34,7 @@ from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import (
+    DEFAULT_DEADLINE,
     Ok,
 )
 from dida.protocols.wire.options import RunOptions, merged_options, sent
@@ -186,6 +189,7 @@ class RunCalls(BlobCalls):
         may_have_arrived = is_resent
         ends = self._now() + seconds
         pauses = self._backoff(ends)
+        watch = None
         while True:
             left = max(AGAIN, ends - self._now())
             asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
@@ -203,6 +207,11 @@ class RunCalls(BlobCalls):
                     ends = self._now() + seconds
                     pauses = self._backoff(ends)
                     continue
+                if self.deadline is DEFAULT_DEADLINE:  # a caller's own deadline holds
+                    watch = watch or RestartWatch(self._now)
+                    if (yield from watch.is_returning(problem, self._pcs_of_leader)):
+                        ends = self._now() + seconds
+                        pauses = self._backoff(ends)
                 if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends or hopeless():
                     if request.retry or may_have_arrived:
                         problem.object = {**problem.object, "id": request.id}
@@ -226,6 +235,9 @@ class RunCalls(BlobCalls):
             again = None if reply.object.get("durable") else request
             repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
             return Started(reply.words[0], again, repeated, warning=warning)
+
+    def _pcs_of_leader(self) -> list[Address]:
+        return [pcs for leader in self.nodes.schedulers[:1] for pcs in pcs_beside(self.nodes, leader)]
 
     def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
         """Return the outcome of `ended` with its whole output."""

@@ -1,28 +1,45 @@
-"""An adapter's client: it finds the system, is shared by all threads of a process, and never outlasts its timeout."""
+"""An adapter's client: it finds the system, is shared by all threads of a process, and keeps to its timeout.
+
+The timeout begins again for as long as the system is on its way back (`dida.client.restarts`).
+"""
 
 from __future__ import annotations
 
 import atexit
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from dida.base.addresses import Address, is_loopback
 from dida.client.connecting import RECONNECT_SECONDS as RECONNECT_SECONDS
 from dida.client.connecting import find_system
 from dida.client.conversation import Conversation
 from dida.client.effects import Ask
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
+from dida.client.restarts import RestartWatch, pcs_beside
 from dida.client.sync_driver import Driver
-from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnconfirmedUnavailable, UnknownOutcome
+from dida.errors import (
+    TIMED_OUT,
+    BadRequest,
+    DidaError,
+    Forbidden,
+    TimedOut,
+    Unavailable,
+    UnconfirmedUnavailable,
+    UnknownOutcome,
+    UserError,
+)
 from dida.functions.warnings import collector
-from dida.machine.project.locate import locate, project_near
+from dida.machine.project.files import FOLDER
+from dida.machine.project.locate import locate, project_near, recorded_system
 from dida.protocols.clock import monotonic
 from dida.protocols.security.client import Access
 from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
@@ -61,6 +78,11 @@ class _Call(msgspec.Struct):
     """One use of the client."""
 
     ends: float
+    began: float
+    excused: float = 0.0
+    """The seconds that do not count, because the system was restarting."""
+    has_met_restart: bool = False
+    watch: RestartWatch | None = None
     problem: DidaError | None = None
     """Why a node could not serve it, or else the first error of a connection."""
     uncertain: bool = False
@@ -69,25 +91,54 @@ class _Call(msgspec.Struct):
     """True if a scheduler has said that it may have stored the run before it lost the lead."""
 
     def left(self, wanted: float) -> float:
-        if (left := self.ends - monotonic()) <= 0:
+        if (left := self.ends + self.excused - monotonic()) <= 0:
             raise TimeoutError
         return min(left, wanted)
 
 
-_call: ContextVar[_Call] = ContextVar("call")
+_call: ContextVar[_Call | None] = ContextVar("call")
 _systems: dict[Destination, tuple[Conversation, Driver]] = {}
 """Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
 _were_local: set[Destination] = set()
 """A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
 
 
+def _counted_time() -> float:
+    """The clock of the shared conversations. It leaves out the excused time, which puts off all their deadlines."""
+    call = _call.get(None)
+    return monotonic() - (call.excused if call else 0.0)
+
+
 class _TimedDriver(Driver):
     """Ends a call at its deadline. A conversation's own deadline is for one attempt, and allows for late replies."""
 
+    find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
+    """Returns the PCSs that could be restarting a node."""
+
     async def _reply(self, step: Ask) -> Reply:
-        call, problem = _call.get(None), None
+        call = _call.get(None)
         if call is None:  # `Blob.open` asks every client of the process for its store
             return await super()._reply(step)
+        try:
+            reply = await self._reply_in_time(step, call)
+        except DidaError as problem:
+            await self._excuse_restart(step.address, problem, call)
+            raise
+        if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", 0)):
+            await self._excuse_restart(step.address, DidaError(reply.code, object=reply.object), call)
+        return reply
+
+    async def _excuse_restart(self, address: Address, problem: DidaError, call: _Call) -> None:
+        call.watch = call.watch or RestartWatch(monotonic)
+        token = _call.set(None)  # the question is not subject to the call's deadline, and is not its failure
+        try:
+            if await self.result(call.watch.is_returning(problem, partial(self.find_pcs, address))):
+                call.excused, call.has_met_restart = monotonic() - call.began, True
+        finally:
+            _call.reset(token)
+
+    async def _reply_in_time(self, step: Ask, call: _Call) -> Reply:
+        problem = None
         try:
             reply = await super()._reply(msgspec.structs.replace(step, timeout=call.left(step.timeout)))
             if isinstance(reply, Error):
@@ -140,7 +191,7 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str) -> Iterator[Client]:
     """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
 
-    Inside a task, `ends` is put off until the timeout is at least TIMEOUT_IN_TASK.
+    Inside a task, `ends` is put off until the timeout is at least TIMEOUT_IN_TASK. A restart puts it off too.
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
@@ -150,7 +201,7 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         timeout = max(destination.timeout, TIMEOUT_IN_TASK)
         ends += timeout - destination.timeout
         destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
-    token = _call.set(call := _Call(ends))
+    token = _call.set(call := _Call(ends, monotonic()))
     try:
         talk, drive = _systems.get(destination) or _share(destination, _connect(destination))
         # It depends on nothing that a restarted system could have lost.
@@ -227,13 +278,14 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     elif found.source == "profile" and destination in _were_local:
         raise Unavailable("the system of dida up --local has stopped")
     urls = found.urls or [DEFAULT_URL]
-    talk = Conversation(urls, os.urandom(8).hex(), monotonic, destination.timeout)
+    talk = Conversation(urls, os.urandom(8).hex(), _counted_time, destination.timeout)
     access = Access.given(found.tls, destination.token)
     if access.files is not None:
         from dida.client.membership import renewing  # slow to import, and only a certificate can be renewed
 
         access = renewing(access, talk.nodes.servers)
     drive = _TimedDriver(talk.nodes.urls, access)
+    drive.find_pcs = lambda address: pcs_beside(talk.nodes, address) or _pcs_of_project(found.root, address)
     try:
         _find_nodes(talk, drive, destination.timeout / min(len(urls), 2), destination.retry_connecting)
         if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:
@@ -246,10 +298,29 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
 
 
 def _find_nodes(talk: Conversation, drive: Driver, timeout: float, retry: bool) -> None:
-    drive(find_system(talk, timeout, retry))
+    try:
+        drive(find_system(talk, timeout, retry))
+    except Unavailable:
+        if retry or not ((call := _call.get(None)) and call.has_met_restart):
+            raise
+        drive(find_system(talk, timeout, retry=True))
+
+
+def _pcs_of_project(root: Path | None, address: Address) -> list[Address]:
+    """Return the PCS of the project's `dida up`, if the node is one of its own. No other node knows of that PCS."""
+    try:
+        state = recorded_system(root / FOLDER) if root else None
+    except (OSError, UserError):
+        return []
+    if state is None or not state.pcs:
+        return []
+    is_local = address.host == "localhost" or is_loopback(address.host)
+    is_own = any(each == address or (is_local and each.port == address.port) for each in map(Address.parse, state.urls))
+    return [Address.parse(state.pcs)] if is_own else []
 
 
 def _check_owner(owner: str | None, project: str | Path) -> None:
     if owner not in (None, str(project)):
-        _call.get().problem = None
+        if call := _call.get():
+            call.problem = None
         raise Unavailable(f"its ports belong to the system of another project, {owner}")

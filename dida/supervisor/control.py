@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -24,7 +24,7 @@ from dida.machine.pcs.messages import (
     WatchNodes,
 )
 from dida.protocols.clock import monotonic, sleep
-from dida.protocols.progress import Activity, ProgressDeadline
+from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
 from dida.protocols.security.client import Access
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
@@ -34,6 +34,7 @@ from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request, Status, expect_ok
 from dida.supervisor.draining import REPORT_TIME, Awaited, DrainWatch
 from dida.supervisor.layout import Layout, Node
+from dida.supervisor.ledger_wait import LedgerWait
 from dida.supervisor.progress import WaitingNotice, showing_progress
 from dida.supervisor.reporter import Reporter
 
@@ -50,7 +51,7 @@ GRACE = 2.0
 BUSY_TIMEOUT = 45.0
 """Seconds for a PCS on a busy machine to reply, where giving up would fail a start or a restart."""
 LEDGER_TIMEOUT = 30.0
-"""The most seconds for which a start waits until its scheduler has loaded the ledger."""
+"""The most seconds for which a start waits for a leader whose loading makes no progress."""
 DEPLOYMENT_TIMEOUT = 3.0
 """Seconds for a new worker to hear that a deployment has taken the place of its own code."""
 TAKEOVER_TIMEOUT = 30.0
@@ -213,12 +214,28 @@ class Control:
             if not rest_is_ready and (rest_is_ready := all(node.role in optional for node in waiting.values())):
                 ends = monotonic() + patience
 
-    def await_ledger(self, scheduler: Node) -> None:
-        """Wait while a system's only scheduler is loading its ledger. If that does not end, the status says so."""
-        give_up = monotonic() + LEDGER_TIMEOUT
+    def await_ledger(self, scheduler: Node, storage: Sequence[Node] = ()) -> None:
+        """Wait until a scheduler, or the one that it stands by for, leads: for as long as the loading makes progress.
+
+        If it does not, the status says so. `storage` are nodes that may know of a ledger before the scheduler does.
+        """
+        stores = list(filter(None, map(self.status_of, storage)))
+        wait = LedgerWait(self._reporter, stores, stretched(LEDGER_TIMEOUT), monotonic())
         with suppress(DidaError):  # it has ended since, which is reported elsewhere
-            while "leader_silent" in self.ask(Tell(scheduler.id, "status")) and monotonic() < give_up:
+            while not wait.is_over(self._status_of_leader(scheduler), monotonic()):
                 sleep(0.1)
+
+    def _status_of_leader(self, scheduler: Node) -> Mapping[str, Any] | None:
+        """Return None if the scheduler is late, and its own status if it has no other leader that answers."""
+        try:
+            status = self.ask(Tell(scheduler.id, "status"))
+        except TimedOut:
+            return None
+        if status.get("leader", status.get("url")) != status.get("url"):
+            with suppress(DidaError):
+                other = expect_ok(self._connections.ask(Address.parse(status["leader"]), Status(), GRACE)).object
+                return other if "leading" in other else status
+        return status
 
     def await_takeover(self, scheduler: Node) -> None:
         """Wait until a restarted scheduler has this machine's workers, and the present leader has called them.
@@ -323,6 +340,8 @@ class Control:
         patience = STOP_DEADLINE + entry.drain  # it is silent while its runners end
         back_within = self._back_within if entry.role == "worker" and not forget else None
         stop = partial(Stop, id=entry.id, forget=forget, back_within=back_within)
+        if self._back_within is not None and entry.role in ("storage", "scheduler") and not forget:
+            stop = partial(stop, replaced_within=STRETCH * START)  # as long as `await_ready` may wait
         look = partial(self._activity_of, [entry.id], {})
         if entry.role != "worker" or entry.state != "ready":
             is_hurried = entry.role == "worker" and awaited is not Awaited.ALL

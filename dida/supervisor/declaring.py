@@ -12,6 +12,7 @@ from dida.machine.project.config import CONFIG
 from dida.machine.project.locate import SystemState
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.slowdown import stretched
+from dida.protocols.wire.loading import progress_in
 from dida.supervisor.control import START
 from dida.supervisor.duties import Duty
 from dida.supervisor.reporter import Reporter
@@ -23,11 +24,13 @@ REFUSAL_PAUSE = 10.0
 
 def declare(declared: Declared, state: SystemState, reporter: Reporter) -> None:
     """Apply a project's queues and schedules, as soon as the system has a leader. Raises DidaError."""
-    give_up = monotonic() + stretched(START)
+    give_up, progress = monotonic() + stretched(START), 0
     while True:
         try:
             return _apply(declared, state, reporter)
-        except TRANSIENT:
+        except TRANSIENT as problem:
+            if progress_in(problem.object) > progress:
+                give_up, progress = monotonic() + stretched(START), progress_in(problem.object)
             if monotonic() >= give_up:
                 raise
         sleep(1)

@@ -163,8 +163,8 @@ class Supervisor:
             pcs.control.await_ready(layout.nodes, app=project.app)
             store_system_name(self._folder, project.data)  # a new data directory exists by now
             self._warnings = pcs.control.check_imports(layout.nodes, project.app)
-            if len(layout.schedulers) == 1:
-                pcs.control.await_ledger(layout.schedulers[0])
+            for scheduler in layout.schedulers[:1]:
+                pcs.control.await_ledger(scheduler, layout.storage)
             self._declare(state, len(layout.schedulers) > 1)
             self._announce(state, browser)
             self._duties.start()
@@ -211,6 +211,8 @@ class Supervisor:
                 self._watch_storage(folder)
             ready = [node for node in layout.nodes if node not in late]
             self._warnings = pcs.control.check_imports(ready, self._project.app, strict=False)
+            for scheduler in () if late else layout.of_role("scheduler"):
+                pcs.control.await_ledger(scheduler, layout.of_role("storage"))
             upkeep.check()
             self._declare_changes(machine, state)
             joined = {each.name for each in folder.roster().active().values() if each.role == "server"}

@@ -31,6 +31,10 @@ def verdict(**changes):
         ({"sc2": {"leading": True}}, "down: 2 schedulers lead (sc1 on host1, sc2 on host2)"),
         ({"sc1": {"leading": False, "leader_silent": 4}}, "degraded: no scheduler leads"),
         ({"sc1": {"leading": False, "leader_silent": 30}}, "down: no scheduler has led for 30 s"),
+        (
+            {"sc1": {"leading": False, "loading": {"rows": 1500, "slices": 0}}, "s2": {"ledger_rows": 9000}},
+            "degraded: the new leader sc1 is loading the ledger: 1,500 of about 9,000 rows read",
+        ),
         ({"s2": {"disk": DISK | {"free": GIB}}}, "degraded: the disk of s2 on host2 is nearly full"),
         ({"s2": {"disk": DISK | {"slow": 2.0, "left_out": True}}}, "degraded: the disk of s2 on host2 is slow (2 s"),
         ({"s2": {"disk": {"folder": "/d", "missing": True}}}, "degraded: the data of s2 on host2 has vanished"),

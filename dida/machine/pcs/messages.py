@@ -133,6 +133,8 @@ class Stop(Request, frozen=True):
     """The node is not needed any more, so it does not count as dead."""
     back_within: Seconds | None = None
     """The stop is part of a restart, which may take this long once the process has ended."""
+    replaced_within: Seconds | None = None
+    """The same for a storage node or a scheduler. An earlier release would take any restarting node for a worker."""
     deadline: Seconds = STOP_DEADLINE
     permission: ClassVar[Permission] = Permission.ADMIN
 

@@ -48,6 +48,7 @@ from dida.protocols.wire.cluster import (
     UnlistServer,
 )
 from dida.protocols.wire.deployments import TryImport
+from dida.protocols.wire.loading import REPLACING
 from dida.protocols.wire.messages import (
     Crash,
     Debug,
@@ -120,6 +121,8 @@ class PcsNode(NodeCommands):
         entries = self.table.entries()
         gateways = [each.id for each in entries if each.role == "http" and each.state == "ready"]
         of_project = self.backups.status() if self.backups is not None else {}
+        restarting = self._restarts.under_way(entries)
+        workers = {each.id for each in entries if each.role == "worker"}
         optional = {
             **of_project,
             "problems": [*of_project.get("problems", ()), *self.supervisor_problems],
@@ -128,7 +131,8 @@ class PcsNode(NodeCommands):
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
             ),
             "activity": self.slow_nodes(),
-            "restarting": self._restarts.under_way(entries),
+            "restarting": [id for id in restarting if id in workers],
+            REPLACING: [id for id in restarting if id not in workers],
             "retired": list(self.table.retired),
             "data_loss": self.table.data_loss.reports,
             "data_losses": self.table.data_loss.count,
@@ -192,9 +196,10 @@ class PcsNode(NodeCommands):
         return _when_done(self.table.crash(request.id))
 
     def cmd_stop(self, request: Stop) -> Answer:
+        back_within = request.back_within or request.replaced_within
         for entry in self.table.entries():
             if request.id in (None, entry.id):
-                self._restarts.on_stop(entry, request.back_within if request.id and entry.state != "ended" else None)
+                self._restarts.on_stop(entry, back_within if request.id and entry.state != "ended" else None)
         if request.forget and (id := request.id) is not None:
             alive = any(entry.id == id and entry.state != "ended" for entry in self.table.entries())
             stopped = self.table.stop(id, request.within) if alive else succeed(None)

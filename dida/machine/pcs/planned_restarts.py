@@ -9,12 +9,15 @@ from attrs import define
 
 from dida.machine.pcs.messages import NodeEntry
 
+MAX_GAP = 10.0
+"""The seconds after its end within which a node that senders wait for must be started. Its command may have died."""
+
 
 @define
 class _Restart:
     old_pid: int
     seconds: float
-    ends: float = inf
+    stopped: float = inf
 
 
 class PlannedRestarts:
@@ -34,7 +37,7 @@ class PlannedRestarts:
     def on_stopped(self, id: str) -> None:
         """Start the time of a restart, since the old process has ended."""
         if restart := self._restarts.get(id):
-            restart.ends = min(restart.ends, self._now() + restart.seconds)
+            restart.stopped = min(restart.stopped, self._now())
 
     def under_way(self, entries: Iterable[NodeEntry]) -> list[str]:
         """Return the ids of the nodes that are restarting."""
@@ -43,6 +46,8 @@ class PlannedRestarts:
 
     def _is_restarting(self, entry: NodeEntry) -> bool:
         restart = self._restarts.get(entry.id)
-        if restart is None or self._now() >= restart.ends:
+        if restart is None or self._now() >= restart.stopped + restart.seconds:
             return False
-        return entry.pid == restart.old_pid or (entry.state == "starting" and not entry.failures)
+        if entry.pid == restart.old_pid:
+            return entry.role == "worker" or self._now() < restart.stopped + MAX_GAP
+        return entry.state == "starting" and not entry.failures

@@ -1,4 +1,7 @@
-"""How far a new leader has got with its ledger. It says so in its `status`, and when it refuses a request for that."""
+"""How a system says that it is on its way back.
+
+A new leader tells how far it has got with its ledger, in its `status` and when it refuses a request for that reason.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,8 @@ from typing import Any
 
 LOADING = "loading"
 """The member. It has `rows`, the records read so far, and `slices`, the steps taken to index them."""
+REPLACING = "replacing"
+"""The member of a PCS's status that names the storage nodes and schedulers in a planned restart, if there are any."""
 
 
 def progress_in(members: Mapping[str, Any]) -> int:
