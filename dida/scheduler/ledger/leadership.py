@@ -56,8 +56,6 @@ MAX_BYTES, MAX_KEYS = 450_000, 4000
 """The limits of one commit."""
 MAX_PAUSELESS = 0.05
 """The seconds after which a leader that is indexing its rows lets other work in."""
-PAGE_ROWS = 10_000
-MAX_SLICES = 1000
 MAX_URLS = 20
 MAX_ATTEMPTS = 3
 """For one batch. The last attempt has no atomic steps, so users' keys cannot hold up the heartbeat."""
@@ -237,7 +235,8 @@ class Leadership:
 
     def _list(self, start: str | None, on_page: Callable[[dict[str, str]], None]) -> Work[None]:
         while start is not None:
-            page = yield from self._ask(LedgerList(limit=PAGE_ROWS, from_=start, after=dict(self._after)))
+            request = LedgerList(limit=self._environment.page_rows, from_=start, after=dict(self._after))
+            page = yield from self._ask(request)
             on_page({key: versions[0][1] for key, versions in page.object["records"].items()})
             start = page.object.get("next")
             yield from self._beat_if_due()
@@ -247,7 +246,7 @@ class Leadership:
         pause_at = self._environment.now() + MAX_PAUSELESS
         for _ in work:
             loading.slices += 1
-            if self._environment.now() >= pause_at or not loading.slices % MAX_SLICES:
+            if self._environment.now() >= pause_at or not loading.slices % self._environment.max_slices:
                 yield from self._beat_if_due()
                 yield Sleep(0.0)
                 pause_at = self._environment.now() + MAX_PAUSELESS
