@@ -13,7 +13,15 @@ from msgspec.structs import asdict
 from dida import errors
 from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, plain
-from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_FORMAT, NEEDS_UPGRADE, SHARING_FORMAT, TASKS_FORMAT
+from dida.protocols.wire.live import (
+    LEDGER_FORMAT,
+    NEEDS_FORMAT,
+    NEEDS_UPGRADE,
+    PACKS_FORMAT,
+    SENSITIVE_FORMAT,
+    SHARING_FORMAT,
+    TASKS_FORMAT,
+)
 from dida.protocols.wire.loading import LOADING, describe
 from dida.protocols.wire.messages import LedgerList, Ok, Reply, Status
 from dida.protocols.wire.sensitive import OLDER_NODES
@@ -41,6 +49,7 @@ RESTART_DELAY = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
 NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
+CANNOT_LEAD = "{0} cannot take over, because the ledger has format {1}: upgrade every scheduler"
 LEADER_CHANGED = "the leading scheduler has changed: ask again"
 
 
@@ -113,13 +122,23 @@ class Election:
         notes = [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
         if self.environment.catalog.sensitive and (older := self.older_nodes):
             notes.append(OLDER_NODES.format(", ".join(older)))
+        if barred := self._older_schedulers(self._least_format)[:MAX_NAMED]:
+            notes.append(CANNOT_LEAD.format(", ".join(barred), self._least_format))
         return notes + (self.state.ledger.declarations.notes() if self.state.ledger is not None else [])
 
     @property
     def older_nodes(self) -> list[str]:
-        """The first few schedulers and workers that are known to have an earlier release."""
-        schedulers = (each.id for each, (format, _) in self._formats.items() if format and format < LEDGER_FORMAT)
-        return sorted([*schedulers, *self.environment.catalog.older_formats])[:MAX_NAMED]
+        """The first few schedulers and workers that are known to be too old to hide what is sensitive."""
+        return sorted([*self._older_schedulers(SENSITIVE_FORMAT), *self.environment.catalog.older_formats])[:MAX_NAMED]
+
+    def _older_schedulers(self, needed: int) -> list[str]:
+        return sorted(each.id for each, (format, _) in self._formats.items() if format and format < needed)
+
+    @property
+    def _least_format(self) -> int:
+        """The format that a leader must know, or 0. It never falls (`dida.scheduler.ledger.formats`)."""
+        leader = self.state.leader
+        return leader.format if leader is not None and leader.format >= PACKS_FORMAT else 0
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status` about the election."""
@@ -139,7 +158,8 @@ class Election:
         leader = self.state.leader
         if leader is None or not self._asks_others:
             return {}
-        formats = {each.id: format or leader.known_format for each, (format, _) in self._formats.items()}
+        least = self._least_format
+        formats = {each.id: max(least, format or leader.known_format) for each, (format, _) in self._formats.items()}
         for worker, format in self.environment.catalog.older_formats.items():
             formats[worker] = max(format, LIVE_FORMAT)  # the formats up to this one ask nothing of workers
         members: dict[str, Any] = {"format_in_use": min([LEDGER_FORMAT, *formats.values()])}
@@ -306,9 +326,9 @@ class Election:
         is_outdated = environment.catalog.has_outdated_scheduler = self._lacks(TASKS_FORMAT)
         environment.upgraded = not self.has_older and (all_known or bool(leader and leader.upgraded))
         environment.may_postpone = not is_outdated and (all_known or bool(leader and leader.may_postpone))
-        assumed = leader.format if leader else 0
+        assumed, least = leader.format if leader else 0, self._least_format
         environment.scheduler_format = min(
-            [LEDGER_FORMAT, *(format or assumed for format, _ in self._formats.values())]
+            [LEDGER_FORMAT, *(max(least, format or assumed) for format, _ in self._formats.values())]
         )
         for each in list(self._formats) if self._asks_others else ():
             format, asked = self._formats[each]
