@@ -10,6 +10,7 @@ from dida.testing.simulator.scenario import plan_of
 from tools.bugs.deliberate import Bug
 from tools.bugs.disks import DISK_BUGS
 from tools.bugs.ledger import LEDGER_BUGS
+from tools.bugs.packs import PACK_BUGS
 from tools.bugs.refusals import REFUSAL_BUGS
 from tools.bugs.relay import RELAY_BUGS
 from tools.bugs.replication import REPLICATION_BUGS
@@ -28,6 +29,7 @@ BUGS = (
     *SCHEDULER_BUGS,
     *SLOWNESS_BUGS,
     *TASK_BUGS,
+    *PACK_BUGS,
     *REFUSAL_BUGS,
     *RELAY_BUGS,
 )

@@ -24,6 +24,7 @@ from attrs import Factory, define, frozen
 
 from dida.errors import UserError
 from dida.storage.replication.failpoints import FAILPOINTS
+from dida.testing.simulator.durable import DurableRuns
 from dida.testing.simulator.plan import FIELDS
 from dida.testing.simulator.scenario import Simulation, plan_of
 
@@ -57,6 +58,7 @@ class Played:
     operations: Counter[str] = Factory(Counter)
     faults: Counter[str] = Factory(Counter)
     hits: Counter[str] = Factory(Counter)
+    packs: Counter[str] = Factory(Counter)
 
     def add(self, other: Played) -> None:
         self.seeds += other.seeds
@@ -67,6 +69,7 @@ class Played:
         self.operations.update(other.operations)
         self.faults.update(other.faults)
         self.hits.update(other.hits)
+        self.packs.update(other.packs)
 
 
 def play(seeds: Sequence[int], given: Mapping[str, str]) -> Played:
@@ -86,6 +89,8 @@ def play(seeds: Sequence[int], given: Mapping[str, str]) -> Played:
         for faults in simulation.faults:
             played.faults.update(faults.happened)
             played.hits.update(faults.hits)
+        if isinstance(simulation.runs, DurableRuns):
+            played.packs.update(simulation.runs.audit.stored.counts)
     return played
 
 
@@ -177,6 +182,7 @@ class Report:
             f"simulated   {total.simulated:,.0f} s, {total.messages:,} messages between nodes",
             f"operations  {total.operations.total():,} ({total.fast:,} by the fast path): {_counts(total.operations)}",
             f"faults      {_counts(total.faults)}",
+            f"packs       {_counts(total.packs)}",
         )
         reached = sorted(FAILPOINTS, key=lambda name: (total.hits[name], name))
         least = f"{reached[0]} {total.hits[reached[0]]:,}"

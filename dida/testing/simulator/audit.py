@@ -33,16 +33,19 @@ from dida.scheduler.ledger.rows import (
     Segment,
     StoredResult,
 )
-from dida.scheduler.ledger.table import LEADER, Table, Writes
+from dida.scheduler.ledger.table import LEADER, Table
 from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of
+from dida.testing.simulator.losses import Losses
 from dida.testing.simulator.needs import ANY_THREAD, POOLED, place_for
 from dida.testing.simulator.operators import ATOMIC, INITIAL, SENDER, Done
 from dida.testing.simulator.placements import check_labels, check_reservation
 from dida.testing.simulator.progress import Progress
+from dida.testing.simulator.releases import Releases
 from dida.testing.simulator.runs import SimulatedRuns, Told
 from dida.testing.simulator.sharing import Sharing
+from dida.testing.simulator.stored import StoredRows
 
 FRESH = "fresh"
 """The id of a retry that may repeat updates."""
@@ -59,10 +62,14 @@ SCHEDULE = ChangeSchedule("set", "ticks", operators=("looks",), every=1.0, overl
 class Audit:
     """The ledger as it is committed. Its methods raise AssertionError."""
 
-    def __init__(self, world: SimulatedRuns) -> None:
+    def __init__(self, world: SimulatedRuns, releases: Releases) -> None:
         self.world = world
+        self.stored = StoredRows()
+        self.losses = Losses(self.stored, world.plan.packed_runs)
+        self.after_commit: Callable[[], None] = lambda: None
         self.atomic = AtomicSteps(world, world.bank)
         self.jobs: dict[str, Job] = {}
+        """All that were ever committed, including those that have been deleted or dropped."""
         self.open: list[str] = []
         self.leader = Leader("", "", 0, ())
         self.failovers = 0
@@ -72,12 +79,12 @@ class Audit:
         """The children whose failure is recorded, with the number of updates that they had made."""
         self.waits: dict[str, Postponed] = {}
         """The latest wait of each run that has had a step postponed."""
-        self.results: set[tuple[str, str]] = set()
-        """The key and value of every result that was ever committed."""
+        self.results: dict[tuple[str, str], float] = {}
+        """By key and value, when each result that was ever committed expires."""
+        self._releases = releases
         self._progress = Progress()
         self._sharing = Sharing()
         self._queues: dict[str, Queue] = {}
-        self._records: Writes = {}
         self._proposed: dict[str | None, tuple[LedgerCommit, float] | None] = {}
         self._batches: dict[tuple[int, Version | None], float] = {}
         """When the first attempt at each batch was sent."""
@@ -90,6 +97,7 @@ class Audit:
         if isinstance(request, LedgerCommit):
             leader = msgspec.json.decode(request.writes[LEADER] or "", type=Leader)
             self._clocks.setdefault(leader.life, self.world.schedulers[leader.url].machine.context.wall)
+            self._releases.on_proposal(leader)
             began = self._batches.setdefault((leader.term, request.checks[LEADER]), self.world.cluster.now)
             row = request.writes[LEADER]
             earlier = self._proposed.setdefault(row, (request, began))
@@ -123,12 +131,13 @@ class Audit:
         self.failovers += self.leader.url not in ("", leader.url)
         self.leader = leader
         rows = {key: text for key, text in request.writes.items() if key != LEADER}
+        self._releases.on_commit(leader, rows)
         if not rows:
             return
         self.world.cluster.say(f"{leader.url} COMMITS {rows}")
-        self._records |= rows
-        assert all(text for key, text in rows.items() if key.startswith("Job/")), "a run has disappeared"
-        table = Table({key: text for key, text in rows.items() if text is not None})
+        batch = self.stored.on_commit(rows)
+        table = Table(batch.written)
+        self.losses.on_commit(batch, table, self._clocks[leader.life]())
         self.world.refusals.on_commit(leader.url, table)
         self.atomic.on_commit(request, table[Segment], proposed)
         before, self.jobs = self.jobs, self.jobs | table[Job]
@@ -137,7 +146,7 @@ class Audit:
         self._queues |= table[Queue]
         self._progress.on_commit(leader.term, before, table[Job], self._queues)
         self._sharing.on_commit(leader.term, proposed, before, table[Job], self._queues)
-        self.results.update((row.id, row.value) for row in table[StoredResult].values())
+        self.results.update(((row.id, row.value), row.until) for row in table[StoredResult].values())
         for job in table[Job].values():
             if job.id not in before and job.phase == DONE and job.operator in ATOMIC:
                 assert not self.jobs[job.parent].cancelling, f"{job.id} ran ahead, though its flow was cancelled"
@@ -152,6 +161,7 @@ class Audit:
                 self._check_start(job, proposed, before)
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
+        self.after_commit()
 
     def _check_wait(self, old: Job, job: Job, new: Postponed | None) -> None:
         """A postponed step makes no update while it waits, and is not launched before its time."""
@@ -261,19 +271,19 @@ class Audit:
         assert ticks == list(range(len(ticks))), f"the schedule does not have one run per tick: {ticks}"
 
     def has(self, key: str) -> bool:
-        """Return True if a row is committed."""
-        return bool(self._records.get(key))
+        """Return True if a row is committed, loose or in a pack."""
+        return key in self.stored.rows
 
     def table(self) -> Table:
-        """Return the committed rows."""
-        return Table({key: text for key, text in self._records.items() if text is not None})
+        """Return the committed rows, with those of the packs."""
+        return Table(self.stored.rows)
 
     def judge(self) -> list[str]:
         """Return what is wrong with the records that all members ended with."""
         world = self.world
         store = next(node.replica for node in world.cluster.nodes.values() if node.replica).state.store
         wrong = [late for child in self.failed if (late := self._late(child, world.stored(child, [])))]
-        for key, text in self._records.items():
+        for key, text in self.stored.records.items():
             entry = store.current(stored_key(key, ledger=True))
             if (entry and entry.value) != text:
                 wrong.append(f"the row {key} is not stored as it was committed")

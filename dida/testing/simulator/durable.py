@@ -14,6 +14,7 @@ from dida.protocols.wire.settings import build
 from dida.scheduler.runs.run_record import RunRecord
 from dida.testing.simulator.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.testing.simulator.decisions import DecidingClients
+from dida.testing.simulator.ended import EndedClients
 from dida.testing.simulator.flows import FLOWS, SIGNALS
 from dida.testing.simulator.live import LiveClients
 from dida.testing.simulator.needs import TASKS
@@ -21,6 +22,8 @@ from dida.testing.simulator.node import Node
 from dida.testing.simulator.operators import BLOCKER, GATE, INITIAL, PROGRAMS, SENDER, SQL_STEP, TILLS, Done
 from dida.testing.simulator.periodic import PeriodicClients
 from dida.testing.simulator.process import Process
+from dida.testing.simulator.releases import Releases
+from dida.testing.simulator.results import ResultClients
 from dida.testing.simulator.runs import LOSS, SimulatedRuns
 from dida.testing.simulator.scheduler import STORAGE, Scheduler
 from dida.testing.simulator.sql import SqlSteps
@@ -37,7 +40,11 @@ class DurableRuns(SimulatedRuns):
     _thinking_until = _faults_end = _stall = 0.0
 
     def _new_schedulers(self) -> Sequence[Scheduler]:
-        self.audit = Audit(self)
+        self._releases = Releases(self, self.packing_rng, self._kill)
+        self.audit = Audit(self, self._releases)
+        self._ended = EndedClients(self, self._submit, self.audit, self.packing_rng)
+        self._results = ResultClients(self, self._submit, self.audit, self.packing_rng)
+        self.audit.after_commit = self._ended.on_commit
         self._live = LiveClients(self, self._submit, self.audit.has)
         self._deciding = DecidingClients(self, self._submit)
         self._sql = SqlSteps(self, self._submit, lambda run: self.audit.jobs[run])
@@ -61,6 +68,9 @@ class DurableRuns(SimulatedRuns):
         self._sql.begin()
         self._tasks.begin()
         self._periodic.begin()
+        self._ended.begin()
+        self._results.begin()
+        self._releases.begin(self.candidates)
         self.slowness.begin()
         super().begin()
 
@@ -94,6 +104,11 @@ class DurableRuns(SimulatedRuns):
         return [*self.audit.judge(), *live, *endings, *commits, *tasks, *sendings, *super().judge()]
 
     # --- clients --------------------------------------------------------------------------------
+
+    def _submit(self, request: Request, then: Callable[[Ok], None] = lambda reply: None, delay: float = 0.0) -> None:
+        if isinstance(request, Run) and request.durable:
+            request = self._ended.with_key(request)
+        super()._submit(request, then, delay)
 
     def _end_schedule(self) -> None:
         self._submit(ChangeSchedule("pause", SCHEDULE.name), delay=0.0 if self.calm else 0.8 * self.plan.faults)

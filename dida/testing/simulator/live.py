@@ -53,7 +53,7 @@ class LiveClients:
             page: list[Items] = reply.object.get("items", [])
             assert all(self._is_committed(f"Chunk/{run}/{it.offset}") for it in page), f"{page} is read too soon"
             self._read[run] += page
-            if not reply.object.get("ended"):
+            if not reply.object.get("ended") and self._is_committed(f"Job/{run}"):
                 self._follow(run, page[-1].offset + max(0, len(page[-1].values) - 1) if page else after)
 
         self._submit(ReadStream(run, after, wait=0.4), read, 0.0)
@@ -63,7 +63,7 @@ class LiveClients:
 
         def answered(reply: Ok) -> None:
             assert reply.words in ((), (str(number),)), f"request {number} to {run} was answered {reply.words}"
-            if not reply.words or number < REQUESTS:
+            if (not reply.words or number < REQUESTS) and self._is_committed(f"Job/{run}"):
                 self._ask(run, number + bool(reply.words))
 
         self._submit(AskFlow(run, "add", "1", id=str(number), wait=0.4), answered, self._rng.choice((0.0, 0.5)))
@@ -93,6 +93,8 @@ class LiveClients:
     def judge(self, table: Table, jobs: Mapping[str, Job]) -> Iterator[str]:
         """Yield what is wrong, given the committed rows and all jobs."""
         for run, read in self._read.items():
+            if run not in table[Job]:
+                continue  # its pack was dropped
             stored = sorted((it.items for it in table[Chunk].values() if it.run == run), key=lambda it: it.offset)
             if read != stored:
                 yield f"the reader of {run} got {read}, and its stream has {stored}"

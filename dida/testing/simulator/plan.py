@@ -27,6 +27,7 @@ SOON = 1.5
 """Time in which all nodes are started again, in seconds: shorter than the start deadline."""
 OBSTACLES = ("full", "paused", "reserved")
 """The ways in which the default queue is stuck beside a periodic task."""
+RELEASES = ("same", "upgrade", "rollback")
 
 
 @frozen
@@ -123,6 +124,11 @@ class Plan:
     reserved: bool = _option("whether one worker is reserved for a queue of tasks: yes or no")
     periodic: str = _option("how the default queue is stuck beside a periodic task: full, paused, reserved or none")
     starved: bool = _option("whether workers, schedulers and storage nodes are also slow, with --durable: yes or no")
+    packs: int = _option(
+        "items to a pack, with clients that read and delete ended work, with --durable (0: off)", 0, 100
+    )
+    packed_runs: int = _option("limit of the packed runs, beyond which packs are dropped (0: the usual one)", 0, 1000)
+    releases: str = _option("whether a scheduler has the previous release for a while: same, upgrade or rollback")
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -232,6 +238,9 @@ class Plan:
             reserved=False,
             periodic="none",
             starved=False,
+            packs=0,
+            packed_runs=0,
+            releases="same",
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
@@ -289,6 +298,15 @@ class Plan:
             stray=self.stray / 5,
             session_ttl=3600.0,
             **means,
+        )
+
+    def with_packs(self, rng: Random) -> Plan:
+        """Return the plan with thresholds so small that most ended work is packed."""
+        return evolve(
+            self,
+            packs=rng.choice([2, 3, 3, 5]),
+            packed_runs=rng.choice([0, 0, 6]),
+            releases=rng.choices(RELEASES, (4, 2, 1))[0],
         )
 
     def config(self) -> Config:
@@ -354,6 +372,10 @@ def _parse(name: str, kind: Any, text: str) -> Any:
     if name == "periodic":
         if text not in (*OBSTACLES, "none"):
             raise UserError(f"invalid {option}: expected {', '.join(OBSTACLES)} or none")
+        return text
+    if name == "releases":
+        if text not in RELEASES:
+            raise UserError(f"invalid {option}: expected same, upgrade or rollback")
         return text
     if name == "armed":
         return tuple(map(Armed.parse, text.split(","))) if text != "none" else ()

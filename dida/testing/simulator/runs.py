@@ -23,15 +23,18 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.base.records import is_child
-from dida.errors import DidaError, Unreachable
+from dida.errors import DidaError, NoSuchRun, Unreachable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Adopt, Ended, Execute, adoption, aged
+from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.flows import Turn
+from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import AboutLiveRun
 from dida.protocols.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
-from dida.protocols.wire.results import GetResults
+from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import DONE, Cancel, Run
+from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNSURE
 from dida.scheduler.runs.run_record import RunRecord
@@ -106,8 +109,10 @@ class SimulatedRuns:
         execute: Callable[[SimulatedRuns, Process, Execute], None],
         bank: Bank,
         slow_rng: Random | None = None,
+        packing_rng: Random | None = None,
     ) -> None:
-        """`execute` starts a step on a worker. `slow_rng` decides which nodes are slow."""
+        """`execute` starts a step on a worker. `slow_rng` decides which nodes are slow; `packing_rng` is for packs."""
+        self.packing_rng = packing_rng or Random(0)
         self._execute = execute
         self.bank = bank
         self.clusters = clusters
@@ -247,7 +252,7 @@ class SimulatedRuns:
                 then(reply if isinstance(reply, Ok) else Ok())
 
         def arrive(scheduler: Scheduler, request: Request) -> None:
-            if not scheduler.machine.election.standby:
+            if not (scheduler.machine.election.standby or scheduler.has_refused):
                 self.deliver(scheduler, request, answered)
 
         def send(request: Request) -> None:
@@ -281,8 +286,14 @@ class SimulatedRuns:
             return machine.submit(request)
         if isinstance(request, GetResults):
             return machine.results.get(request)
-        if isinstance(request, Cancel | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
+        if isinstance(request, PutResult):
+            return machine.results.put(request)
+        if isinstance(request, DeleteRuns):
+            return EndedRuns(machine).delete(request)
+        if isinstance(request, Cancel | Tree | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
             return machine.on_request(run, request, request.deadline)
+        if isinstance(request, Tree | AboutLiveRun):
+            raise NoSuchRun(request.run)
         return machine.requests.change(request) if machine.election.active else Ok()
 
     def _meddle(self) -> None:

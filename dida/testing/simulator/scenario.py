@@ -44,6 +44,8 @@ RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
 STARVED_SHARE = 0.3
 """The share of the seeds with durable runs whose nodes are also slow."""
+PACKING_SHARE = 0.85
+"""The share of the seeds with durable runs that pack them."""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
@@ -67,6 +69,9 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         dice = Random(f"{seed} periodic")
         if "durable" not in given and dice.random() < 0.4:
             plan = evolve(plan, periodic=dice.choice(OBSTACLES))
+        dice = Random(f"{seed} packs")
+        if "durable" not in given and dice.random() < PACKING_SHARE:
+            plan = plan.with_packs(dice)
         is_starved = "durable" not in given and Random(f"{seed} starved").random() < STARVED_SHARE
         if plan.but(given).starved if "starved" in given else is_starved:
             plan = evolve(plan, starved=True, late=0.0)  # both together would exceed the storage's ping timeout
@@ -102,6 +107,7 @@ class Simulation:
             lambda *step: Execution(*step).resume(),
             self.bank,
             Random(f"{seed} slowness"),
+            Random(f"{seed} ended work"),
         )
         self._refusals = [StorageRefusals(cluster) for cluster in self.clusters]
         for cluster, refusals in zip(self.clusters, self._refusals, strict=True):

@@ -11,11 +11,12 @@ from typing import Protocol
 from dida import errors
 from dida.base.addresses import Address, NodeAddress
 from dida.base.versions import Version
-from dida.errors import DidaError, Unavailable
+from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import CancelStep, Ended, Execute, ReportTo
 from dida.protocols.wire.flows import Turn
-from dida.protocols.wire.messages import Commit, Error, Fence, No, Ok, Reply, Request, WatchKey
+from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
+from dida.protocols.wire.messages import Commit, Error, Fence, LedgerList, No, Ok, Reply, Request, Status, WatchKey
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import DONE
 from dida.scheduler.core import effects
@@ -23,6 +24,7 @@ from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
 from dida.scheduler.ledger.effects import Release
+from dida.scheduler.ledger.row_text import COMPRESSED
 from dida.scheduler.runs import roll_call
 from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.fleet import Fleet
@@ -56,6 +58,11 @@ PING_TIMEOUT = 0.6
 """Seconds after which a paused worker counts as silent."""
 FINAL = (errors.SUPERSEDED, errors.SESSION_EXPIRED, errors.LOST_UPDATE, errors.NO_SUCH_RECORD)
 """The storage's errors after which a request is not sent again."""
+PAGE_ROWS, MAX_SLICES = 40, 4
+LOADING_DELAYS = (0.0, 0.0, 0.0, 0.0, 0.05, 0.4)
+"""The seconds that a new leader needs for a page or for those slices, in a plan with packs."""
+EPOCH, MAX_SKEW = 1000.0, 1.0
+"""The time of day at which a simulation begins, and the most seconds by which a scheduler's clock is wrong."""
 
 
 class World(Workers, Protocol):
@@ -64,6 +71,7 @@ class World(Workers, Protocol):
     cluster: Cluster
     clusters: Sequence[Cluster]
     rng: Random
+    packing_rng: Random
     plan: Plan
     calm: bool
     workers: dict[str, Process]
@@ -101,10 +109,15 @@ class Scheduler(Process):
         super().__init__(name)
         self.url = f"{name}:1"
         self.world = world
+        self.installed_format = LEDGER_FORMAT
+        """The format that its next life knows (`dida.testing.simulator.releases`)."""
         self._failover = failover
 
     def start(self) -> None:
         """Begin a new life. Its wall clock is wrong by up to a second."""
+        self.format = self.installed_format
+        self.has_refused = False
+        """True if it has found the ledger too new. Clients then use the other scheduler."""
         self.broken_at: dict[str, float] = {}
         """When the connection to each worker last broke."""
         self._fleet = Fleet({})
@@ -118,7 +131,7 @@ class Scheduler(Process):
             self.table.catalog.threads[id] = THREADS
             self.table.catalog.on_pool(id, PROCESSES, POOLED)
         self.read_reservations()
-        self.tasks, skew, ids = Tasks(self._perform), 1000 + self.world.rng.uniform(-1, 1), count()
+        self.tasks, skew, ids = Tasks(self._perform), EPOCH + self.world.rng.uniform(-MAX_SKEW, MAX_SKEW), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"
         context = Context(
             me,
@@ -131,10 +144,22 @@ class Scheduler(Process):
             new_id,
         )
         self.machine = SchedulerMachine(context, self._failover)
+        if self.world.plan.packs:
+            self._use_small_limits()
         self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))
-        self.machine.election.on_presence(
-            Ok((), {"membership": "majority", "shares_commits": 1, **({"ledger": []} if self._failover else {})})
-        )
+        self._announce()
+
+    def _use_small_limits(self) -> None:
+        environment, plan = self.machine.election.environment, self.world.plan
+        environment.pack_rows, environment.loose_rows = plan.packs, plan.packs // 2
+        environment.keep_packed = plan.packed_runs or None
+        environment.page_rows, environment.max_slices = PAGE_ROWS, MAX_SLICES
+
+    def _announce(self) -> None:
+        """Only schedulers of mixed releases hear of each other, and so must ask which format they may use."""
+        known = self.world.schedulers.values() if self.world.plan.releases != "same" else ()
+        ledger = {"ledger": [f"{each.name}={each.url}" for each in known]} if self._failover else {}
+        self.machine.election.on_presence(Ok((), {"membership": "majority", "shares_commits": 1, **ledger}))
 
     def read_reservations(self) -> None:
         """Note which workers are reserved now."""
@@ -149,6 +174,8 @@ class Scheduler(Process):
         if stalled := self._awake.tick(self.now()):
             self.machine.on_stall(stalled)
         self._introduce()
+        if self.world.plan.releases != "same":
+            self._announce()
         self.machine.tick()
 
     # --- the workers ----------------------------------------------------------------------------
@@ -257,6 +284,9 @@ class Scheduler(Process):
             case effects.TellWorkers(request, only):
                 for worker in [world.workers[only]] if only else world.workers.values():
                     world.ask(self, worker, partial(self._deliver, worker, request), lambda reply: None)
+            case effects.AskScheduler(url, Status()):
+                other = world.schedulers[url]
+                world.ask(self, other, partial(self._format_with, other), partial(self.tasks.resume, effect))
             case effects.AskScheduler(url, request):
                 world.cluster.say(f"{self.name} HANDS a run over to {url}")
                 leader = world.schedulers[url]
@@ -264,11 +294,17 @@ class Scheduler(Process):
             case effects.Introduce(report):
                 self._report, self._introduced, self._reported_by = report, set[str](), self.now() + REPORT_TIMEOUT
                 self._introduce()
+            case effects.Wait(None, 0.0) if self._loads_slowly:
+                self._later(world.packing_rng.choice(LOADING_DELAYS), partial(self.tasks.resume, effect))
             case effects.Wait(_, seconds) if seconds is not None:
                 self._later(seconds, partial(self.tasks.resume, effect))
             case effects.AskLedger(request):
                 world.on_ledger(request, None)
-                self._ask_storage(0, lambda: request, partial(self._stored, effect))
+                ask = partial(self._ask_storage, 0, lambda: request, partial(self._stored, effect))
+                if isinstance(request, LedgerList) and self._loads_slowly:
+                    self._later(world.packing_rng.choice(LOADING_DELAYS), ask)
+                else:
+                    ask()
             case effects.WatchRecords(group, prefix, after):
                 watch = WatchKey(f"{prefix}*", after=after)
                 self._ask_storage(group, lambda: watch, lambda reply: self.tasks.resume(effect, _changes(reply)))
@@ -292,6 +328,15 @@ class Scheduler(Process):
             case Release(run):
                 world.forget(run)
 
+    @property
+    def _loads_slowly(self) -> bool:
+        """Loading takes virtual time, so that heartbeats and faults fall between its pages and slices."""
+        return bool(self.world.plan.packs) and self.machine.election.state.loading is not None
+
+    def _format_with(self, other: Scheduler) -> Ok:
+        """An older release uses no later format than its own, whatever the other scheduler says."""
+        return Ok((), {"format": min(self.format, other.format)})
+
     def _later(self, seconds: float, work: Callable[[], None]) -> None:
         self.world.cluster.at(seconds, partial(self.do, self.life, work))
 
@@ -304,7 +349,21 @@ class Scheduler(Process):
 
     def _stored(self, query: effects.AskLedger, reply: Reply) -> None:
         self.world.on_ledger(query.request, reply)
-        self.tasks.resume(query, _result(grammar.decode_reply(grammar.encode_reply(reply))[1]))
+        reply = grammar.decode_reply(grammar.encode_reply(reply))[1]
+        if self.format < PACKS_FORMAT and isinstance(query.request, LedgerList) and _has_newer_rows(reply):
+            self.has_refused = True
+            self.tasks.resume(query, BadRequest("the ledger has a row of an unknown kind: upgrade this scheduler"))
+        else:
+            self.tasks.resume(query, _result(reply))
+
+
+def needs_packs_format(key: str, text: str) -> bool:
+    """Return True if a scheduler of format 6 cannot read a record."""
+    return key.startswith(("Format/", "Pack/")) or text.startswith(COMPRESSED)
+
+
+def _has_newer_rows(page: Reply) -> bool:
+    return any(needs_packs_format(key, versions[0][1]) for key, versions in page.object.get("records", {}).items())
 
 
 def _later_reply(follow: Callable[[Callable[[Reply], None]], object]) -> Later:

@@ -1,0 +1,71 @@
+"""Mixed releases: schedulers that know only format 6, and are upgraded or rolled back while the ledger is in use.
+
+Such a scheduler runs today's code with the two differences that matter to the others. It says that it knows format 6,
+and it refuses to lead if it finds a row of a later kind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from random import Random
+
+from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
+from dida.scheduler.ledger.leadership import Leader
+from dida.testing.simulator.scheduler import Scheduler, World, needs_packs_format
+
+OLD_FORMAT = PACKS_FORMAT - 1
+MARKER = "Format/ledger"
+ROLLED_BACK_FOR = (1.0, 6.0)
+"""The least and the most seconds."""
+
+
+class Releases:
+    """Installs releases as the plan says, and checks what each leader stores. It raises AssertionError."""
+
+    def __init__(self, world: World, rng: Random, kill: Callable[[Scheduler], None]) -> None:
+        self._world = world
+        self._plan = world.plan
+        self._rng = rng
+        self._kill = kill
+        self._never_upgraded: set[str] = set()
+        self._formats: dict[str, int] = {}
+        """The format that each leader's life knows."""
+        self._has_marker = False
+
+    def begin(self, schedulers: Sequence[Scheduler]) -> None:
+        """Call it before the schedulers start."""
+        rng, at, faults = self._rng, self._world.cluster.at, self._plan.faults
+        if self._plan.releases == "upgrade":
+            for scheduler in rng.sample(schedulers, rng.randint(1, len(schedulers))):
+                scheduler.installed_format = OLD_FORMAT
+                self._never_upgraded.add(scheduler.name)
+                at(rng.uniform(0, 0.8 * faults), partial(self._install, scheduler, LEDGER_FORMAT))
+        elif self._plan.releases == "rollback":
+            scheduler, time = rng.choice(schedulers), rng.uniform(0, 0.6 * faults)
+            at(time, partial(self._install, scheduler, OLD_FORMAT))
+            at(min(faults, time + rng.uniform(*ROLLED_BACK_FOR)), partial(self._install, scheduler, LEDGER_FORMAT))
+
+    def _install(self, scheduler: Scheduler, format: int) -> None:
+        self._world.cluster.say(f"{scheduler.name} GETS THE RELEASE of format {format}")
+        scheduler.installed_format = format
+        self._never_upgraded.discard(scheduler.name)
+        if scheduler.alive:
+            self._kill(scheduler)
+
+    def on_proposal(self, leader: Leader) -> None:
+        """Note the release of a leader, which may have changed by the time that its batch shows as committed."""
+        self._formats.setdefault(leader.life, self._world.schedulers[leader.url].format)
+
+    def on_commit(self, leader: Leader, writes: Mapping[str, str | None]) -> None:
+        """Check a committed batch."""
+        if writes and self._formats[leader.life] < PACKS_FORMAT:
+            assert not self._has_marker, f"{leader.url} knows only format {OLD_FORMAT}, and leads after the marker row"
+        if MARKER in writes:
+            assert writes[MARKER], "the marker row is deleted"
+            assert not self._never_upgraded, f"the format has risen before {min(self._never_upgraded)} was upgraded"
+            self._has_marker = True
+        if not self._has_marker:
+            assert leader.format < PACKS_FORMAT, "the format has risen without the marker row"
+            for key, text in writes.items():
+                assert not (text and needs_packs_format(key, text)), f"{key} is stored before the marker row"
