@@ -171,6 +171,27 @@ def test_outside_a_cluster_a_stopped_scheduler_is_forgotten(servers):
     assert servers.status == (LEDGER_FORMAT, [])
 
 
+def test_a_scheduler_of_format_6_holds_packs_back_and_a_worker_does_not(servers):
+    servers.record(format=6)
+    servers.environment.catalog.set_format("w2", 6)
+    servers.running = {SC2: 6}
+    servers.look()
+    assert (servers.environment.scheduler_format, servers.status) == (6, (6, ["sc2"]))
+    assert not servers.election.older_nodes, "both hide what is sensitive"
+    assert not servers.election.notes
+    servers.running = {SC2: LEDGER_FORMAT}
+    servers.look()
+    assert servers.status == (LEDGER_FORMAT, [])
+
+
+def test_an_older_scheduler_that_comes_late_lowers_no_format_and_is_reported(servers):
+    servers.record(format=7)
+    servers.running = {SC2: 7, SC3: 6}
+    servers.look()
+    assert (servers.environment.scheduler_format, servers.status) == (7, (7, []))
+    assert servers.election.notes == ["sc3 cannot take over, because the ledger has format 7: upgrade every scheduler"]
+
+
 def test_the_status_names_the_workers_that_hold_the_format_back(servers):
     servers.environment.catalog.set_format("w2", 4)
     assert servers.status == (4, ["w2"])
