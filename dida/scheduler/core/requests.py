@@ -31,6 +31,13 @@ def repeatable(request: Request) -> bool:
     return bool(getattr(request, "id", True))
 
 
+def _in_doubt(request: Request) -> Exception:
+    """Return the error for a request whose change may or may not have been committed before the term ended."""
+    return (
+        NotLeading(LEADER_CHANGED, object={IN_DOUBT: True}) if repeatable(request) else UnknownOutcome(LEADER_CHANGED)
+    )
+
+
 class LedgerRequests:
     """All methods raise DidaError, and NotLeading unless this scheduler leads."""
 
@@ -87,17 +94,18 @@ class LedgerRequests:
         """Return the reply once all changes so far are committed."""
         ledger = self._election.state.ledger
         assert ledger is not None
-        is_last = False
-        while not is_last:  # erasing packed runs may take several batches
-            is_last = not (isinstance(request, DeleteRuns) and ledger.jobs.packed.erasing)
-            ledger.table.effects.append(acknowledge := Acknowledge())
-            self._election.wake()
-            is_committed = yield from self._election.acknowledged(acknowledge)
-            if not is_committed or not (is_last or self._election.state.ledger is ledger):
-                if repeatable(request):
-                    raise NotLeading(LEADER_CHANGED, object={IN_DOUBT: True})
-                raise UnknownOutcome(LEADER_CHANGED)
+        while isinstance(request, DeleteRuns) and ledger.jobs.packed.erasing:  # that may take several batches
+            yield from self._next_batch(ledger, request)
+        yield from self._next_batch(ledger, request)
         return reply
+
+    def _next_batch(self, ledger: Ledger, request: Request) -> Work[None]:
+        if self._election.state.ledger is not ledger:
+            raise _in_doubt(request)
+        ledger.table.effects.append(acknowledge := Acknowledge())
+        self._election.wake()
+        if not (yield from self._election.acknowledged(acknowledge)):
+            raise _in_doubt(request)
 
     def read(self, request: Request) -> Work[Ok]:
         """Answer a request that changes no row. It does not wake a dormant election."""

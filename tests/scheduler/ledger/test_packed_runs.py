@@ -221,6 +221,30 @@ def test_loose_keys_are_packed_and_each_expires_at_its_own_time():
     assert it.jobs.retention.request_of("k1") == "r1-own"
 
 
+def test_a_task_that_has_joined_a_packed_run_finds_it_for_a_day_after_its_end():
+    it = Aged()
+    run = it.submit()
+    it.jobs.retention.add_joined_task("t", run, it.wall)
+    it.advance(KEY_AGE / 2)
+    it.finish(run)
+    it.succeed(6)
+    it.advance(KEY_AGE - 1)
+    assert run_id_for(it.jobs, "t") == run
+    it.advance(1)
+    assert run_id_for(it.jobs, "t") == "t"
+
+
+def test_a_list_goes_on_among_the_packs_after_its_cursor_was_erased():
+    it, runs = Aged(), []
+    for _ in range(11):
+        runs += it.succeed()
+        it.advance(1)
+    pages = it.pages(limit=5)
+    next(pages)
+    it.jobs.erase(it.jobs.get(runs[5]))
+    assert [run["run"] for run in next(pages)] == runs[4::-1]
+
+
 def test_an_expired_run_is_hidden_at_once_and_its_pack_goes_soon():
     it = Aged()
     runs = []

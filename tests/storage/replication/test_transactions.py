@@ -226,7 +226,9 @@ def test_a_full_store_refuses_a_whole_commit_and_keeps_a_reserve_for_the_ledger(
     replica.context.config = evolve(replica.config, max_memory=room.used(replica.state))
     assert hand.answer(1, Commit(writes={"a": None, "c": "1"})).code == "storage-full"
     assert hand.stored(1, "a") == ["1"]
-    assert hand.answer(1, LedgerCommit(writes={"new": "v" * 20_000})).object["crowded"]
+    full = hand.answer(1, LedgerCommit(writes={"new": "v" * 20_000})).object
+    assert full["crowded"]
+    assert full["limit"] > 100_000
     assert hand.answer(1, LedgerCommit(writes={"more": "v"})).code == "storage-full"
     assert isinstance(hand.answer(1, LedgerCommit(writes={"more": "v", "old": None})), Ok)
     assert isinstance(hand.answer(1, Commit(writes={"a": None, "b": None})), Ok)
