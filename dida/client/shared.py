@@ -124,7 +124,7 @@ class _TimedDriver(Driver):
         except DidaError as problem:
             await self._excuse_restart(step.address, problem, call)
             raise
-        if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", 0)):
+        if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", None)):
             await self._excuse_restart(step.address, DidaError(reply.code, object=reply.object), call)
         return reply
 

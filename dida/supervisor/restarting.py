@@ -213,7 +213,8 @@ class Replacer:
         try:
             control.await_ready([node], app=app)
             if node.role == "scheduler":
-                control.await_ledger(node, self._layout.of_role("storage"))
+                if storage := self._layout.of_role("storage"):
+                    control.await_ledger(node, storage)
                 control.await_takeover(node)
             if node.role == "worker" and self._must_import:
                 control.require_import(node)

@@ -1,13 +1,17 @@
 """A start waits for the ledger for as long as its loading makes progress. All times are virtual."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from dida.base.addresses import Address
 from dida.errors import TimedOut, Unavailable
 from dida.machine.pcs.messages import NodeEntry
+from dida.machine.project.config import Project
 from dida.protocols.wire.messages import Ok
 from dida.supervisor import control, declaring
-from dida.supervisor.layout import Node
+from dida.supervisor.layout import Layout, Node
+from dida.supervisor.restarting import Replacer
 from tests.support.reporter import RecordingReporter
 
 SCHEDULER = Node("scheduler", "sc1", Address("localhost", 2))
@@ -102,3 +106,11 @@ def test_queues_are_declared_however_long_the_leader_loads_but_not_if_it_is_stuc
     with pytest.raises(Unavailable):
         declaring.declare(None, None, None)
     assert sum(pauses) == 200 + control.START
+
+
+def test_a_restart_goes_on_to_the_workers_only_when_the_ledger_is_loaded(tmp_path):
+    client, layout = Mock(), Layout(SCHEDULER, [STORAGE, SCHEDULER], [STORAGE], [SCHEDULER])
+    client.table().nodes = client.check_imports.return_value = []
+    Replacer(client, tmp_path, Project(), layout, [], False, RecordingReporter()).replace(SCHEDULER)
+    waits = [call[0] for call in client.method_calls if call[0].startswith("await_")]
+    assert waits == ["await_ready", "await_ledger", "await_takeover"]

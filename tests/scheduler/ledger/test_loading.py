@@ -5,14 +5,19 @@ import weakref
 
 import pytest
 
+from dida.errors import Unavailable
 from dida.protocols.wire.messages import LedgerList, Request
+from dida.scheduler.core.election import NotLeading
 from dida.scheduler.ledger import leadership, slices, table
 from dida.scheduler.ledger.jobs import Jobs
 from dida.scheduler.ledger.leadership import TAKEOVER, Leader, Leadership, Loading, Sleep
+from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.rows import Job
 from dida.scheduler.ledger.table import STAGED, Table
 from dida.scheduler.server import heap
 from tests.scheduler.ledger.test_leadership import Scheduler, Store, elected
+from tests.support.leaders import LeadingScheduler
+from tests.support.ledgers import StoredLedger
 
 INPUTS = [str(number) for number in range(30)]
 
@@ -149,3 +154,34 @@ def test_loaded_rows_are_hidden_from_the_collector_until_their_term_is_over(next
         assert ledger() is None
     finally:
         gc.unfreeze()
+
+
+def test_a_leader_that_is_loading_says_how_far_it_is_unless_the_storage_is_the_problem():
+    scheduler = LeadingScheduler()
+    scheduler.submit("a")
+    election = scheduler.machine.election
+    scheduler.is_delayed = lambda query: isinstance(getattr(query, "request", None), LedgerList)
+    election.resign(pause=0.0)
+    with pytest.raises(NotLeading):
+        election.ledger()
+    scheduler.settle()
+    with pytest.raises(NotLeading, match="loading the ledger") as refusal:
+        election.ledger()
+    assert refusal.value.object["loading"] == election.status()["loading"] == {"rows": 0, "slices": 0}
+    scheduler.answer(scheduler.to_storage[0], Unavailable("no majority"))
+    with pytest.raises(NotLeading, match="no majority"):
+        election.ledger()
+    scheduler.release()
+    scheduler.tick(1.0)
+    assert election.status()["leading"]
+    assert "loading" not in election.status()
+
+
+def test_the_loading_does_not_use_up_the_time_that_the_outboxes_have_to_report():
+    stored = StoredLedger()
+    stored.submit()
+    stored.advance()
+    ledger = Ledger(Table(stored.records), stored.environment, 2, {}, set(), load=False)
+    for _ in ledger.load():
+        stored.now += 100
+    assert ledger.outboxes._has_workers_since == stored.now > 0
