@@ -218,18 +218,23 @@ def restore(file: Path, folder: Path, id: str | None = None, replica: int | None
         store = whole.recovery.recovered.state.store
         records, ledger = len(store), ledger_of(store)
     id, replica = id or owner["id"], owner["replica"] if replica is None else replica
+    make_folder(file, folder, owner | {"id": id, "replica": replica})
+    return Saved(id, replica, records, ledger=ledger)
+
+
+def make_folder(file: Path, folder: Path, owner: dict[str, Any]) -> None:
+    """Make the data folder of the node that `owner` describes from a backup that is known to be intact."""
     if folder.is_dir() and any(path.name != OF_THE_DISK for path in folder.iterdir()):
         raise UserError(f"{folder} is not empty: name a new folder")
-    made = DataFolder(str(folder), "storage", **(owner | {"id": id, "replica": replica}))
+    made = DataFolder(str(folder), "storage", **owner)
     with explained(folder):
         # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
         (folder / FIRST).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
         prepare_private(folder / FILE)
         shutil.copyfile(file, folder / FILE)
-        _begin_alone(made, id, replica)
+        _begin_alone(made, owner["id"], owner["replica"])
     made.close()
-    return Saved(id, replica, records, ledger=ledger)
 
 
 def _begin_alone(made: DataFolder, id: str, replica: int) -> None:

@@ -103,6 +103,15 @@ def entries_of(content: bytes, where: Path) -> Iterator[Entry]:
             raise UserError(f"an entry in {where} is damaged: {problem}") from None
 
 
+def _ascii_of_record(row: tuple[Any, ...]) -> bytes:
+    """Return `ascii(row).encode()`, on which stored sums depend. The codec takes a third of the time for a value."""
+    key, number, replica, value, id = row
+    if not isinstance(value, str) or ("'" in value and '"' not in value):  # Python would use other quotes
+        return ascii(row).encode()
+    escaped = value.encode("unicode_escape").replace(b"'", b"\\'")
+    return b"(%a, %a, %a, '%b', %a)" % (key, number, replica, escaped, id)
+
+
 @contextmanager
 def _closed_on_error(connection: sqlite3.Connection) -> Iterator[None]:
     try:
@@ -225,9 +234,10 @@ class Checkpoint:
 
     def _summed(self, table: str, rows: Iterable[_Row]) -> Iterator[_Row]:
         """Return rows that are read or written, and change the sum of their table: a row that is replaced leaves it."""
-        found, text_of = 0, self._text_of
+        found = 0
+        is_ascii_record = table == "records" and self._text_of is ascii
         for row in rows:
-            found ^= crc32(text_of(row).encode())
+            found ^= crc32(_ascii_of_record(row) if is_ascii_record else self._text_of(row).encode())
             yield row
         self._sums[table] ^= found
 
@@ -317,7 +327,8 @@ class Checkpoint:
             execute("DELETE FROM expired")
         else:
             many("DELETE FROM sessions WHERE name = ?", ((name,) for name in names))
-        rows = ((key, *version) for key, versions in state.store.dump() for version in versions)
+        in_order = state.store.dump(sorted(state.store))  # random keys would thrash SQLite's cache, now and at a start
+        rows = ((key, *version) for key, versions in in_order for version in versions)
         insert = "INSERT INTO records (key, number, replica, value, id) VALUES (?, ?, ?, ?, ?)"
         many(insert, self._summed("records", rows))
         dumped = [(each[0], grammar.encode_object(each).decode()) for each in state.executed.dump(self._now)]

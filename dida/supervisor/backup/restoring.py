@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
@@ -27,11 +27,14 @@ from dida.scheduler.ledger.rows import (
     QUEUED,
     RUNNING,
     TAGS,
+    Identity,
     Job,
     KnownOutbox,
     Postponed,
     Queue,
+    Row,
     Schedule,
+    Segment,
 )
 from dida.scheduler.ledger.table import LEADER, STAGED, Table, Writes
 from dida.storage.disk import archive
@@ -47,6 +50,9 @@ from dida.supervisor.backup.repository import Manifest, MissingFile, Repository,
 
 PLAUSIBLE_MICROSECONDS = range(2**50, 2**52)
 """The years 2005 to 2112. Version numbers may be twice as high."""
+HISTORY_PAGES = 32
+"""The pages of a backup's history, of about 256 KiB each, that are restored in one transaction."""
+HISTORY_CACHE_KIB = 64 * 1024
 
 
 def load_records(repository: Repository, manifest: Manifest, group: int) -> Recovered:
@@ -61,9 +67,16 @@ def load_records(repository: Repository, manifest: Manifest, group: int) -> Reco
     return recovered
 
 
-def _rows(state: ReplicaState) -> dict[str, str]:
-    entries = ((key, state.store.current(key)) for key in state.store if key.startswith(LEDGER))
+def _rows(state: ReplicaState, prefix: str = "") -> dict[str, str]:
+    prefix = LEDGER + prefix
+    entries = ((key, state.store.current(key)) for key in state.store if key.startswith(prefix))
     return {key.removeprefix(LEDGER): entry.value or "" for key, entry in entries if entry}
+
+
+def _table(state: ReplicaState, *kinds: type[Row]) -> Table:
+    """Decode only the rows of some kinds, which saves seconds. Raises BadRequest for rows of a later release."""
+    skipped = {tag for kind, tag in TAGS.items() if kind not in kinds}
+    return Table({key: text for key, text in _rows(state).items() if key.partition("/")[0] not in skipped})
 
 
 def write_rows(state: ReplicaState, writes: Writes) -> None:
@@ -76,7 +89,7 @@ def write_rows(state: ReplicaState, writes: Writes) -> None:
 
 def replace_leader(state: ReplicaState, url: str) -> None:
     """Make the ledger name that scheduler, or none. Otherwise requests would be forwarded to the former leader."""
-    rows = _rows(state)
+    rows = _rows(state, LEADER) | _rows(state, STAGED)
     if LEADER not in rows:
         return
     old = decoding.decode(rows[LEADER], type=Leader)
@@ -89,14 +102,14 @@ def replace_leader(state: ReplicaState, url: str) -> None:
 
 def rename_system(state: ReplicaState, token: str, is_separate: bool) -> None:
     """Give the system another name, so that it relays no SQL outbox until it is told to."""
-    table = Table(_rows(state))
+    table = _table(state, Identity)
     rename_after_recovery(table, token, is_separate)
     write_rows(state, table.flush()[0])
 
 
 def has_outbox(state: ReplicaState) -> bool:
     """Return True if the system has been relaying an SQL outbox."""
-    return any(key.startswith(f"{TAGS[KnownOutbox]}/") for key in _rows(state))
+    return bool(_rows(state, f"{TAGS[KnownOutbox]}/"))
 
 
 def pause(state: ReplicaState) -> int:
@@ -130,7 +143,7 @@ def skip_lost_versions(state: ReplicaState, now: float, rng: Random) -> None:
 
 def overdue_timers(state: ReplicaState, now: float) -> int:
     """Return the number of sleeps, timeouts, delayed starts, retries and schedules whose time has passed."""
-    table = Table(_rows(state))
+    table = _table(state, Schedule, Job, Segment, Postponed)
     times = [schedule.next for schedule in table[Schedule].values()]
     for job in table[Job].values():
         if job.phase in ENDED:
@@ -165,8 +178,9 @@ def _described(key: str) -> str:
 def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> None:
     """Create the directory of a storage node that begins a new lineage alone."""
     with archive.explained(folder), TemporaryDirectory(dir=folder.parent) as between:
-        archive.save(recovered, owner, Path(between, "records"))
-        archive.restore(Path(between, "records"), folder)
+        file = Path(between, "records")
+        archive.save(recovered, owner, file)
+        archive.make_folder(file, folder, archive.owner_of(file))
 
 
 def has_format_row(state: ReplicaState) -> bool:
@@ -182,8 +196,25 @@ def write_history(repository: Repository, manifest: Manifest, folder: Path, comp
     with closing(DataFolder(str(folder), "scheduler", folder.name)), closing(Archive(folder, inf, 0)) as runs:
         if compress:
             runs.start_compressing()
-        for page in filter(None, repository.read_lines(f"{manifest.name}.history")):
-            runs.put(decoding.convert(page, list[history.Entry]))
+        runs.open().executescript(f"PRAGMA cache_size = -{HISTORY_CACHE_KIB}; PRAGMA temp_store = MEMORY")
+        for entries in _merged_pages(repository.read_lines(f"{manifest.name}.history")):
+            runs.put(entries)
+
+
+def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:
+    """Yield the entries of several pages at once, since each transaction rewrites much of the indexes.
+
+    The archive compares an entry only with those of earlier transactions, so a run must not be in one twice.
+    """
+    entries: dict[str, history.Entry] = {}
+    for count, page in enumerate(pages):
+        more = {entry.id: entry for entry in decoding.convert(page, list[history.Entry])}
+        if entries and (count % HISTORY_PAGES == 0 or not entries.keys().isdisjoint(more)):
+            yield list(entries.values())
+            entries = {}
+        entries |= more
+    if entries:
+        yield list(entries.values())
 
 
 def write_blobs(

@@ -11,6 +11,8 @@ from typing import Any
 from zlib import crc32
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import LedgerCommit
@@ -268,3 +270,12 @@ def test_a_row_as_long_as_that_of_a_task_shares_its_page(tmp_path: Path) -> None
     with closing(sqlite3.connect(tmp_path / checkpoint.FILE)) as connection:
         assert connection.execute("SELECT count(*) FROM records").fetchone()[0] == len(records)
         assert connection.execute("PRAGMA page_count").fetchone()[0] < len(records)
+
+
+@given(st.none() | st.text(st.characters() | st.sampled_from("'\"\\\n\x7f\ud800")), st.none() | st.text())
+@example("it's", None)
+@example("it's \"é…\\", "id")
+@example(b"damaged", None)
+def test_the_sum_of_a_record_is_that_of_earlier_releases(value: Any, id: str | None) -> None:
+    row = ("k'é", 7, 1, value, id)
+    assert checkpoint._ascii_of_record(row) == ascii(row).encode()

@@ -355,3 +355,17 @@ def test_the_history_is_compressed_only_if_no_earlier_release_can_lead(dest, is_
     with closing(Archive(Path("data/sc1"), DAY, 2**30)) as runs:
         runs.open()
         assert runs.compresses == is_format_7
+
+
+def test_a_backup_with_rows_of_a_later_release_is_refused(dest):
+    back_up(dest, rows={"Unknown/row": "{}"})
+    assert "unknown kind 'Unknown'" in CliRunner().invoke(main, ["recover", dest.where]).output
+    assert not Path("data/s1").exists()
+
+
+def test_pages_of_the_history_are_merged_unless_they_share_a_run(monkeypatch):
+    """Otherwise a run from the archive of a second leader could replace its own tombstone."""
+    monkeypatch.setattr(restoring, "HISTORY_PAGES", 3)
+    pages = [[[id, 1, 0, 0, 0, [], "{}", "{}"] for id in page] for page in ("ab", "", "c", "d", "ed", "f")]
+    merged = ["".join(entry.id for entry in entries) for entries in restoring._merged_pages(pages)]
+    assert merged == ["abc", "d", "edf"]
