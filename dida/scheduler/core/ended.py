@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, islice
 from typing import Any
+from zlib import crc32
 
 from dida.errors import BadRequest, NoSuchRun
 from dida.protocols.wire.durable import Tree
@@ -40,8 +41,8 @@ def _end(run: RunRecord | Job) -> float:
 
 
 def mark_of(pack: Pack) -> int:
-    """Return the hash by which archives remember a pack. Its id is not enough, since a recovery may reuse that."""
-    return archived.term("pack", f"{pack.id} {pack.last} {pack.earliest} {pack.time}")
+    """Return the hash by which archives remember a pack. Its id is not enough, since a later leader may reuse that."""
+    return archived.term("pack", f"{pack.id} {pack.time} {crc32(pack.index)}")
 
 
 class Ended:

@@ -140,13 +140,30 @@ def test_neither_a_leader_nor_its_restart_reads_the_packs_of_its_term(it):
 
 
 def test_a_pack_is_marked_once(it):
+    it.leader = it.archiver()
+    for _ in range(2):  # by the catch-up, and then as it is made
+        it.run(3)
+        it.tick(it.leader)
+        called = []
+        it.before = called.append
+        it.tick(it.leader)
+        assert "mark_packs" not in called
+
+
+def test_a_later_term_marks_the_packs_that_reuse_a_number(it):
+    runs = it.run(6)
     it.leader = it.tick(it.archiver())
+    it.client.delete_runs(*runs)
+    it.scheduler.crash()
+    it.scheduler.machine.term._perform = it._on_effect
+    it.leader.catch_up()
+    it.tick(it.leader)
     it.run(3)
     it.tick(it.leader)
-    called = []
-    it.before = called.append
-    it.tick(it.leader)
-    assert "mark_packs" not in called
+    it.read.clear()
+    it.tick(it.archiver(it.leader.archive))
+    assert [pack.number for pack in it.ended.packs({})] == [1]
+    assert not it.read
 
 
 def test_a_standby_reads_only_the_packs_that_were_made_while_it_was_away(it):
@@ -211,7 +228,7 @@ def test_a_pack_is_not_marked_if_the_term_ends_while_it_is_read(it, monkeypatch)
     with monkeypatch.context() as patch:
 
         def depose(method):
-            if method == "missing":
+            if method == "missing" and it.read:
                 patch.setattr(it.scheduler.machine, "term", None)
                 archiver.catch_up()
 
@@ -254,8 +271,8 @@ def test_a_tombstone_erases_the_run_from_a_pack_that_is_not_read(it, monkeypatch
 def test_a_pack_with_a_reused_id_has_another_mark(it):
     it.run(3)
     (pack,) = it.ended.packs({})
-    for name in ("last", "earliest", "time"):
-        setattr(other := copy(pack), name, getattr(pack, name) + 1)
+    for name, value in (("index", pack.index[::-1]), ("time", pack.time + 1)):
+        setattr(other := copy(pack), name, value)
         assert mark_of(other) != mark_of(pack)
 
 
