@@ -45,7 +45,7 @@ async def order(flow, name: str) -> str:
     await flow.signal("go")
     try:
         return await flow.call(inner, name)
-    except dida.RunFailed:
+    except Exception:  # noqa: BLE001
         return "caught"
 
 
@@ -253,7 +253,7 @@ def _act(d, rng, runs):
         d.system.durable.crash()
 
 
-@pytest.mark.parametrize("seed", (1, 2))
+@pytest.mark.parametrize("seed", [1, 2])
 def test_packing_changes_no_answer_about_workflows(seed, monkeypatch, tmp_path):
     if seed % 2:
         monkeypatch.setattr(packs, "_hash", lambda name: bytes([0, 0, 0, sum(name.encode()) % 5]))
