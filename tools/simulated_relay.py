@@ -45,7 +45,7 @@ TIMEOUT = 1.0
 """The seconds for which a relay waits for the leader."""
 EPOCH = 1_800_000_000.0
 """The relay's time of day when the simulation begins."""
-PLAN = {"durable": "4", "rare": "no", "partitions": "no", "max_memory": "0", "full": "100"}
+PLAN = {"durable": "4", "packs": "3", "rare": "no", "partitions": "no", "max_memory": "0", "full": "100"}
 """It allows durable runs, whatever else the seed draws."""
 
 

@@ -64,6 +64,7 @@ PACK_BUGS = tuple(
         ("the key of a packed run is not found", ((PackedRuns, "with_key", _nothing),), PACKS),
         ("keys go with their pack", ((Retention, "_drop_pack", lambda it, pack, now: it._packed.drop(pack)),), DROPS),
         ("a packed key is not found", ((Retention, "_packed_key", _nothing),), DROPS),
+        ("packed runs are not listed", ((PackedRuns, "newest_first", lambda *rest: iter(())),), PACKS),
         ("an expired result is shown", ((Results, "_has_expired", lambda *rest: False),), PACKS),
         ("the format rises before the upgrade", around(ledger, "raise_format", _at_once), UPGRADES),
         ("the format rises without its row", ((ledger, "raise_format", _nothing),), UPGRADES),

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Ok
-from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.rows import DONE, ENDED, Job
+from dida.protocols.wire.runs import ListRuns, Run
+from dida.scheduler.ledger.rows import DEFAULT_QUEUE, DONE, ENDED, Job
 from dida.testing.simulator.audit import Audit
 from dida.testing.simulator.flows import FLOWS, root_of
 from dida.testing.simulator.live import Submit
@@ -21,6 +21,7 @@ from dida.testing.simulator.runs import SimulatedRuns
 
 INTERVAL = 0.25
 """The seconds between two visits."""
+PAGE = 7
 DELETED_SHARE = 0.3
 """The share of the visits that delete their run, if they may."""
 
@@ -76,12 +77,14 @@ class EndedClients:
             for job in self._finished.values():
                 self._repeat(job)
                 self._read(job)
+            self._list("", [], list(self._finished.values()), self._audit.leader.term)
             return
         if self._finished:
             job = self._rng.choice(list(self._finished.values()))
             self._repeat(job)
             self._read(job)
-            if self._rng.random() < DELETED_SHARE and job.keyed and job.operator != "talker":
+            may_delete = job.keyed and job.client_id in self._requests and job.operator != "talker"
+            if may_delete and self._rng.random() < DELETED_SHARE:
                 self._delete(job)
         self._world.cluster.at(INTERVAL, self._visit_one)
 
@@ -106,6 +109,24 @@ class EndedClients:
         if not any(map(losses.may_be_dropped, calls)):
             first = self._trees.setdefault(job.id, tree)
             assert tree == first, f"the tree of {job.id} was {first}, and is {tree}"
+
+    def _list(self, cursor: str, found: list[str], expected: list[Job], term: int) -> None:
+        """Page through a queue's runs. Each kept one must be listed once, unless a new leader lacks the cursor."""
+
+        def listed(reply: Ok) -> None:
+            found.extend(each["run"] for each in reply.object["runs"])
+            if "next" in reply.object:
+                self._list(reply.object["next"], found, expected, term)
+                return
+            losses = self._audit.losses
+            for job in expected if term == self._audit.leader.term else ():
+                may_be_gone = job.id in losses.deleting or losses.may_be_dropped(job.id)
+                count = found.count(job.id)
+                assert count == (job.queue == DEFAULT_QUEUE) or (may_be_gone and not count), (
+                    f"{job.id} is listed {count} times"
+                )
+
+        self._submit(ListRuns(PAGE, queue=DEFAULT_QUEUE, from_=cursor), listed, 0.0)
 
     def _delete(self, job: Job) -> None:
         jobs = self._audit.jobs

@@ -33,7 +33,7 @@ from dida.protocols.wire.live import AboutLiveRun
 from dida.protocols.wire.messages import Epoch, Error, Fence, Fenced, Forget, Ok, Reply, Request, UpdateIf, Write
 from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.run_ids import computed
-from dida.protocols.wire.runs import DONE, Cancel, Run
+from dida.protocols.wire.runs import DONE, Cancel, ListRuns, Run
 from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNSURE
@@ -290,6 +290,8 @@ class SimulatedRuns:
             return machine.results.put(request)
         if isinstance(request, DeleteRuns):
             return EndedRuns(machine).delete(request)
+        if isinstance(request, ListRuns):
+            return Ok((), scheduler.table.listing(request, scheduler.table.cursor(request.from_)))
         if isinstance(request, Cancel | Tree | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
             return machine.on_request(run, request, request.deadline)
         if isinstance(request, Tree | AboutLiveRun):
