@@ -362,8 +362,9 @@ class Jobs:
             if not self.table.effects:
                 self.table.effects.append(Acknowledge())  # so that the batch is written now
         self.packing.tick()
-        for job in self.retention.expire(wall):
-            self.forget(job)
+        if self.retention.may_expire(wall):
+            for job in self.retention.expire(wall):
+                self.forget(job)
         if self.crowded:
             for job in self.crowding.make_room(wall, self.open, self.storage_limit):
                 self.forget(job)

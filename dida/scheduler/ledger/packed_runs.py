@@ -111,7 +111,8 @@ class PackedRuns:
 
     def with_key(self, client_id: str) -> Job | None:
         """Return the run that was started under a client's id."""
-        return next(self._find(self.runs, f"key {client_id}"), None)
+        name = f"key {client_id}"
+        return next(self._find(self.runs, name), None) if self.runs.may_have(name) else None
 
     def with_task_id(self, task: str) -> Iterator[Job]:
         """Yield the runs of a framework's task, beginning with the one that was packed last."""

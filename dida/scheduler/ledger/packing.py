@@ -87,7 +87,8 @@ class Packing:
             if self._table.is_dirty(job):
                 break
             self._retention.unqueue(job)
-            run, more = self._gather(job), jobs.bytes_with(job)
+            run = self._gather(job)
+            more = jobs.bytes_with(job) if run.segments or run.chunks or run.published or run.replies else 0
             own = self._retention.size_of(job)
             if self._names_blobs(run):  # the sweep needs these rows, and those of the flows above
                 for each in jobs.families.lineage(job):

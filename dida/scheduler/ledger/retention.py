@@ -43,6 +43,8 @@ UNPAID_AGE = 30 * 86_400.0
 CROWDED_AGE = 60.0
 """Seconds for which an outcome is kept even while the storage is nearly full."""
 AT_ONCE = 1000
+EXPIRY_INTERVAL = 0.05
+"""Seconds between two looks for what has expired. A busy leader ticks several times for each run."""
 PACK_SPAN = 3600.0
 """The most seconds between the expiries of one pack's items, since the pack is deleted only after the last."""
 
@@ -132,6 +134,8 @@ class Retention:
         return key.request if key else ""
 
     def _packed_key(self, client_id: str) -> Key | None:
+        if not self._packed_keys.may_have(client_id):
+            return None
         return next((key for key in self._packed_keys.find(client_id) if key.until > self._now), None)
 
     def _index(self, key: Key) -> None:
@@ -174,7 +178,8 @@ class Retention:
 
     def add(self, job: Job, more: int = 0) -> None:
         """Note that a job has ended; `more` are the bytes of other rows that go with it."""
-        _share_values(job)
+        if job.phase != DONE or not self._packed.runs:  # else it will soon be packed too
+            _share_values(job)
         self._ended.add(job, self.size_of(job) + more, failed=job.phase != DONE)
         if job.parent and not (job.undoing and job.failure):
             self.calls_of.setdefault(job.parent, {})[job] = None
@@ -185,7 +190,9 @@ class Retention:
     def size_of(job: Job) -> int:
         """Return about the bytes of a run's own row."""
         size = 400 + len(job.input) + len(str(job.failure))
-        return size + sum(200 + len(step.output) + len(step.printed) + 100 * len(step.records) for step in job.steps)
+        for step in job.steps:
+            size += 200 + len(step.output) + len(step.printed) + 100 * len(step.records)
+        return size
 
     def remove(self, job: Job) -> None:
         """Note that a job is open again."""
@@ -208,11 +215,21 @@ class Retention:
         if self.packable.pop(job, None) is not None and not job.parent:
             self._packable_runs -= 1
 
+    def may_expire(self, now: float) -> bool:
+        """Return False if `expire` can wait, since it has just run and the rows are within their limits."""
+        return (
+            not 0 < now - self._now < EXPIRY_INTERVAL
+            or len(self._ended) > self._keep
+            or self._ended.bytes > MAX_BYTES
+            or len(self._calls) > self._keep // 10
+        )
+
     def expire(self, now: float) -> Iterator[Job]:
         """Delete some of what is past the limits, and yield the jobs that were rows."""
         self._now, self._packed.expired_until = now, now - MAX_AGE
         self._expire_packs(now)
-        self._expire_final_keys(now)
+        if self._final_keys or self._packed_keys:
+            self._expire_final_keys(now)
         for _ in range(AT_ONCE):
             if not self._keys or self._keys[0][0] > now:
                 break

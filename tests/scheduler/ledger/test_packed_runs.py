@@ -189,6 +189,18 @@ def test_successes_displace_no_failure_and_keep_to_their_own_limit():
     assert kept == runs[-len(kept) :]
 
 
+@pytest.mark.parametrize(("keep", "most_bytes"), [(1, 2**20), (100, 1000)])
+def test_the_limits_of_rows_apply_at_once(keep, most_bytes, monkeypatch):
+    monkeypatch.setattr(retention, "MAX_BYTES", most_bytes)
+    it = Aged(keep=keep)
+    it.succeed()
+    run = it.submit()
+    it.advance()
+    it.finish(run)
+    it.advance(retention.EXPIRY_INTERVAL / 2)
+    assert list(it.jobs.all) == [run]
+
+
 def test_packs_have_a_limit_of_bytes(monkeypatch):
     monkeypatch.setattr(retention, "MAX_BYTES", 5000)
     it = Aged()
