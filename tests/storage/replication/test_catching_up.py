@@ -22,6 +22,8 @@ class Group(Hand):
         while not self.under_way("load"):
             self.step()
         self.commit(lag)
+        self.step()
+        assert not self.under_way("gossip", target=3)
         self.pass_on("load")
         self.step()
 
