@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from dida.storage.replication.executed import split
+
 MIN_FREED = 8 * 2**20
 """The fewest bytes that are worth giving back."""
 MIN_SHARE = 1 / 8
@@ -31,5 +33,6 @@ class FreeMemory:
         """Note how many bytes the state takes now."""
         self._peak = max(self._peak, used)
         if self._peak - used >= max(MIN_FREED, MIN_SHARE * self._peak):
+            split.cache_clear()  # each id that it holds may keep a whole arena of Python's small objects resident
             trim_heap()
             self._peak = used

@@ -8,6 +8,7 @@ from twisted.internet.task import Clock
 from dida.protocols.wire.messages import LedgerCommit
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Forgotten
+from dida.storage.replication.executed import split
 from dida.storage.replication.messages import Member
 from dida.storage.server import disk_log, free_memory
 from dida.storage.server.free_memory import FreeMemory
@@ -31,9 +32,11 @@ def trims(monkeypatch):
 )
 def test_the_heap_is_trimmed_only_when_the_state_has_shrunk_by_much(trims, sizes, expected):
     memory = FreeMemory()
+    split("session:1")
     for size in sizes:
         memory.tick(size * MIB)
     assert len(trims) == expected
+    assert (split.cache_info().currsize == 0) == (expected > 0)
 
 
 def test_trimming_calls_the_c_library_if_it_can(monkeypatch):
