@@ -16,6 +16,7 @@ from dida.scheduler.ledger.rows import Job
 from dida.scheduler.ledger.table import STAGED, Table
 from dida.scheduler.server import heap
 from tests.scheduler.ledger.test_leadership import Scheduler, Store, elected
+from tests.scheduler.server.test_forgetting import Cluster
 from tests.support.leaders import LeadingScheduler
 from tests.support.ledgers import StoredLedger
 
@@ -185,3 +186,10 @@ def test_the_loading_does_not_use_up_the_time_that_the_outboxes_have_to_report()
     for _ in ledger.load():
         stored.now += 100
     assert ledger.outboxes._has_workers_since == stored.now > 0
+
+
+def test_a_scheduler_looks_after_its_heap_with_each_tick(monkeypatch):
+    seen = []
+    monkeypatch.setattr(heap.LedgerHeap, "tick", lambda self, state: seen.append(state))
+    cluster = Cluster(monkeypatch)
+    assert all(each.election.state in seen for each in cluster.schedulers)
