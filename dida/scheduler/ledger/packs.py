@@ -30,8 +30,10 @@ T = TypeVar("T")
 
 MAX_LINES = 256
 """The most items of a pack, since the index numbers them with one byte."""
-MAX_BYTES = 128 * 1024
+MAX_BYTES = 192 * 1024
 """The most bytes of a pack before compression, unless it has only one item. This bounds the time to rewrite it."""
+LEVEL = 3
+"""zlib's default level takes three times as long, and saves only 4%."""
 MAX_REWRITES = 16
 """How often one batch may rewrite packs of one kind."""
 PACK_BYTES = 500
@@ -47,6 +49,10 @@ _encode = msgspec.json.Encoder(enc_hook=str).encode
 
 def _hash(name: str) -> bytes:
     return zlib.crc32(name.encode(errors="surrogatepass")).to_bytes(4)
+
+
+def _compress(lines: list[bytes]) -> bytes:
+    return zlib.compress(b"\n".join(lines), LEVEL)
 
 
 def _bucket(hash: bytes) -> int:
@@ -157,7 +163,7 @@ class Packs(Generic[T]):
             f"{self._kind}/{number}",
             self._kind,
             number,
-            zlib.compress(b"\n".join(lines)),
+            _compress(lines),
             index,
             count=len(items),
             earliest=min(times),
@@ -277,7 +283,7 @@ class Packs(Generic[T]):
         moved = {line: new for new, line in enumerate(line for line in range(pack.count) if line not in doomed)}
         self._discount(pack)
         kept = self._cache[pack.number] = [lines[line] for line in moved]
-        pack.data, pack.count = zlib.compress(b"\n".join(kept)), len(kept)
+        pack.data, pack.count = _compress(kept), len(kept)
         pack.index = b"".join(
             old[at : at + 4] + bytes([moved[old[at + 4]]]) for at in range(0, len(old), 5) if old[at + 4] in moved
         )
