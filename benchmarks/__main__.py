@@ -31,6 +31,9 @@ def main(words: Sequence[str]) -> int:
     options.add_argument("--writes", type=int, help="number of writes of the memory row (default 1,000,000)")
     options.add_argument("--backlog", type=int, help="number of queued runs and sleeping flows (default 100,000)")
     options.add_argument("--tasks", type=int, help="number of Celery tasks that age a system (default 300,000)")
+    options.add_argument(
+        "--simulate", action="store_true", help="age faster after the first third, with simulated workers"
+    )
     options.add_argument("--no-peers", action="store_true", help="leave out other systems")
     options.add_argument("--peers-python", default="", help="interpreter that has the peers' Python packages")
     options.add_argument("--json", type=Path, default=ROOT / "build" / "bench.json", help="file for the raw data")
@@ -43,7 +46,7 @@ def main(words: Sequence[str]) -> int:
         options.error("--backlog must be at least 1000")
     if given.tasks is not None and given.tasks < 1000:
         options.error("--tasks must be at least 1000")
-    bench = rows.Bench(with_peers=not given.no_peers, peers_python=given.peers_python)
+    bench = rows.Bench(simulate=given.simulate, with_peers=not given.no_peers, peers_python=given.peers_python)
     settings = (*FULL, "writes", "backlog", "tasks")
     chosen = {name: value for name in settings if (value := getattr(given, name)) is not None}
     bench = evolve(bench, **(FULL | chosen if given.full else chosen))

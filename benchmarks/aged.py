@@ -26,7 +26,7 @@ from benchmarks.load import LoadFailed, pipelined
 from benchmarks.nodes import RUN_DEADLINE, chains, cpu_seconds, resident
 from benchmarks.process_tree import descendants, proc_files, proc_number
 from benchmarks.report import Beside, Figure, Row, Target
-from benchmarks.stand_ins import QUEUE, submission
+from benchmarks.stand_ins import QUEUE, TASK, crowd, submission
 from tools.harness.netcat import ask, object_of
 from tools.harness.nodes import until
 
@@ -38,6 +38,7 @@ ROUNDS = 30
 """The tasks are sent in so many rounds. Growth counts from the end of the first, by which the caches are full."""
 FIRST_MARK = 10
 """The round after which growth, the archive, a start and a failover are measured."""
+REAL_TASK = "load.confirm"
 STEPS = 3
 ARGUMENT_BYTES = 2000
 OLDEST = "00000000-0000-4000-8000-000000000000"
@@ -103,12 +104,12 @@ def _memory(system: System) -> Memory:
     return Memory({kind: size / 1024 for kind, size in by_kind.items()}, total / 1024)
 
 
-def _order(sender: str, number: int) -> str:
-    return submission(f"{sender}:{number}", "load.confirm", number, f"user{number}@example.com", language="de")
+def _order(sender: str, number: int, task: str = REAL_TASK) -> str:
+    return submission(f"{sender}:{number}", task, number, f"user{number}@example.com", language="de")
 
 
-def _age(system: System, orders: range) -> None:
-    """Run a task for each number in the real pool. The lines of `delay()` are sent directly, which saves time."""
+def _age(system: System, orders: range, task: str = REAL_TASK) -> None:
+    """Run a task for each number. The lines of `delay()` are sent directly, which saves time."""
 
     def open_runs() -> int:
         time.sleep(0.1)
@@ -119,22 +120,33 @@ def _age(system: System, orders: range) -> None:
 
     sender = token_hex(8)
     for first in range(0, len(orders), BACKLOG):
-        lines = (f"#r {_order(sender, number)}" for number in orders[first : first + BACKLOG])
+        lines = (f"#r {_order(sender, number, task)}" for number in orders[first : first + BACKLOG])
         pipelined(system.port, lines, 100, b"#r ok")
         until("the backlog has shrunk", lambda: open_runs() <= BACKLOG, PATIENCE)
     until("all tasks have ended", lambda: not open_runs(), PATIENCE)
 
 
-def _age_in_rounds(system: System, rounds: range, tasks_each: int) -> list[Memory]:
+def _age_in_rounds(system: System, rounds: range, tasks_each: int, task: str = REAL_TASK) -> list[Memory]:
     """Age a system, and print its memory after each round."""
     samples = []
     for number in rounds:
         began = time.monotonic()
-        _age(system, range(number * tasks_each, (number + 1) * tasks_each))
+        _age(system, range(number * tasks_each, (number + 1) * tasks_each), task)
         rate = tasks_each / (time.monotonic() - began)
         samples.append(_memory(system))
         print(f"{(number + 1) * tasks_each:,} tasks, at {rate:.0f}/s; {samples[-1]}", file=sys.stderr, flush=True)
     return samples
+
+
+def _age_further(bench: Bench, system: System, tasks_each: int) -> None:
+    """Run the rounds after the first mark. The last is always real, so that the worker's caches are full again."""
+    rounds = range(FIRST_MARK, ROUNDS)
+    if bench.simulate:
+        simulated, rounds = rounds[:-1], rounds[-1:]
+        with crowd(system.port, workers=2, processes=200):
+            _age_in_rounds(system, simulated, tasks_each, TASK)
+        bench.note(f"in aged, simulated workers ran {len(simulated) * tasks_each:,} tasks after the first third")
+    _age_in_rounds(system, rounds, tasks_each)
 
 
 def _growth_row(what: str, scheduler: float, storage: float, span: str, samples: object = ()) -> Row:
@@ -242,7 +254,7 @@ def aged(bench: Bench) -> Iterator[Row]:
         titles = ("CPU of scheduler and storage for a start", "killed leader to the next accepted task")
         for what, old, new, most in zip(titles, _starts(bench, it), young, (3, 1.5), strict=True):
             yield Row(group="aged", what=what, dida=old, beside=(Beside("young", new, at_most(most)),))
-        _age_in_rounds(it.system, range(FIRST_MARK, ROUNDS), tasks_each)
+        _age_further(bench, it.system, tasks_each)
         yield memory_row(f"memory (PSS) after {tasks:,} tasks", it.system)
         it.stop()
         yield memory_row("  after a restart", it.start())

@@ -26,6 +26,8 @@ class Bench:
     """Queued runs and sleeping flows. The largest `map` and the backlog of large tasks are a tenth of this."""
     tasks: int = 300_000
     """The Celery tasks that age a system. The row of ended workflows has a twentieth as many of those."""
+    simulate: bool = False
+    """True if simulated workers do most of the ageing after its first third."""
     with_peers: bool = True
     peers_python: str = ""
     """The interpreter that has the peers' Python packages."""

@@ -24,7 +24,8 @@ import msgspec
 T = TypeVar("T")
 
 QUEUE = "celery"
-TASK = "load.early"
+TASK = "load.stand_in"
+"""No real worker has this task, so stand-ins can work beside real ones."""
 EPILOGUE = "dida.celery.record_ending"
 SENDERS = 64
 """Each sends its next task when the one before is stored, as `delay()` does."""
