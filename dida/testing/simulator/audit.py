@@ -185,8 +185,9 @@ class Audit:
             self._on_success(old.child, job.steps[finished].output)
         elif old.phase == RUNNING and (job.phase in ENDED or retried):
             self._on_failure(old.child, job, retried)
-        elif old.phase == RUNNING and job.child != old.child and job.operator in ATOMIC:
-            self.failed[old.child] = 0  # it has met a conflict, so it must have changed nothing
+        elif old.phase == RUNNING and job.child != old.child:
+            # It has met a conflict, or is retried by a leader that may not store the wait. It must have made no update.
+            self.failed[old.child] = 0
         if job.phase == RUNNING:
             assert len(job.steps) < len(job.operators), f"{job.id} has finished its steps, and is running again"
             self.world.started[job.child] = (job.operators[len(job.steps)],)

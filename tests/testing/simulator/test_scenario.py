@@ -136,7 +136,8 @@ def test_a_broken_patch_is_not_a_finding():
 
 
 def test_a_node_that_is_leaving_answers_what_waited_for_its_disk():
-    assert Simulation(701386, plan=plan_of(701386, {"periodic": "none"})).run() == []
+    plan = {"periodic": "none", "packs": "0", "releases": "same"}
+    assert Simulation(701386, plan=plan_of(701386, plan)).run() == []
 
 
 def test_a_request_to_a_dead_node_times_out_even_if_the_refusal_is_slow():
