@@ -24,8 +24,9 @@ from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Noted
 from dida.storage.replication.keys import stored_key
 from dida.storage.replication.messages import Member, View
-from dida.storage.replication.store import Entry
+from dida.storage.replication.store import Entry, Store
 from dida.storage.server.node import StorageNode
+from tests.scheduler.ledger.test_packed_runs import Aged
 from tests.support.ledgers import StoredLedger
 from tests.support.lives import ME, lives, records_of, write
 from tools.harness.history import fill
@@ -163,6 +164,17 @@ def test_a_rescue_names_its_shard_and_all_messages_count_the_ledger(
     assert f"it also has {rest}\n" in dida("backup", tmp_path / "s2", file).output
     with pytest.raises(UserError, match="belongs to shard 2 of 2"):
         DataFolder(str(tmp_path / "s2"), "storage", "s2", shard="1 of 2")
+
+
+@pytest.mark.parametrize("part", [100_000, 50])
+def test_packed_runs_are_counted(part, monkeypatch):
+    monkeypatch.setattr("dida.scheduler.ledger.table.PART", part)
+    stored, store = Aged(), Store()
+    stored.succeed(12, key="k")
+    assert len(stored.jobs.all) < 12
+    for key, text in stored.records.items():
+        store.put(stored_key(key, ledger=True), Entry(1, 2, text, None, None))
+    assert archive.ledger_of(store) == ("12 durable runs",)
 
 
 @pytest.fixture

@@ -40,6 +40,7 @@ from dida.storage.disk.folder import (
 from dida.storage.disk.log import ALIGNMENT, Rot, path_of
 from dida.storage.replication.config import Config
 from dida.storage.replication.gossip import ReplicaState, with_found
+from dida.storage.replication.keys import stored_key
 from dida.storage.replication.messages import Member, View
 from dida.storage.replication.recovery import Recovered, Recovery
 from dida.storage.replication.shrinking import UNSHARDED, Copy
@@ -55,6 +56,7 @@ _ROWS = {
     "Schedule/": "schedule{}",
     "Bundle/": "version{} of deployed code",
 }
+_PACKS_OF_RUNS = ("Pack/Run/", "Pack/Call/")
 
 
 @frozen
@@ -72,16 +74,27 @@ class Saved:
 
 def ledger_of(store: Store) -> tuple[str, ...]:
     """Return in words how many rows of each kind a store has of the ledger. Runs include the ended ones it keeps."""
-    found = []
-    for prefix, words in _ROWS.items():
-        count = 0
-        start: str | None = ""
-        while start is not None:
-            page, start = store.page(start, 1000, prefix, ledger=True)
-            count += len(page)
-        if count:
-            found.append(f"{count:,} {words.format('s' * (count > 1))}")
-    return tuple(found)
+    counts = {prefix: sum(1 for _ in _ledger_keys(store, prefix)) for prefix in _ROWS}
+    for prefix in _PACKS_OF_RUNS:
+        counts["Job/"] += sum(json.loads(_whole_row(store, key))["count"] for key in _ledger_keys(store, prefix))
+    return tuple(f"{count:,} {_ROWS[prefix].format('s' * (count > 1))}" for prefix, count in counts.items() if count)
+
+
+def _ledger_keys(store: Store, prefix: str) -> Iterator[str]:
+    start: str | None = ""
+    while start is not None:
+        page, start = store.page(start, 1000, prefix, ledger=True)
+        yield from page
+
+
+def _whole_row(store: Store, key: str) -> str:
+    """Return the text of a row of the ledger, which may continue in the records +1/KEY, +2/KEY and so on."""
+    pieces: list[str] = []
+    name = key
+    while (entry := store.current(stored_key(name, ledger=True))) and entry.value:
+        pieces.append(entry.value)
+        name = f"+{len(pieces)}/{key}"
+    return "".join(pieces)
 
 
 @contextmanager
