@@ -155,9 +155,27 @@ class Ended:
 
         These are calls of successful flows, which no retry needs, and the remaining ones are still found afterwards.
         """
-        flows = [id for id in ids if (run := self.get(id)) and run.phase == DONE]
-        first = list(islice(self._calls_below(flows, False), MAX_ERASED_CALLS))
+        first = list(islice(self._calls_of_successes(ids), MAX_ERASED_CALLS))
         return {job.id: position(job.start, job.id)[0] for job in first} if len(first) == MAX_ERASED_CALLS else {}
+
+    def calls_in_rounds(self, ids: Collection[str]) -> list[dict[str, int]]:
+        """Return the ids and places of the calls of successful flows, each in an earlier round than its own flow.
+
+        There are no rounds unless some call is packed, since one batch erases any number of rows.
+        """
+        calls = list(self._calls_of_successes(ids))
+        if all(job.id in self._jobs for job in calls):
+            return []
+        rounds: dict[int, dict[str, int]] = {}
+        heights: dict[str, int] = {}
+        for job in calls:
+            height = heights.get(job.id, 0)
+            heights[job.parent] = max(heights.get(job.parent, 0), height + 1)
+            rounds.setdefault(height, {})[job.id] = position(job.start, job.id)[0]
+        return [rounds[height] for height in sorted(rounds)]
+
+    def _calls_of_successes(self, ids: Collection[str]) -> Iterator[Job]:
+        return self._calls_below([id for id in ids if (run := self.get(id)) and run.phase == DONE], False)
 
     def _calls_below(self, ids: Collection[str], orphans: bool) -> Iterator[Job]:
         """Yield the calls for `descendants`, each after its own calls."""

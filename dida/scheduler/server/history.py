@@ -210,6 +210,9 @@ class History:
         if page["runs"] and (surplus := self._ended.surplus_calls(places)):
             await self._erase_from_ledger(surplus, request)
             return Ok((), {"deleted": 0, "next": request.from_})
+        if page["runs"] and self.archiver is None:  # after a crash, only their flows lead to the remaining calls
+            for some in self._ended.calls_in_rounds(places):
+                await self._erase_from_ledger(some, request)
         orphans = request.is_everything and "next" not in page
         calls, complete = await self._archived_calls(list(places), orphans)
         # Their SQL rows go first: after a recovery has lost the tombstones, an outbox row could be resent.

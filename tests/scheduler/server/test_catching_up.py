@@ -20,6 +20,7 @@ from dida.scheduler.archive.history import Archive
 from dida.scheduler.core import ended, figures
 from dida.scheduler.core.effects import RunEnded
 from dida.scheduler.core.ended import Ended, mark_of
+from dida.scheduler.ledger import packs
 from dida.scheduler.ledger.slices import finish
 from dida.scheduler.server import archiving, history
 
@@ -320,6 +321,31 @@ def test_a_flow_with_many_calls_is_deleted_in_rounds(it, monkeypatch, has_archiv
         assert ids_in(archiver).isdisjoint(family)
 
 
+@pytest.mark.parametrize("commits", [0, 1, 2])
+def test_without_an_archive_a_deletion_that_a_crash_cuts_short_can_be_repeated(it, monkeypatch, commits):
+    """Calls are then found only through their flows, and a batch rewrites only a few packs."""
+    monkeypatch.setattr(packs, "MAX_REWRITES", 1)
+    flows = it.run(3, outer)
+    it.run(6)
+    family, machine, calls = [*flows, *it.ended.descendants(flows, False)], it.scheduler.machine, count()
+
+    def commit(work):
+        if next(calls) != commits:
+            return it.scheduler.answer(lambda: work)
+        machine.term.ledger.jobs.packed.erasing.clear()  # only the first batch is written
+        it.scheduler.answer(lambda: work)
+        it.scheduler.crash()
+        raise dida.errors.Unavailable("the leader has crashed")
+
+    driver = Mock(run=AsyncMock(side_effect=commit))
+    server = history.History(machine, driver, it.ended, None, lambda id: None, AsyncMock(), AsyncMock())
+    replies = []
+    for _ in range(2):
+        Deferred.fromCoroutine(server.delete(DeleteRuns(operator="outer"))).addBoth(replies.append)
+    assert not any(map(it.ended.get, family))
+    assert replies[0].check(dida.errors.Unavailable) and isinstance(replies[1], Ok)
+
+
 def test_the_calls_of_a_failed_flow_are_not_erased_before_it(it, monkeypatch):
     @dida.flow
     async def failing(flow, number: int) -> None:
@@ -327,6 +353,11 @@ def test_the_calls_of_a_failed_flow_are_not_erased_before_it(it, monkeypatch):
 
     monkeypatch.setattr(ended, "MAX_ERASED_CALLS", 1)
     assert not it.ended.surplus_calls(it.run(1, failing))
+
+
+def test_calls_that_are_not_packed_are_erased_in_one_batch_with_their_flow(it):
+    it.scheduler.machine.election.environment.loose_rows = 100
+    assert not it.ended.calls_in_rounds(it.run(1, outer))
 
 
 def test_packed_runs_count_for_the_times_without_an_archive(it):
