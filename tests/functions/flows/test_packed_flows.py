@@ -9,7 +9,7 @@ import pytest
 import dida
 from dida.blobs.references import PREFIX
 from dida.errors import DidaError
-from dida.protocols.wire.durable import Signal, Tree
+from dida.protocols.wire.durable import Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import AskFlow, ReadPublished, ReadStream
 from dida.protocols.wire.records import short_id
@@ -235,6 +235,19 @@ def test_a_packed_run_keeps_its_key_and_its_number_against_plain_runs(d):
     assert run.id not in rows(d)
     assert d.options(key="order-77").submit(step, "a").id == run.id
     assert d.system.durable.machine.runs_numbered("r77") == [run.id]
+
+
+def test_a_late_second_retry_of_a_plain_run_does_not_repeat_it_once_it_is_packed(d):
+    broken.add("a")
+    run, durable = d.submit(step, "a"), d.system.durable
+    record = durable.machine.runs[run.id]
+    broken.clear()
+    assert run.retry().value() == "a"
+    age(d)
+    assert run.id not in rows(d)
+    with pytest.raises(DidaError, match="is done"):
+        durable.answer(lambda: durable.machine.requests.take_over(record, Retry(run.id)))
+    assert run.id not in rows(d)
 
 
 def _act(d, rng, runs):
