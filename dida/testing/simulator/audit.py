@@ -81,6 +81,8 @@ class Audit:
         """The latest wait of each run that has had a step postponed."""
         self.results: dict[tuple[str, str], float] = {}
         """By key and value, when each result that was ever committed expires."""
+        self.stranded: set[str] = set()
+        """The steps that may have given up their slots, because only reserved workers could be reached."""
         self._releases = releases
         self._progress = Progress()
         self._sharing = Sharing()
@@ -237,7 +239,9 @@ class Audit:
                 earlier = [each for each in earlier if not _has_queued_again(before.get(each.id, each), each)]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
-            chains = sum(each.phase == RUNNING and not each.flow for each in earlier)
+            chains = sum(
+                each.phase == RUNNING and not each.flow and each.child not in self.stranded for each in earlier
+            )
             assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
             # A run may also end within its first batch, and so pass its key on.

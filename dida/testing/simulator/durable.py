@@ -11,6 +11,7 @@ from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
+from dida.scheduler.ledger.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 from dida.testing.simulator.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.testing.simulator.decisions import DecidingClients
@@ -179,6 +180,13 @@ class DurableRuns(SimulatedRuns):
             self._stall, self.staged = 6.0, True
             self._submit(Cancel(job.id), delay=LOSS)
             self.cluster.at(7.5, self._end_staging)
+
+    def _tick(self) -> None:
+        reserved = set(self.reserved_workers)
+        if reserved and any(each.alive and each.there <= reserved for each in self.candidates):
+            running = (job for job in map(self.audit.jobs.__getitem__, self.audit.open) if job.phase == RUNNING)
+            self.audit.stranded.update(job.child for job in running)
+        super()._tick()
 
     def _end_staging(self) -> None:
         self.cut.clear()

@@ -49,7 +49,7 @@ from dida.testing.simulator.plan import NEVER, Plan
 from dida.testing.simulator.process import Later, Process
 from dida.testing.simulator.refusals import SchedulerRefusals
 from dida.testing.simulator.scheduler import Scheduler
-from dida.testing.simulator.slowness import Slowness
+from dida.testing.simulator.slowness import AROUND_A_DEATH, Slowness
 from dida.worker.core.deltas import Deltas
 from dida.worker.core.effects import Report
 from dida.worker.core.redo import MAX_ROUNDS
@@ -395,6 +395,14 @@ class SimulatedRuns:
         def took(take: Callable[[Reply], None] = replied) -> None:
             reply(take) if callable(reply := _reply(arrive)) else take(reply)
 
+        def read() -> None:
+            """A connection's last messages come before its end, so none is read long after that was noticed."""
+            noticed = target.broken_at.get(source.name, -1.0) if isinstance(target, Scheduler) else -1.0
+            has_died = not source.alive or source.life != life
+            if not (has_died and sent <= noticed < self.cluster.now - AROUND_A_DEATH):
+                took()
+
+        sent = self.cluster.now
         fate = self.rng.random() if not (self.calm or self.plan.starved) else 1.0
         if source is target:
             took(then)
@@ -403,7 +411,7 @@ class SimulatedRuns:
         elif fate < 0.03 or (source.name, target.name) in self.cut:  # the request gets lost
             back(LOSS, DidaError(errors.TIMED_OUT))
         else:
-            at(self.slowness.delay(source, target, 0.001 + self.rng.random() * 0.003), lambda: target.do(there, took))
+            at(self.slowness.delay(source, target, 0.001 + self.rng.random() * 0.003), lambda: target.do(there, read))
             back(timeout, DidaError(errors.TIMED_OUT))
 
     def report(
