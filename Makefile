@@ -297,7 +297,7 @@ lowest:
 	    -e '.[$(EXTRAS)]' httpx hypothesis jsonschema openapi-python-client playwright pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/cli tests/compat tests/console tests/http \
 	    tests/blobs tests/protocols/security tests/protocols/wire tests/services/test_traces.py tests/system/test_deployment.py \
-	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory --ignore-glob 'tests/compat/test_format[4-6].py' \
+	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory --ignore-glob 'tests/compat/test_format[4-7].py' \
 	    --ignore tests/cli/test_debug.py --ignore tests/console/puppetmaster
 
 # The development environment has Django 5.2, since Django 6 needs Python 3.12.
