@@ -66,6 +66,8 @@ class Archiver:
         self.archive = archive
         self.problem = ""
         """Why the archive cannot be written, if it cannot."""
+        self.progress = 0
+        """The number of packs and of pages from other schedulers that it has archived."""
         self.trends = Trends(token_hex(6))
         """The data of the charts, which is saved and copied along with the runs."""
         self._trends_file = ""
@@ -289,6 +291,7 @@ class Archiver:
         if not self._behind:  # else runs were skipped, as they are when the term ends
             await self._in(self._writer, self.archive.mark_packs, [mark], self._name)
         self._unread.pop()
+        self.progress += 1
 
     async def _erase_deleted(self) -> None:
         """Erase the packed runs that have tombstones, as after the ledger was restored from an older backup."""
@@ -320,6 +323,7 @@ class Archiver:
                             await self._in(self._writer, self.archive.note_recovery, page["recovered"])
                         entries = grammar.structure({"entries": page["entries"]}, PushHistory).entries
                         await self.put(entries, page["archive"], page["cursor"])
+                        self.progress += 1
                         if "packs" in page:
                             await self._in(self._writer, self.archive.mark_packs, page["packs"], request.archive)
                     if not page["more"]:

@@ -31,7 +31,7 @@ async def history_page(archiver: Archiver | None, request: BackupHistory) -> Rep
         return Ok((), {"archive": "", "entries": [], "cursor": 0, "more": False})
     await archiver.flush()
     if archiver.problem or archiver.is_copying:
-        raise Unavailable(archiver.problem or archiver.incomplete)
+        raise Unavailable(archiver.problem or archiver.incomplete, object={"progress": archiver.progress})
     return Ok((), await archiver.read(archiver.archive.changes, "backup", request.cursors))
 
 

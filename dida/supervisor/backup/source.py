@@ -39,11 +39,16 @@ FAILOVER_TIMEOUT = 15.0
 
 
 def _despite_failover(attempt: Callable[[], T]) -> T:
+    """Repeat an attempt for a while. That time begins again whenever the node reports `progress`."""
     ends = monotonic() + stretched(FAILOVER_TIMEOUT)
+    progress = None
     while True:
         try:
             return attempt()
         except (Unavailable, TimedOut) as problem:
+            if problem.object.get("progress", progress) != progress:
+                progress = problem.object["progress"]
+                ends = monotonic() + stretched(FAILOVER_TIMEOUT)
             if monotonic() > ends:
                 raise Unavailable(f"no backup was made: {plain(problem)}: see dida status") from None
             sleep(0.5)
