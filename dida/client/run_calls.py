@@ -266,6 +266,8 @@ class RunCalls(BlobCalls):
                 )
             except DidaError as problem:
                 if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
+                    if dropped and "deleted" in problem.object:
+                        raise
                     if dropped:
                         text = "the run has ended, but its result is no longer kept: ask sooner, or raise --keep-runs"
                         raise DidaError(errors.NO_SUCH_RUN, run.id, text) from None

@@ -4,6 +4,8 @@ import pytest
 
 import dida
 from dida.client.conversation import Conversation
+from dida.client.outcomes import Started
+from dida.errors import NoSuchRun
 
 
 @dida.operator
@@ -20,3 +22,20 @@ async def order(flow: dida.Flow, item: str) -> int:
 def test_a_flow_is_durable_even_if_no_worker_can_say_that_it_is_one(operators, durable):
     conversation = Conversation(["localhost:1"], "session", lambda: 0.0)
     assert conversation.request("tea", operators, None, "").durable == durable
+
+
+@pytest.mark.parametrize(("members", "advice"), [({}, "raise --keep-runs"), ({"deleted": True}, "it was deleted")])
+def test_a_key_whose_run_is_gone_gets_the_advice_that_fits(members, advice):
+    conversation = Conversation(["localhost:1"], "session", lambda: 0.0)
+    run = Started("r1", conversation.request("tea", [price], None, ""))
+
+    def refuse(*arguments):
+        raise NoSuchRun("r1", "it was deleted", object=members)
+
+    def start(request, is_resent):
+        yield from ()
+        return Started("r1", request, repeated=True)
+
+    conversation._ask_scheduler, conversation.start = refuse, start
+    with pytest.raises(NoSuchRun, match=advice):
+        list(conversation.ended(run, None))

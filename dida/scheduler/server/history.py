@@ -80,7 +80,8 @@ class History:
         if entry is None:
             return None
         if entry.ending == DELETED:
-            raise NoSuchRun(entry.id, "it was deleted: if it had an idempotency key, start a new run with another one")
+            text = "it was deleted: if it had an idempotency key, start a new run with another one"
+            raise NoSuchRun(entry.id, text, object={"deleted": True})
         return archived.answer(entry, request, self._ended.wall())
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:

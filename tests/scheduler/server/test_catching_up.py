@@ -12,17 +12,18 @@ from twisted.internet.task import Clock
 
 import dida
 from dida.base.addresses import Address
+from dida.protocols.wire.backups import BackupHistory
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.history import DELETED, DeleteRuns, Entry, OperatorTimes
 from dida.protocols.wire.messages import Ok
-from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.runs import ListRuns, Result
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.core import ended, figures
 from dida.scheduler.core.effects import RunEnded
 from dida.scheduler.core.ended import Ended, mark_of
 from dida.scheduler.ledger import packs
 from dida.scheduler.ledger.slices import finish
-from dida.scheduler.server import archiving, history
+from dida.scheduler.server import archiving, backups, history
 
 
 @dida.operator
@@ -256,6 +257,41 @@ def test_requests_stop_waiting_for_a_long_catch_up_and_are_warned(it):
         held.pop().callback(None)
     assert ids_in(archiver) == set(runs)
     assert not (archiver.incomplete or archiver.is_copying)
+
+
+def test_a_backup_is_told_that_the_catch_up_advances(it):
+    it.run(12)
+    archiver, held, refusals = it.archiver(), [], []
+    it.ended.all = list
+    it.before = lambda method: method == "missing" and (held.append(Deferred()) or held[-1])
+    for _ in range(2):
+        Deferred.fromCoroutine(backups.history_page(archiver, BackupHistory({}))).addErrback(refusals.append)
+    it.clock.advance(archiving.CATCH_UP_WAIT)
+    while held:
+        held.pop().callback(None)
+    assert [refusal.value.object for refusal in refusals] == [{"progress": 1}, {"progress": 2}]
+
+
+def test_each_page_of_a_copy_counts_as_progress(it):
+    it.leader = it.tick(it.archiver())
+    it.run(2)
+    it.tick(it.leader)
+    standby = it.tick(it.archiver())
+    before = standby.progress
+    Deferred.fromCoroutine(standby._pull(Address("leader", 1)))
+    assert standby.progress == before + 1
+
+
+def test_a_deleted_run_is_marked_as_such_for_clients(it):
+    it.leader, replies = it.tick(it.archiver()), []
+    (run,) = it.run(1)
+    driver = Mock(run=AsyncMock(side_effect=lambda work: it.scheduler.answer(lambda: work)))
+    server = history.History(
+        it.scheduler.machine, driver, it.ended, it.leader, lambda id: None, AsyncMock(), AsyncMock()
+    )
+    Deferred.fromCoroutine(server.delete(DeleteRuns(runs=(run,))))
+    Deferred.fromCoroutine(server.answer(run, Result(run))).addErrback(replies.append)
+    assert replies[0].value.object == {"deleted": True}
 
 
 def test_a_tombstone_erases_the_run_from_a_pack_that_is_not_read(it, monkeypatch):
