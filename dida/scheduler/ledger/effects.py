@@ -11,6 +11,9 @@ from dida.scheduler.ledger.clock_jumps import ClockJumps
 from dida.scheduler.ledger.rows import Job
 from dida.scheduler.runs.catalog import Catalog, Places
 
+LOOSE_ROWS = 1000
+"""So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
+
 
 @define
 class LedgerEnvironment:
@@ -50,7 +53,7 @@ class LedgerEnvironment:
     """Tells whether a token exists with which a `dida worker` can come."""
     pack_rows: int = 100
     """The items that are compressed into one pack."""
-    loose_rows: int = 1000
+    loose_rows: int = LOOSE_ROWS
     """So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
     keep_packed: int | None = None
     """The most successful runs that are kept once they are packed; None means `keep`."""
