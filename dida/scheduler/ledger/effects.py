@@ -54,7 +54,6 @@ class LedgerEnvironment:
     pack_rows: int = 100
     """The items that are compressed into one pack."""
     loose_rows: int = LOOSE_ROWS
-    """So many of the newest items of a kind are not packed, since most reads and deletions concern those."""
     keep_packed: int | None = None
     """The most successful runs that are kept once they are packed; None means `keep`."""
     page_rows: int = 10_000
