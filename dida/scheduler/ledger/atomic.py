@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import takewhile
 
 import msgspec
 from attrs import Factory, define, evolve
@@ -196,7 +197,16 @@ class Proposals:
             session.commands += count
             if self._flows.sessions.get(job) is session:
                 self._resume(job, session, it.steps.then)
+        if numbers := [child.number for it in committed for child in it.children]:
+            self._restore_order(min(numbers))
         return effects
+
+    def _restore_order(self, lowest: int) -> None:
+        """Sort the newest runs by number, as lists need them. Steps enter after those that arrived meanwhile."""
+        jobs = self._jobs.all
+        newest = takewhile(lambda job: job.number >= lowest, reversed(jobs.values()))
+        for job in sorted(newest, key=lambda job: job.number):
+            jobs[job.id] = jobs.pop(job.id)
 
     def _child(self, it: Proposal, step: AtomicStep, run: str, start: float) -> Job:
         """Return the ended run of a step."""

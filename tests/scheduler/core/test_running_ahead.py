@@ -54,6 +54,15 @@ def test_the_further_commands_of_a_flow_wait_for_the_commit_of_its_steps(leader)
     assert [each.request.assignment.operator for each in leader.asked(Execute)] == ["b"]
 
 
+def test_the_steps_are_listed_in_order_among_runs_that_arrive_during_their_commit(leader):
+    job = leader.submit("main")
+    leader.delay()
+    run_ahead(leader, job)
+    leader.ledger.answer(Run("in", ("a",), durable=True, delay=60))
+    leader.release()
+    assert [each.number for each in leader.ledger.jobs.all.values()] == [1, 2, 3, 4]
+
+
 def test_steps_that_have_read_a_stale_record_have_no_effect(leader):
     job = leader.submit("main")
     leader.storage.write("key", "theirs")
