@@ -5,6 +5,7 @@ runs) per second, and the CPU seconds that all nodes together take for 100,000 o
 the machine does. Both systems stay up and take short turns, so that a change in the machine's speed hits both alike.
 The row `leader` has Celery's tasks at saturation with simulated workers, and counts only the scheduler's CPU time.
 The row `packing` is the same with the default retention, once the leader is packing the tasks that have ended.
+AGE in the environment sets the number of tasks that come before its turns.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -40,8 +41,8 @@ DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing":
 """Rows of durable runs on three storage nodes, each with its number of runs for each second of `--seconds`."""
 ROWS = (*REQUESTS, *CHAINS, *DURABLE, "calls")
 CELERY_SENDERS = 4
-TASKS_BEFORE_PACKING = 3000
-"""Well beyond the newest thousand, which stay unpacked."""
+TASKS_BEFORE_PACKING = int(os.environ.get("AGE", "3000"))
+"""Well beyond the newest thousand, which stay unpacked. From 100,000 on, a release without packs deletes rows too."""
 HERE = Path(__file__).resolve().parent.parent
 
 
