@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 
 class Settings(Protocol):
@@ -29,24 +30,28 @@ class Defaults(Struct, frozen=True):
     celery_rate_limits_apply: bool = False
     celery_throws_are_expected: bool = False
     django_tasks_have_no_time_limit: bool = False
+    no_fallback_to_default_port: bool = False
     revocation_calls_no_errbacks: bool = False
     schedules_end_with_their_table: bool = False
     stop_honours_drain: bool = False
+    stop_waits_for_tasks: bool = False
 
 
-LATEST = "0.6"
+_SINCE_0_6 = Defaults(
+    celery_bootsteps_run=True,
+    celery_rate_limits_apply=True,
+    celery_throws_are_expected=True,
+    django_tasks_have_no_time_limit=True,
+    revocation_calls_no_errbacks=True,
+    schedules_end_with_their_table=True,
+    stop_honours_drain=True,
+)
+LATEST = "0.7"
 """What `dida init` writes."""
 RELEASES = {
     "0.5": Defaults(),
-    "0.6": Defaults(
-        celery_bootsteps_run=True,
-        celery_rate_limits_apply=True,
-        celery_throws_are_expected=True,
-        django_tasks_have_no_time_limit=True,
-        revocation_calls_no_errbacks=True,
-        schedules_end_with_their_table=True,
-        stop_honours_drain=True,
-    ),
+    "0.6": _SINCE_0_6,
+    "0.7": replace(_SINCE_0_6, no_fallback_to_default_port=True, stop_waits_for_tasks=True),
 }
 OLD_WORKERS = "workers of release 0.5.0 or earlier ignore defaults in [app]: upgrade {}"
 
