@@ -26,4 +26,4 @@ def failures(url: str | None, form: str, **filters: Any) -> None:
     ids = [group["cause"] for group in groups]
     emit(form, found, lambda page: failures_table(groups, page) if groups else ["  none"], ids, "failures")
     if found["total"] > len(groups):
-        warn(f"these are {len(groups)} of {found['total']} causes: narrow the list with --since or --operator")
+        warn(f"these are {len(groups)} of {found['total']} causes: narrow the list with --since or --task")

@@ -41,7 +41,7 @@ COMMANDS = {
     "queues": ("queue", "schedule"),
     "outbox": ("outbox",),
     "records": ("get", "put", "cas", "commit", "delete", "history", "list", "watch"),
-    "nodes": ("status", "workers", "operators", "drain", "top"),
+    "nodes": ("status", "workers", "tasks", "operators", "drain", "top"),
     "backup": ("backup", "recover"),
     "data": ("restore", "data"),
     "start": ("init", "completion"),
@@ -49,6 +49,8 @@ COMMANDS = {
     "tokens": ("token",),
 }
 """By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
+FORMER_NAMES = ("operators",)
+"""The commands that still work, but that help and completion list under a newer name."""
 LONG_RUNNING = ("up", "join", "server", "worker")
 """The commands that can be the first process of a container."""
 POSIX_ONLY = ("up", "play", "check", "down", "restart", "service", "server", "worker", "recover", "restore", "data")
@@ -69,7 +71,7 @@ class _Main(click.Group):
 
     def list_commands(self, context: click.Context) -> list[str]:
         """Return the names of all commands, in the order of the help text."""
-        return [name for names in COMMANDS.values() for name in names]
+        return [name for names in COMMANDS.values() for name in names if name not in FORMER_NAMES]
 
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
         """Return a command by its name; None if there is none."""
@@ -89,7 +91,7 @@ class _Main(click.Group):
         ):
             require_posix(f"dida {words[0]}")
         if (
-            words[0] not in (names := self.list_commands(context))
+            words[0] not in (names := [*self.list_commands(context), *FORMER_NAMES])
             and words[0].isalpha()
             and not context.resilient_parsing
         ):
@@ -107,7 +109,7 @@ class _Main(click.Group):
                 (name.ljust(width), command.get_short_help_str(sys.maxsize))
                 for module in modules
                 for name in COMMANDS[module]
-                if (command := self.get_command(context, name))
+                if name not in FORMER_NAMES and (command := self.get_command(context, name))
             ]
             with formatter.section(title):
                 formatter.write_dl(rows)

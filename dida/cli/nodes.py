@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,7 +26,7 @@ DRAIN = 130.0
 """Seconds for the reply to `drain`: a worker gives its steps 120 (`dida.protocols.wire.runs`)."""
 
 
-def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
+def _table(nodes: Sequence[dict[str, Any]], page: Page, verbose: bool = True) -> list[str]:
     from dida.console.tables import NodeState, status_lines
 
     states = [
@@ -39,7 +41,7 @@ def _table(nodes: Sequence[dict[str, Any]], page: Page) -> list[str]:
         for node in nodes
     ]
     groups = len({node["group"] for node in nodes if "group" in node}) > 1
-    return [*status_lines(states, page.width, page.paint, groups), *_releases(nodes), *_ledger_format(nodes)]
+    return [*status_lines(states, page.width, page.paint, groups, verbose), *_releases(nodes), *_ledger_format(nodes)]
 
 
 def _releases(nodes: Sequence[dict[str, Any]]) -> list[str]:
@@ -73,21 +75,39 @@ def _verdict(health: Health, page: Page) -> list[str]:
     return [page.paint(tone, escape_controls(str(health))), *notes]
 
 
+def _labelled(texts: Mapping[str, str], page: Page) -> list[str]:
+    from dida.console.style import wrapped
+    from dida.console.tables import UNBOUNDED, printable
+
+    lines = []
+    for label, text in texts.items():
+        lines += wrapped(printable(text), page.width or UNBOUNDED, f"  {label:<9}", " " * 11)
+    return [*lines, ""] if lines else []
+
+
 @click.command()
 @click.option("--check", is_flag=True, help="exit with status 1 if the system is degraded, and 3 if it is down")
+@click.option("-v", "--verbose", is_flag=True, help="also show each node's view, lag and counters")
 @asks
-def status(check: bool, url: str | None, form: str) -> None:
-    """Show the system's health, and each node's state (verb: status)."""
+def status(check: bool, verbose: bool, url: str | None, form: str) -> None:
+    """Show the system's health, tasks, workers, last backup and nodes (verb: status)."""
+    from dida.cli.overview import overview
+
     try:
         with system(url, search=False) as d:
             nodes = d.status()
+            summary = overview(d, nodes) if form == "table" else {}
     except Unavailable:
         if form == "table":
             click.echo(_verdict(health_of([]), page())[0])
         raise
     health = health_of(nodes)
     found = {**health.members(), "nodes": nodes}
-    emit(form, found, lambda page: [*_verdict(health, page), *_table(nodes, page)], [it["id"] for it in nodes], "nodes")
+
+    def lines(page: Page) -> list[str]:
+        return [*_verdict(health, page), *_labelled(summary, page), *_table(nodes, page, verbose)]
+
+    emit(form, found, lines, [it["id"] for it in nodes], "nodes")
     if check and health.verdict != "healthy":
         sys.exit(1 if health.verdict == "degraded" else exit_status(UNAVAILABLE))
 
@@ -115,10 +135,21 @@ def top(url: str | None) -> None:
             sleep(REFRESH)
 
 
+def _worker_table(rows: list[list[str]], page: Page) -> list[str]:
+    """Leave out the least useful columns if the terminal would otherwise cut off the last ones."""
+    from dida.console.tables import table
+
+    for spare in ("ever", "url"):
+        if page.width is not None and max(map(len, table(rows, None))) > page.width:
+            at = rows[0].index(spare)
+            rows = [[*row[:at], *row[at + 1 :]] for row in rows]
+    return as_table(rows, [at for at, name in enumerate(rows[0]) if name in ("active", "ever", "pid")])(page)
+
+
 @click.command()
 @asks
 def workers(url: str | None, form: str) -> None:
-    """List workers with their active steps, slots and memory (verb: workers)."""
+    """List workers with their pids, active steps, slots and memory (verb: workers)."""
     from dida.protocols.wire.durable import NO_QUEUE
 
     with system(url) as d:
@@ -126,12 +157,19 @@ def workers(url: str | None, form: str) -> None:
         reserved = {name for each in found for name in each.get("queues", ())}
         for name in sorted(reserved and reserved - {queue.name for queue in d.queues()}):
             warn(f"warning: a worker is reserved for {name}, but {NO_QUEUE.format(name)}")
-    rows = [["worker", "active", "ever", "url", "state", "processes", "threads", "memory"]]
+        reports: dict[str, Mapping[str, Any]] = {}
+        if form == "table":
+            with suppress(DidaError):  # only the workers know their pids, and the list is useful without them
+                reports = {node["id"]: node for node in d.status() if node["role"] == "worker"}
+    is_elsewhere = any(node.get("hostname") not in (None, socket.gethostname()) for node in reports.values())
+    process = {"pid": "pid"} | ({"machine": "hostname"} if is_elsewhere else {})
+    rows = [["worker", "active", "ever", "url", *process, "state", "processes", "threads", "memory"]]
     for each in found:
         state = "leaving" if each["leaving"] else "ready" if each["reachable"] else "silent"
         slots = ["{used} used, {free} free".format(**it) if it else "-" for it in (each.processes, each.threads)]
         memory = f"{each.memory / 2**20:.0f} MiB" if each.memory else "-"
-        rows.append([each["id"], str(each["active"]), str(each["assigned"]), each["url"], state, *slots, memory])
+        where = [each["url"], *(str(reports.get(each["id"], {}).get(member, "-")) for member in process.values())]
+        rows.append([each["id"], str(each["active"]), str(each["assigned"]), *where, state, *slots, memory])
     for member in ("queues", "labels"):
         if any(member in each for each in found):
             cells = [member, *(" ".join(each.get(member, ())) for each in found)]
@@ -139,7 +177,7 @@ def workers(url: str | None, form: str) -> None:
     if any("build" in each for each in found):
         builds = ["build", *(each.get("build", "") for each in found)]
         rows = [[*row, cell] for row, cell in zip(rows, builds, strict=True)]
-    emit(form, {"workers": found}, as_table(rows, (1, 2)), [each["id"] for each in found], "workers")
+    emit(form, {"workers": found}, lambda page: _worker_table(rows, page), [each["id"] for each in found], "workers")
 
 
 def _emit_figures(since: str, url: str | None, form: str) -> None:
@@ -158,14 +196,14 @@ def _emit_figures(since: str, url: str | None, form: str) -> None:
 @click.command()
 @click.option("--since", help="show their runs, failures and times since this age (1h, 7d) or date (2026-12-01)")
 @asks
-def operators(since: str | None, url: str | None, form: str) -> None:
-    """List the operators that the workers have (verb: operators)."""
+def tasks(since: str | None, url: str | None, form: str) -> None:
+    """List the tasks that the workers have (verb: operators)."""
     if since is not None:
         _emit_figures(since, url, form)
         return
     with system(url) as d:
         found = [each for each in d.operators() if form != "table" or not each.built_in]
-    rows = [["operator", "workers", "file"]]
+    rows = [["task", "workers", "file"]]
     rows += [[e["operator"], " ".join(e["workers"]) or "none", e.file or ""] for e in found]
     problems = [escape_controls(f"{e['operator']}: {e.problem}") for e in found if e.problem]
     if any(e.signature for e in found):
@@ -178,6 +216,9 @@ def operators(since: str | None, url: str | None, form: str) -> None:
         [each["operator"] for each in found],
         "operators",
     )
+
+
+operators = tasks
 
 
 @click.command()

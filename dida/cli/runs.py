@@ -92,7 +92,7 @@ with_waiting = _options(
 with_history_filters = _options(
     click.option("--queue", help="filter by queue"),
     click.option("--app", help="filter by application or schedule"),
-    click.option("--operator", help="filter by operator"),
+    click.option("--task", "--operator", "operator", help="filter by task"),
     click.option("--cause", metavar="ID", help="filter by a cause from dida failures; four digits are enough"),
     click.option(
         "--expected/--no-expected",

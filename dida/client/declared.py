@@ -185,7 +185,7 @@ class Declared:
 def missing_operators_warning(client: Client, operators: set[str]) -> str:
     """Return a warning if no worker has one of a schedule's operators."""
     if operators and (missing := operators - {each.operator for each in client.operators() if each.workers}):
-        return f"warning: no worker has {', '.join(sorted(missing))} now: see dida operators"
+        return f"warning: no worker has {', '.join(sorted(missing))} now: see dida tasks"
     return ""
 
 

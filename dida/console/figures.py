@@ -1,4 +1,4 @@
-"""The tables of `dida failures` and `dida operators --since`. Names are never cut."""
+"""The tables of `dida failures` and `dida tasks --since`. Names are never cut."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def failures_table(groups: Rows, page: Page) -> list[str]:
 
 def operators_table(operators: Rows, page: Page) -> list[str]:
     """Return a row of counts and times for each operator."""
-    rows = [["operator", "runs", "failures", "p50", "p95", "queue p50", "queue p95"]]
+    rows = [["task", "runs", "failures", "p50", "p95", "queue p50", "queue p95"]]
     for each in operators:
         times = [_duration(each[name]) for name in ("p50_ms", "p95_ms", "queue_p50_ms", "queue_p95_ms")]
         rows.append([each["operator"], str(each["runs"]), str(each["failures"]), *times])

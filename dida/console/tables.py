@@ -310,17 +310,24 @@ class NodeState:
 
 
 def status_lines(
-    nodes: Sequence[NodeState], width: int | None = WIDTH, palette: Style = PLAIN, groups: bool = False
+    nodes: Sequence[NodeState],
+    width: int | None = WIDTH,
+    palette: Style = PLAIN,
+    groups: bool = False,
+    verbose: bool = True,
 ) -> list[str]:
     """A row per node: state, view, how many nodes it sees alive of those it knows, lag, and what it did.
 
     Below: which nodes consider others dead. The counters of a node are wrapped, and move to separate lines if the row
-    has no room for them.
+    has no room for them. Unless it is `verbose`, a row has only the state and what is worth noting.
     """
     hosts = {node.address.rpartition(":")[0] for node in nodes}
     host = hosts.pop() if len(hosts) == 1 else ""
     head = ["node", "role", "port" if host else "at", "state", "view", "sees", "lag", "did"]
-    starts, dids = _aligned([head, *(_status_row(node, host, groups) for node in nodes)], (6,), width)
+    rows = [_status_row(node, host, groups, verbose) for node in nodes]
+    if not verbose:
+        head, rows = [*head[:4], ""], [[*row[:4], row[-1]] for row in rows]
+    starts, dids = _aligned([head, *rows], (6,), width)
     width = UNBOUNDED if width is None else width
     indent = columns(starts[0]) + 2
     room = width - indent
@@ -347,7 +354,7 @@ def _tone(node: NodeState) -> str:
     return "" if node.members.get("ready") else ODD
 
 
-def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
+def _status_row(node: NodeState, host: str, groups: bool, verbose: bool) -> list[str]:
     says = node.members
     at = node.address.rpartition(":")[2] if host else node.address
     if not says:
@@ -362,7 +369,8 @@ def _status_row(node: NodeState, host: str, groups: bool) -> list[str]:
     if "leading" in says:
         did.append("leader" if says["leading"] else "loading the ledger" if "loading" in says else "standby")
     hidden = (*_SHOWN_ELSEWHERE, *_HIDDEN.get(node.role, ()))
-    did += [_did(name, value) for name, value in says.items() if name not in hidden and value]
+    shown = [name for name in says if name not in hidden and (verbose or name in _NOTEWORTHY)]
+    did += [_did(name, says[name]) for name in shown if says[name]]
     return [node.id, node.role, at, node.state, view, f"{alive}/{alive + dead}", lag, ", ".join(did)]
 
 
@@ -377,6 +385,12 @@ _SHOWN_ELSEWHERE = (
 )
 _HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
 """By role, what says nothing to a person."""
+_NOTEWORTHY = (
+    *("insecure_network", "auth_problems", "debug", "nearly_full", "waits_for", "discarded", "leaving", "awaited"),
+    *("build", "engines", "stuck_threads", "import_overdue", "undelivered", "restarting", "replacing", "restarts"),
+    *("draining", "drain_left", "unrepeatable", "durable_steps", "plain_steps"),
+)
+"""What a row shows even if it is not verbose."""
 _COUNTED = {
     "records": "record",
     "reads": "read",

@@ -234,7 +234,7 @@ class Schedule(Duty):
         )
         since = max(state.since, newest.time if newest else 0.0)
         state = structs.replace(state, since=since, has_backups=bool(newest), defects=tuple(filter(None, defects)))
-        self._save(state)
+        state = self._save(structs.replace(state, newest=newest.time if newest else None))
         self._inspected = plan, names
         return state
 

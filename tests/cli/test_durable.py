@@ -157,7 +157,7 @@ def test_deploy_warns_of_a_schedule_with_an_unknown_operator(url, d, tmp_path, o
     done = cli(url, "deploy", project(tmp_path, operator, "undeclared"))
     d.clear_deployment()
     assert done.exit_code == 0
-    assert done.stderr == ("dida: warning: no worker has fnie now: see dida operators\n" if operator == "fnie" else "")
+    assert done.stderr == ("dida: warning: no worker has fnie now: see dida tasks\n" if operator == "fnie" else "")
 
 
 def test_up_warns_of_a_schedule_with_an_unknown_operator(tmp_path):

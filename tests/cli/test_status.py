@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli import nodes as commands
+from dida.cli import overview
 
 
 def scheduler(number, **members):
@@ -16,6 +17,7 @@ def scheduler(number, **members):
 
 
 def status(monkeypatch, nodes, *words):
+    monkeypatch.setattr(overview, "overview", lambda d, nodes: {})
     monkeypatch.setattr(commands, "system", lambda url, search: nullcontext(SimpleNamespace(status=lambda: nodes)))
     return CliRunner().invoke(commands.status, words, catch_exceptions=False).output
 

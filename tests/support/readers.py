@@ -10,7 +10,7 @@ from attrs import evolve
 from tests.test_docs import _BLOCK, Block, commands_of, connected
 from tools.harness.nodes import free_port, until
 
-ONLY_LOOKS = re.compile(r"(dida (show|get|operators)|cat) .*|dida operators|curl -s localhost\S+")
+ONLY_LOOKS = re.compile(r"(dida (show|get|operators|tasks)|cat) .*|dida (operators|tasks)|curl -s localhost\S+")
 
 
 def all_blocks(page):

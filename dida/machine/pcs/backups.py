@@ -61,6 +61,8 @@ class ScheduleState(Struct, frozen=True):
     """Why this machine could not delete old backups."""
     defects: tuple[str, ...] = ()
     """What is wrong with the backups that were made, as sentences for the status."""
+    newest: float | None = None
+    """The time of the newest backup at the last look. Earlier releases did not record it."""
 
 
 def schedule_state(folder: Path) -> ScheduleState | None:

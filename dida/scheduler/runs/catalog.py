@@ -589,7 +589,7 @@ def meant(name: str, names: Collection[str], code: str = "") -> str:
     if near:
         return f"did you mean {near[0]}?"
     if code:
-        return f"deployment {code} does not have it: run dida deploy again, or see dida operators"
+        return f"deployment {code} does not have it: run dida deploy again, or see dida tasks"
     if not names:
         return "the workers have no operators: check their operators folder (--operators)"
     rest = f" and {len(names) - MAX_SHOWN} more" if len(names) > MAX_SHOWN else ""

@@ -361,3 +361,8 @@ def test_an_error_has_the_message_of_s3(s3):
     s3.refusal = invalid_request("The key &quot;k&quot; is\ndisabled.")
     with pytest.raises(Unavailable, match=r'The key .?"k.?" is disabled'):
         objects.Bucket("s3://backups").write("name", b"")
+
+
+def test_the_time_of_the_newest_backup_is_recorded(site):
+    site.problems_after(1)
+    assert pcs.schedule_state(site.folder).newest == site.newest().time

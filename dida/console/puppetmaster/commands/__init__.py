@@ -62,7 +62,7 @@ _IN_SHELL = (
     *("up", "check", "play", "down", "deploy", "signal", "retry", "queue", "schedule", "cas", "workers", "operators"),
     *("drain", "top", "backup", "recover", "restore", "data", "init", "completion", "ca", "token", "shell"),
     *("logs", "stream", "published", "ask", "upgrade", "debug", "failures", "outbox"),
-    *("service", "invite", "join", "remove", "leave", "server", "secrets"),
+    *("service", "invite", "join", "remove", "leave", "server", "secrets", "tasks"),
 )
 """The commands of `dida` that the console lacks."""
 

@@ -30,7 +30,7 @@ def sensitive_names(patterns: tuple[str, ...], targets: Mapping[str, Target]) ->
 def unmatched(patterns: Iterable[str], targets: Mapping[str, Target]) -> list[str]:
     """Return a warning for each pattern that hides nothing."""
     return [
-        f"{APP} sensitive: {pattern!r} matches no operator or task: compare it with dida operators"
+        f"{APP} sensitive: {pattern!r} matches no operator or task: compare it with dida tasks"
         for pattern in patterns
         if not any(is_named([pattern], name, target) for name, target in targets.items())
     ]

@@ -1,0 +1,113 @@
+"""The lines after the verdict of `dida status`: the tasks, the workers' free slots and the last backup.
+
+The status matters most when the system is unwell, so each question is asked once and briefly, and none can fail it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dida.errors import DidaError, plain
+from dida.machine.project.state import StateFolder, running_pid
+from dida.protocols.wire.durable import ListQueues
+from dida.protocols.wire.history import ListFailures
+from dida.protocols.wire.runs import ListWorkers
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
+
+Members = Mapping[str, Any]
+
+TIMEOUT = 2.0
+"""Seconds for each reply. A scheduler itself waits 1.5 for its workers' slots."""
+FAILURE_HOURS = 24
+
+
+def overview(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
+    """Return the text of each line by its label. A system gets no line about a part that it does not have."""
+    lines = _work(d, nodes)
+    if machines := [node for node in nodes if node["role"] == "pcs" and "pid" in node]:
+        lines["backup"] = _backup(machines)
+    return lines
+
+
+def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
+    schedulers = [node for node in nodes if node["role"] == "scheduler"]
+    serving = [node for node in schedulers if node["state"] == "ready" and node.get("leading", True)]
+    if not serving:
+        return {"tasks": "unknown: no scheduler is serving"} if schedulers else {}
+    leader = max(serving, key=lambda node: "leading" in node)
+    try:
+        workers = d.ask(leader["url"], ListWorkers(detail=True, deadline=TIMEOUT)).object["workers"]
+    except DidaError as problem:
+        return {"tasks": f"unknown: {leader['id']} did not say ({plain(problem)})"}
+    running = sum(each["executing"] for each in workers)
+    return {
+        "tasks": f"{running} running, {_queued(d, leader, nodes)}, {_failed(d, leader)}",
+        "workers": _free_slots(workers),
+    }
+
+
+def _queued(d: Client, leader: Members, nodes: Sequence[Members]) -> str:
+    try:
+        # Before the first election there are no durable runs, and the question would start one.
+        queues = d.ask(leader["url"], ListQueues(deadline=TIMEOUT)).object["queues"] if "leading" in leader else []
+    except DidaError:
+        return "? queued"
+    due = sum(each.get("due", each["queued"]) for each in queues)
+    scheduled = sum(each.get("scheduled", 0) for each in queues)
+    # Plain runs wait only on workers. Durable ones that wait there are also due, so a sum would count them twice.
+    on_workers = sum(node.get("waiting", 0) for node in nodes if node["role"] == "worker")
+    return f"{max(due, on_workers)} queued" + (f", {scheduled} scheduled" if scheduled else "")
+
+
+def _failed(d: Client, leader: Members) -> str:
+    count = "?"
+    with suppress(DidaError):
+        found = d.ask(leader["url"], ListFailures(age=FAILURE_HOURS * 3600, deadline=TIMEOUT)).object
+        bound = "at least " if found["total"] > len(found["failures"]) else ""
+        count = f"{bound}{sum(cause['count'] for cause in found['failures'])}"
+    return f"{count} failed in the last {FAILURE_HOURS} hours"
+
+
+def _free_slots(workers: Sequence[Members]) -> str:
+    ready = [each for each in workers if each["reachable"] and not each["leaving"]]
+    if not ready:
+        return "none ready"
+    text = f"{len(ready)} ready" if len(ready) == len(workers) else f"{len(ready)} of {len(workers)} ready"
+    if not (measured := [each for each in ready if each.get("threads")]):
+        return text
+    processes, threads = (sum(each[kind]["free"] for each in measured) for kind in ("processes", "threads"))
+    slots = f"{processes} process{'es' * (processes != 1)} and {threads} thread{'s' * (threads != 1)}"
+    return f"{text}, with {'at least ' if len(measured) < len(ready) else ''}{slots} free"
+
+
+def _backup(machines: Sequence[Members]) -> str:
+    """No node reports the time of the last backup, but each server's supervisor keeps it in the project."""
+    scheduled = [node for node in machines if "backup_to" in node]
+    if not scheduled:
+        return "none scheduled"
+    for node in scheduled:
+        with suppress(OSError, DidaError):  # the project may belong to another user
+            if text := _recorded_backup(Path(node["project"]), node["backup_to"]):
+                return text
+    return f"to {scheduled[0]['backup_to']}; run dida status on a server for the time of the last one"
+
+
+def _recorded_backup(project: Path, to: str) -> str:
+    """Return an empty text unless that project is running on this machine."""
+    folder = StateFolder.of_project(project).path
+    if running_pid(folder) is None:
+        return ""
+    from dida.machine.pcs.backups import schedule_state
+    from dida.supervisor.backup.summary import age
+
+    state = schedule_state(folder)
+    if state is None or state.to != to:
+        return ""
+    if state.newest is not None:
+        return f"{age(state.newest)}, to {to}"
+    return f"to {to}; see dida backup list {to}" if state.has_backups else f"none yet, to {to}"
