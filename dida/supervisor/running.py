@@ -407,7 +407,7 @@ class Supervisor:
             mine = os.path.relpath(state.tls.removesuffix(".pem"))
             url = f"--cacert {os.path.dirname(mine)}/ca.pem --cert {mine}.pem --key {mine}.key {url}"
         if self._project.operators or self._project.app or Path("operators").is_dir():
-            first = [("dida operators", "see what can be run"), ("dida runs", "see what has run")]
+            first = [("dida tasks", "see what can be run"), ("dida runs", "see what has run")]
         else:
             first = [("dida put 13 1", "write a record"), ("dida run 13 IncrementOperator", "run an operator on it")]
         return [
