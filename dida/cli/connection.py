@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dida.cli.output import FORMS, warn
+from dida.client.project_system import not_running, tries_default_port
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import StateFolder
@@ -63,8 +64,14 @@ def urls_of(given: str | None) -> list[str]:
         if found.source == "profile" and load(root / CONFIG, Project).cluster is None:
             warn(f"this project has no running system: using {found.urls[0]} from {PROFILE}")
         if found.source == "nowhere":
+            if not tries_default_port(root):
+                raise _stopped(root)
             _identify([DEFAULT], str(root), stretched(IDENTIFY_TIMEOUT), guessed=True)
     return found.urls or [DEFAULT]
+
+
+def _stopped(root: Path) -> Unavailable:
+    return Unavailable(f"{not_running(root)}: start it with dida up, or give --url")
 
 
 def _announce_local(root: Path) -> None:
@@ -79,7 +86,7 @@ def _own_nodes_first(found: Location, root: Path) -> list[str]:
     if running_pid(root / FOLDER) is not None:
         own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
     elif not (own := _identify(found.urls, str(root), stretched(IDENTIFY_TIMEOUT))):
-        raise Unavailable(f"the system of {root} is not running: start it with dida up, or give --url")
+        raise _stopped(root)
     return sorted(found.urls, key=lambda url: url not in own)
 
 

@@ -24,6 +24,7 @@ from dida.client.connecting import find_system
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
 from dida.client.membership import renewing
+from dida.client.project_system import required_urls
 from dida.client.sockets import after_handshake, connection_errors, refused, slow_handshake
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.machine.project.locate import locate
@@ -274,7 +275,7 @@ async def connect(
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """
     found = locate(urls, tls, token=token)
-    talk = Conversation(found.urls, uuid.uuid4().hex[:16], monotonic, deadline)
+    talk = Conversation(required_urls(found), uuid.uuid4().hex[:16], monotonic, deadline)
     connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token), talk.nodes.servers))
     try:
         await connections.drive(find_system(talk))
