@@ -19,6 +19,7 @@ from dida.celery.client import SCHEME, broker_of, destination_of
 from dida.celery.deferred_chords import defer_opening, defer_size
 from dida.celery.outbox import outbox_of
 from dida.celery.store import MAX_GROUP_KEY, GroupsFull, ResultStore, Value, short_key
+from dida.functions.origin import awaiting_run
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.results import MAX_KEYS, Finality
 
@@ -118,7 +119,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         while known:
             wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
             pending = len(known)
-            for key, (revision, value) in self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait).items():
+            with awaiting_run.get()():
+                changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait)
+            for key, (revision, value) in changes.items():
                 known[key] = revision
                 meta = self.decode_result(value)
                 if on_message is not None:

@@ -27,6 +27,8 @@ sending: ContextVar[Callable[[], AbstractContextManager[float]]] = ContextVar(
 
 Its value is the least seconds for which the sender should keep trying.
 """
+awaiting_run: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("awaiting_run", default=nullcontext)
+"""Returns the context in which a caller waits for another run. A stopping worker must know of that wait."""
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:

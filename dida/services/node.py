@@ -90,10 +90,10 @@ def _named_option(name: str, method: Callable[[Any, str], None]) -> Callable[[An
 milliseconds = number(0, 86_400_000, "milliseconds")
 
 
-def drain_option(what: str) -> list[Any]:
+def drain_option(what: str, default: float | None = DRAIN, remark: str = "") -> list[Any]:
     """The option `--drain` of a node that has something to finish, for optParameters."""
-    about = f"seconds to {what} after SIGTERM"
-    return ["drain", None, DRAIN, about, number(0, 86_400, "seconds", float)]
+    about = f"seconds to {what} after SIGTERM{remark}"
+    return ["drain", None, default, about, number(0, 86_400, "seconds", float)]
 
 
 def check_distinct(members: Iterable[StorageAddress]) -> None:

@@ -18,6 +18,7 @@ from dida.machine.project.config import Project, app_config, load, resolved
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import MAX_INSTALL_TIMEOUT
+from dida.protocols.wire.messages import DRAIN
 from dida.protocols.wire.reservation import parse_queues
 from dida.services import engines
 from dida.services.memory import MIB, cores, half_of_memory, memory_size
@@ -43,6 +44,7 @@ from dida.worker.runner.printing import Streams
 from dida.worker.runner.process.sandbox import check
 from dida.worker.runner.process.table import resident_memory
 from dida.worker.server.build import build_of
+from dida.worker.server.departure import LONG_DRAIN
 from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from dida.worker.server.own_app import AppOrigin
@@ -99,7 +101,7 @@ class Options(NodeOptions):
             "maximum unfinished steps; more go to other workers",
             number(1, 1_000_000, "operators"),
         ],
-        drain_option("finish its work"),
+        drain_option("finish its work", None, f' (default: {DRAIN:g}, and {LONG_DRAIN:g} with defaults = "0.7")'),
         [
             "operator-memory",
             None,
@@ -257,6 +259,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     sandbox = "" if options["operator-sandbox"] == "none" else options["operator-sandbox"]
     build = build_of(options.app, os.environ) if options.foreground and options.app else ""
     me = NodeAddress(options["id"], options.address)
+    drain = None if options["drain"] is None else float(options["drain"])
     operators = Operators(
         reactor,
         OperatorFolder(options["operators"]),
@@ -270,7 +273,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         processes=options.pool_size,
         limits=RunnerLimits(int(options["max-steps-per-runner"] or 0), options["max-runner-memory"] or 0),
         install_timeout=float(options["install-timeout"]),
-        drain=float(options["drain"]),
+        drain=DRAIN if drain is None else drain,
     )
     node = WorkerNode(
         reactor,
@@ -281,7 +284,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         debug=bool(options["debug"]),
         max_steps=int(options["max-operators"]),
         schedulers=options.schedulers,
-        drain=float(options["drain"]),
+        drain=drain,
         streams=Streams(),
         on_end=reactor.stop,
         app=options.app,

@@ -19,6 +19,7 @@ REPORT_TIME = 5.0
 LAST_SECOND = 1
 """The `drain_left` at which a worker is about to interrupt its steps."""
 RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
+DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
 SET_DEFAULTS = f'dida down --wait lets runs finish, and defaults = "{LATEST}" under [app] makes every stop wait'
 
 
@@ -67,7 +68,9 @@ class DrainWatch:
             self._name_limit(durable + plain if self._awaited is Awaited.ALL else durable, seconds)
         if unrepeatable:
             return
-        if self._awaited is Awaited.NONE:
+        if status.get("deadlocked"):
+            self.name_interrupted(DEADLOCKED)
+        elif self._awaited is Awaited.NONE:
             self.name_interrupted(SET_DEFAULTS)
         elif uses_drain:
             if seconds <= LAST_SECOND:

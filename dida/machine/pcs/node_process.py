@@ -242,11 +242,19 @@ class NodeProcess:
         self._signal("TERM")
 
     async def _kill_when_stuck(self) -> None:
-        await deferLater(self.reactor, self.drain)
+        await self._await_drain()
         await self._await_standstill()
         if await self._await_unrepeatable():
             await self._await_standstill()
         self._signal("KILL")
+
+    async def _await_drain(self) -> None:
+        """Wait for the node's `--drain`, which begins anew while a worker says that its tasks have more time left."""
+        ends = self.reactor.seconds() + self.drain
+        while (left := ends - self.reactor.seconds()) > 0:
+            await deferLater(self.reactor, min(left, 1.0))
+            if (await self._worker_status()).get("drain_left", 0) > self.drain + 1:  # it is rounded
+                ends = self.reactor.seconds() + self.drain
 
     async def _await_standstill(self) -> None:
         deadline = ProgressDeadline(self.activity, self.grace, self.reactor.seconds())
@@ -264,16 +272,19 @@ class NodeProcess:
         return True
 
     async def _must_finish(self) -> bool:
-        """A worker that is too busy to answer is asked again."""
+        return "unrepeatable" in await self._worker_status()
+
+    async def _worker_status(self) -> Mapping[str, Any]:
+        """A worker that is too busy to answer is asked again. The result is empty for another node, or a silent one."""
         pid = self.entry.pid
         deadline = ProgressDeadline(lambda: activity(pid, children=False), PROBE_TIMEOUT, self.reactor.seconds())
         while self.entry.role == "worker" and self.entry.state == "ready":
             try:
-                return "unrepeatable" in (await self.link.ask(Status(), PROBE_TIMEOUT)).object
+                return (await self.link.ask(Status(), PROBE_TIMEOUT)).object
             except DidaError as problem:
                 if problem.code != TIMED_OUT or deadline.passed(self.reactor.seconds()):
                     break
-        return False
+        return {}
 
     def _gone(self) -> Deferred[None]:
         """Note that the process is to end; the result fires when it has ended."""

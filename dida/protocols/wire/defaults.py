@@ -56,9 +56,14 @@ RELEASES = {
 OLD_WORKERS = "workers of release 0.5.0 or earlier ignore defaults in [app]: upgrade {}"
 
 
+def release(name: str) -> Defaults:
+    """Return the behaviour that a value of `defaults` selects."""
+    return RELEASES.get(name, Defaults())
+
+
 def defaults_of(app: Settings | None) -> Defaults:
     """Return the behaviour that an application has chosen. A plain operators folder has no `app`."""
-    return RELEASES.get(app.defaults if app else "", Defaults())
+    return release(app.defaults if app else "")
 
 
 def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) -> list[str]:

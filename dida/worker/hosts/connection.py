@@ -96,6 +96,8 @@ class Connection:
         """Why the worker has stopped waiting for the attempt, with the text for the abort hooks."""
         self.is_heard = False
         """True if the attempt has failed by itself, so that its middleware has seen an error."""
+        self.awaited_runs = 0
+        """The number of other runs for whose outcome the attempt is waiting."""
         self.on_close: Callable[[], None] | None = None
         self.on_timeout_change: Callable[[float], None] | None = None
         """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
@@ -214,6 +216,8 @@ class Connection:
             self._on_importing(message)
         elif isinstance(message, m.Sending):
             self._on_sending(message)
+        elif isinstance(message, m.AwaitingRun):
+            self.awaited_runs += -1 if message.is_over else 1
         elif isinstance(message, m.Print):
             self.printed.keep(message.data)
             self.printed.skip(message.skipped)

@@ -31,7 +31,7 @@ from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.middleware import run_inside, run_inside_async
-from dida.functions.origin import current_run, sending
+from dida.functions.origin import awaiting_run, current_run, sending
 from dida.functions.output import output_of
 from dida.functions.retry import NO_DECORATOR, Unsettled
 from dida.functions.state import finish
@@ -172,6 +172,7 @@ class Attempt:
         self.programs.enter()
         current_run.set(self.start.meta.run)
         sending.set(self._sends.waiting)
+        awaiting_run.set(self._sends.awaiting_run)
         current_store.set(partial(store_at, self._link.blobs))
         if self.start.meta.traceparent:
             tracing.activate(self.start.meta.traceparent)

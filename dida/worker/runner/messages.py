@@ -191,6 +191,12 @@ class Sending(Message):
     is_over: bool
 
 
+class AwaitingRun(Message):
+    """Says that the step begins or has ceased to wait for the outcome of another run."""
+
+    is_over: bool
+
+
 class Settled(Message):
     """Answers `Settle`."""
 
@@ -359,7 +365,9 @@ class Beat(Message):
 
 
 ToAttempt = Result | Settle | StopSoon | End
-FromAttempt = Begun | Importing | Sending | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+FromAttempt = (
+    Begun | Importing | Sending | AwaitingRun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+)
 ToRunner = (
     Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Stopping | Replace
 )

@@ -73,6 +73,8 @@ class ExecutionPolicy:
     """True for an atomic step that can run in the process of its flow."""
     has_abort_hooks: bool = False
     """True if the application wants to hear of attempts that hang or lose their process."""
+    may_never_end: bool = False
+    """True if the operator's author has declared an infinite timeout. Merely having no limit is not enough."""
 
     @property
     def declared(self) -> bool:
@@ -153,6 +155,7 @@ def policy_of(target: Target, timeout: float | None) -> ExecutionPolicy:
         final_timeout=is_final(target, TimeoutError()),
         label=target.label,
         may_run_ahead=target.may_run_ahead,
+        may_never_end=policy.may_never_end and not target.reads_ending,  # that adapter enforces the task's limits
     )
 
 
@@ -187,6 +190,7 @@ def _checked(options: Mapping[str, Any], default_timeout: float) -> ExecutionPol
     return ExecutionPolicy(
         timeout=min(default_timeout if timeout is None else float(timeout), NO_TIMEOUT),
         has_own_timeout=timeout is not None,
+        may_never_end=timeout == inf,
         retries=retries,
         backoff=float(backoff),
         loop=loop,

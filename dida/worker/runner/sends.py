@@ -1,4 +1,7 @@
-"""Tells a worker when its step waits for the leader to accept a run, because that is not the step's time."""
+"""Tells a worker when its step waits for the leader to accept a run, because that is not the step's time.
+
+It also tells of a wait for the end of a run, which could deadlock the worker's stop.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +35,22 @@ class Sends:
     def waiting(self) -> Iterator[float]:
         """Count a block as a wait for the leader. Yield the least seconds for which to keep trying."""
         number, began = next(self._numbers), monotonic()
-        self._tell(number, is_over=False)
+        self._tell(m.Sending(self._id, number, is_over=False))
         try:
             yield self._patience
         finally:
             self.waited += max(0.0, monotonic() - began - BRIEF_WAIT)
-            self._tell(number, is_over=True)
+            self._tell(m.Sending(self._id, number, is_over=True))
 
-    def _tell(self, number: int, is_over: bool) -> None:
+    @contextmanager
+    def awaiting_run(self) -> Iterator[None]:
+        """Count a block as a wait for another run."""
+        self._tell(m.AwaitingRun(self._id, is_over=False))
+        try:
+            yield
+        finally:
+            self._tell(m.AwaitingRun(self._id, is_over=True))
+
+    def _tell(self, message: m.Message) -> None:
         if not self.is_closed and os.getpid() == self._pid:  # threads and forks may outlive the step
-            self._channel.send(m.Sending(self._id, number, is_over))
+            self._channel.send(message)

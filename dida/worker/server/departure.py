@@ -2,6 +2,7 @@
 
 The schedulers are notified at once, so that they give it no more operators. A request that comes all the same is
 refused, and its sender takes another worker. The time limit does not apply while a step that cannot run again is open.
+With `defaults = "0.7"`, running tasks extend it, and a deadlock ends it (`dida.worker.server.patience`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Execute, Leaving
 from dida.protocols.wire.messages import Ok, Reply
 from dida.protocols.wire.runs import Drain
+from dida.worker.server.patience import Patience
 
+LONG_DRAIN = 3600.0
+"""Seconds for running tasks, if the application's defaults say that a stop waits for them and `drain` is not set."""
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
 MAX_NAMED = 20
@@ -58,12 +62,18 @@ class Draining:
         """If True, no step is interrupted, and the time limit applies to reporting the last outcomes."""
         self._within = 0.0
         self._ends = 0.0
+        self._patience: Patience | None = None
+        self._tasks_end: float | None = None
+        """The time until which running tasks extend the time limit, if they do."""
+        self._has_waited = False
+        """True while the timer only looks whether the awaited steps have ended."""
+        self._deadlocked: list[str] = []
         self._on_end: Callable[[], None] | None = on_end
         self._reactor = reactor
         self._me = me
         self._pool = pool
         self._idle = idle
-        self._unrepeatable = unrepeatable
+        self._all_unrepeatable = unrepeatable
         self._running = running
         self._named: set[str] = set()
         self._notifying = 0
@@ -79,10 +89,24 @@ class Draining:
         if names := self._unrepeatable():
             members["unrepeatable"] = names
         if self._late is not None and self._in_hand() > len(names) and not self.finishes_all:
-            members["drain_left"] = max(0, round(self._late.getTime() - self._reactor.seconds()))
+            members["drain_left"] = max(0, round(self._interrupts_at(self._late) - self._reactor.seconds()))
+        if self._patience is not None:
+            members["working"] = self._patience.is_working
+        if self._deadlocked:
+            members["deadlocked"] = self._deadlocked
         if self.begun:
             members |= self._repeatable(set(names))
         return members
+
+    def _interrupts_at(self, timer: IDelayedCall) -> float:
+        if self._tasks_end is None:
+            return timer.getTime()
+        if self._awaits_tasks():
+            return self._tasks_end
+        return timer.getTime() + (REPORT_TIME if self._has_waited else 0.0)
+
+    def _unrepeatable(self) -> list[str]:
+        return [] if self._deadlocked else self._all_unrepeatable()
 
     def _repeatable(self, unrepeatable: set[str]) -> dict[str, list[str]]:
         """Name the running steps that can run again, under `durable_steps` and `plain_steps`."""
@@ -100,7 +124,14 @@ class Draining:
         """The seconds of the time limit that the steps have not used. The runners may take them to end."""
         if self.finishes_all:
             return self._within
-        return max(0.0, float(self._ends - self._reactor.seconds()))
+        ends = self._ends if self._tasks_end is None else self._tasks_end
+        return max(0.0, min(self._within, float(ends - self._reactor.seconds())))
+
+    def be_patient(self, patience: Patience, seconds: float) -> None:
+        """Have the coming shutdown end at a deadlock, and give running tasks `seconds`, unless that is 0."""
+        self._patience = patience
+        self._tasks_end = self._reactor.seconds() + seconds if seconds else None
+        patience.watch(self._on_deadlock)
 
     def know(self, scheduler: Address) -> None:
         """Remember a scheduler that gives operators."""
@@ -129,10 +160,14 @@ class Draining:
             self._ends = self._reactor.seconds() + request.within
             self._late = self._reactor.callLater(request.within, self._on_late)
             _log.info("draining: {count} active steps", count=self._in_hand())
+            if self._awaits_tasks():
+                limit = "" if self.finishes_all else f" for up to {LONG_DRAIN:g} s"
+                for name in chain(*self._repeatable(set()).values()):
+                    _log.info("waiting{limit} for {name}", limit=limit, name=name)
             for scheduler in self._schedulers:
                 self._take_leave(scheduler)
         self._name_unrepeatable()
-        if self.finishes_all and self._late is not None:
+        if self.finishes_all and self._late is not None and not self._deadlocked:
             self._late.cancel()
             self._on_late(has_waited=True)
         elif ends and self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
@@ -172,6 +207,8 @@ class Draining:
         if self._late is not None and self._late.active():
             self._late.cancel()
         self._late = None
+        if self._patience is not None:
+            self._patience.stop()
 
     def _take_leave(self, scheduler: Address) -> None:
         def answered(reply: Reply | DidaError) -> None:
@@ -189,12 +226,36 @@ class Draining:
                 self._named.add(name)
                 _log.warn("waiting for {name}, which cannot run again; a second signal forces the end", name=name)
 
+    def _awaits_tasks(self) -> bool:
+        if self._patience is None or self._tasks_end is None or self._deadlocked:
+            return False
+        return bool(self._patience.tasks) and (self.finishes_all or self._reactor.seconds() < self._tasks_end)
+
+    def _is_held_up(self) -> bool:
+        if self._unrepeatable():
+            return True
+        if self._tasks_end is None:
+            return self.finishes_all and bool(self._in_hand())
+        return self._awaits_tasks()
+
+    def _on_deadlock(self) -> None:
+        assert self._patience is not None
+        self._deadlocked = sorted(step_name(each.request) for each in self._patience.tasks)[:MAX_NAMED]
+        if self._late is None or not self._deadlocked:
+            return
+        for name in self._deadlocked:
+            _log.warn("interrupting {name}: it waits for work that no worker can do during this stop", name=name)
+        self._late.cancel()
+        self._late = self._reactor.callLater(REPORT_TIME, self.end)  # so that a supervisor sees the reason
+
     def _on_late(self, has_waited: bool = False) -> None:
-        if self._unrepeatable() or (self.finishes_all and self._in_hand()):
+        self._has_waited = self._is_held_up()
+        if self._has_waited:
             self._name_unrepeatable()
             self._late = self._reactor.callLater(LOOK_INTERVAL, self._on_late, True)
         elif has_waited:
-            seconds = max(self._within, REPORT_TIME) if self.finishes_all else REPORT_TIME
+            has_only_reports = self._tasks_end is not None and not self._in_hand()
+            seconds = max(self._within, REPORT_TIME) if self.finishes_all or has_only_reports else REPORT_TIME
             self._late = self._reactor.callLater(seconds, self._on_late)
         else:
             if count := self._in_hand():

@@ -163,6 +163,10 @@ class Operators:
         steps = (each.request for each in self._connections if not each.budget.is_repeatable)
         return sorted(map(step_name, steps))
 
+    def attempts(self) -> list[Connection]:
+        """Return the attempts that have begun, and whose outcome still counts."""
+        return [each for each in self._connections if each.is_open and not each.interruption]
+
     def ask_to_stop(self, run: str) -> None:
         """Let the running attempts of a run know that they should return soon."""
         for connection in self._connections:

@@ -72,13 +72,14 @@ from dida.worker.server.aborts import Aborts
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.commands import Commands
-from dida.worker.server.departure import Draining
+from dida.worker.server.departure import LONG_DRAIN, Draining
 from dida.worker.server.driver import StepDriver
 from dida.worker.server.execution import Operators
 from dida.worker.server.holding import HeldSteps
 from dida.worker.server.listing import OperatorNames
 from dida.worker.server.older_schedulers import NOT_HIDDEN, OlderSchedulers
 from dida.worker.server.own_app import AppOrigin, OwnApp
+from dida.worker.server.patience import Patience, others_work
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
@@ -112,7 +113,7 @@ class WorkerNode(NodeCommands):
         debug: bool = False,
         max_steps: int = MAX_STEPS,
         schedulers: Iterable[Address] = (),
-        drain: float = DRAIN,
+        drain: float | None = None,
         streams: Streams | None = None,
         on_end: Callable[[], None] = lambda: None,
         timing: Timing = Timing(),
@@ -122,7 +123,8 @@ class WorkerNode(NodeCommands):
         build: str = "",
         queues: Iterable[str] = (),
     ) -> None:
-        """`drain`: time for finishing the steps at the end, in seconds; `streams`: the standard streams, if the
+        """`drain`: seconds for finishing the steps at the end, or None for the application's default;
+        `streams`: the standard streams, if the
         process is the worker's own; `on_end` is called when the worker has been drained. An `app`
         takes the place of the folder of `operators`. Workers with the same `pool_group` share its concurrency.
         Only a `dida worker` has a `declaration` and a `build`. With `queues`, it is reserved for them."""
@@ -384,14 +386,25 @@ class WorkerNode(NodeCommands):
         for scheduler in self.registration.leave():
             self.departure.know(scheduler)
         self.state.leaving = True
+        if not self.departure.begun and self.versions.stop_waits_for_tasks:
+            patience = Patience(self._reactor, self.operators.attempts, self._others_work)
+            has_own_limit = self._drain is not None or not (ends or request.within == Drain().within)
+            self.departure.be_patient(patience, 0.0 if has_own_limit else LONG_DRAIN)
         self.departure.wait_for(self.versions.announce_stop())
         answer = self.departure.begin(request, ends)
         self.departure.on_idle()
         return answer
 
+    async def _others_work(self) -> bool:
+        def ask(to: Address, request: Request) -> Deferred[Reply]:
+            return self._pool.ask(to.host, to.port, request, HOP_TIMEOUT)
+
+        return await others_work(self.me.id, self.state.leader.url, ask)
+
     def leave(self) -> Deferred[Any]:
         """Notify the schedulers and finish the open steps."""
-        drained = self._leave(Drain(within=self._drain, deadline=self._drain), ends=True)
+        seconds = DRAIN if self._drain is None else self._drain
+        drained = self._leave(Drain(within=seconds, deadline=seconds), ends=True)
         return drained.addCallback(self._feed.await_last_read)
 
     def cmd_operators(self, request: ListOperators) -> Answer:

@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 from dida.errors import Unavailable
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.wire.control import StartCommand
+from dida.protocols.wire.defaults import release
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import No, Ok, Reply
@@ -178,6 +179,12 @@ class Versions:
         """The current code's `defaults`, as far as that is known."""
         manifest = self.manifest
         return manifest.defaults if manifest else ""
+
+    @property
+    def stop_waits_for_tasks(self) -> bool:
+        """True if the current code has chosen that, or older code that may still have steps."""
+        manifests = [self.manifest, *(each.manifest for each in self.all_runners if each.pids)]
+        return any(release(each.defaults).stop_waits_for_tasks for each in manifests if each is not None)
 
     def resize_pool(self) -> None:
         """Give the pool the size that the current code asks for."""

@@ -1,0 +1,94 @@
+"""Decides whether a stopping worker still has tasks that are worth waiting for.
+
+A step that declares an infinite timeout is not, since it may never end. A step that waits for another run is, but only
+while that run can get anywhere: some worker must take new steps, or be executing one. Otherwise the stop would wait
+for the step, and the step for the end of the stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+
+from dida.base.addresses import Address
+from dida.errors import DidaError, TimedOut
+from dida.protocols.wire.messages import DRAIN, Reply, Request, Status, expect_ok
+from dida.protocols.wire.runs import ListWorkers
+
+if TYPE_CHECKING:
+    from dida.worker.hosts.connection import Connection
+
+LOOK_INTERVAL = 1.0
+LONG_WAIT = 5.0
+"""Seconds after which a step that gets no reply from the storage or the leader counts as waiting."""
+
+
+class Patience:
+    """`attempts` returns those that are running, and `others_work` whether another worker can get a run any further."""
+
+    def __init__(
+        self, reactor: Any, attempts: Callable[[], Iterable[Connection]], others_work: Callable[[], Awaitable[bool]]
+    ) -> None:
+        self._reactor = reactor
+        self._attempts = attempts
+        self._others_work = others_work
+        self._watching: Deferred[None] | None = None
+
+    @property
+    def tasks(self) -> list[Connection]:
+        """The running attempts that are expected to end."""
+        return [each for each in self._attempts() if not each.policy.may_never_end]
+
+    @property
+    def is_working(self) -> bool:
+        """True if one of them does not depend on the rest of the system at the moment."""
+        return not all(map(self._is_waiting, self.tasks))
+
+    def _is_waiting(self, attempt: Connection) -> bool:
+        if attempt.awaited_runs:
+            return True
+        wait = attempt.budget.oldest_wait
+        return attempt.budget.is_repeatable and wait is not None and self._reactor.seconds() >= wait[0] + LONG_WAIT
+
+    def watch(self, on_deadlock: Callable[[], None]) -> None:
+        """Call `on_deadlock` once all tasks have waited in vain for DRAIN seconds."""
+        self._watching = Deferred.fromCoroutine(self._await_deadlock())
+        self._watching.addCallbacks(lambda _: on_deadlock(), lambda failure: failure.trap(CancelledError))
+
+    def stop(self) -> None:
+        """Stop watching."""
+        if self._watching is not None:
+            self._watching.cancel()
+
+    async def _await_deadlock(self) -> None:
+        last_hope = self._reactor.seconds()
+        while self._reactor.seconds() < last_hope + DRAIN:
+            await deferLater(self._reactor, LOOK_INTERVAL)
+            if not self.tasks or self.is_working or await self._others_work():
+                last_hope = self._reactor.seconds()
+
+
+async def others_work(me: str, leader: str, ask: Callable[[Address, Request], Awaitable[Reply]]) -> bool:
+    """Return True if a worker other than `me` takes new steps, or is stopping but still working on one."""
+    if not leader:
+        return False
+    try:
+        workers = expect_ok(await ask(Address.parse(leader), ListWorkers())).object["workers"]
+    except DidaError:
+        return False
+    others = [each for each in workers if each["id"] != me]
+    if any(each["reachable"] for each in others):
+        return True
+    for worker in (each for each in others if each["leaving"]):
+        try:
+            status = expect_ok(await ask(Address.parse(worker["url"]), Status())).object
+        except DidaError as problem:
+            if isinstance(problem, TimedOut):  # a step may be keeping it busy
+                return True
+            continue
+        if status.get("working", status.get("active")):  # only a worker with a `Patience` tells them apart
+            return True
+    return False

@@ -1,0 +1,135 @@
+"""With `defaults = "0.7"`, a stopping worker waits for its tasks, but neither for endless steps nor in a deadlock."""
+
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.task import Clock
+
+from dida.errors import TimedOut, Unavailable
+from dida.protocols.wire.messages import DRAIN, Ok
+from dida.protocols.wire.runs import Drain, ListWorkers
+from dida.supervisor.draining import DEADLOCKED, Awaited, DrainWatch
+from dida.worker.server.departure import LONG_DRAIN, Draining, step_name
+from dida.worker.server.patience import Patience, others_work
+
+
+def attempt(endless=False, awaited_runs=0, is_repeatable=True, oldest_wait=None):
+    request = SimpleNamespace(assignment=SimpleNamespace(operator="mail"), place=("r1", 0), parent=object())
+    budget = SimpleNamespace(is_repeatable=is_repeatable, oldest_wait=oldest_wait)
+    policy = SimpleNamespace(may_never_end=endless)
+    return SimpleNamespace(request=request, budget=budget, policy=policy, awaited_runs=awaited_runs)
+
+
+class Stop:
+    """A worker that has just been told to stop. It is never idle, so only a time limit ends it."""
+
+    def __init__(self, *attempts, drain=None, finishes_all=False, others_until=0.0):
+        self.clock, self.attempts = Clock(), list(attempts)
+        self.draining = Draining(
+            self.clock,
+            "w1",
+            None,
+            lambda: False,
+            lambda: len(self.attempts),
+            lambda: None,
+            lambda: [step_name(each.request) for each in self.attempts if not each.budget.is_repeatable],
+            lambda: [each.request for each in self.attempts],
+        )
+        self.draining.finishes_all = finishes_all
+        patience = Patience(self.clock, lambda: self.attempts, lambda: succeed(self.clock.seconds() < others_until))
+        self.draining.be_patient(patience, 0.0 if drain else LONG_DRAIN)
+        self.answer = self.draining.begin(Drain(within=drain or DRAIN), ends=True)
+
+    def ends_at(self, limit=2 * LONG_DRAIN):
+        while not self.answer.called and self.clock.seconds() < limit:
+            self.clock.advance(1)
+        if not self.answer.called:
+            return inf
+        assert not self.clock.getDelayedCalls()
+        return self.clock.seconds()
+
+
+@pytest.mark.parametrize(
+    ("step", "how", "seconds"),
+    [
+        ({}, {}, LONG_DRAIN + 2),
+        ({"endless": True}, {}, DRAIN),
+        ({"is_repeatable": False}, {}, inf),
+        ({}, {"drain": 5}, 5),
+        ({"endless": True}, {"drain": 100}, 100),
+        ({}, {"finishes_all": True}, inf),
+        ({"endless": True}, {"finishes_all": True}, DRAIN),
+        ({"awaited_runs": 1}, {}, DRAIN + 2),
+        ({"awaited_runs": 1}, {"drain": 1000}, DRAIN + 2),
+        ({"awaited_runs": 1}, {"finishes_all": True}, DRAIN + 2),
+        ({"awaited_runs": 1, "is_repeatable": False}, {}, DRAIN + 2),
+        ({"awaited_runs": 1}, {"others_until": 101}, 100 + DRAIN + 2),
+        ({"oldest_wait": (0.0, "the storage")}, {}, 4 + DRAIN + 2),
+        ({"oldest_wait": (0.0, "the storage"), "is_repeatable": False}, {}, inf),
+    ],
+)
+def test_how_long_a_stop_waits_for_a_step(step, how, seconds):
+    assert Stop(attempt(**step), **how).ends_at() == seconds
+
+
+def test_a_waiting_step_is_awaited_while_another_one_works():
+    stop = Stop(attempt(awaited_runs=1), attempt())
+    assert stop.ends_at(100) == inf
+    assert stop.draining.obstacles["working"]
+    stop.attempts.pop()
+    assert not stop.draining.obstacles["working"]
+    assert stop.ends_at() == 100 + DRAIN + 2
+
+
+def test_an_endless_step_is_interrupted_soon_after_the_last_task():
+    stop = Stop(attempt(endless=True), attempt())
+    assert stop.ends_at(100) == inf
+    assert stop.draining.obstacles["drain_left"] == LONG_DRAIN - 100
+    stop.attempts.pop()
+    assert stop.draining.obstacles["drain_left"] == 2, "the task's own step may still be ending"
+    assert stop.ends_at() == 103
+
+
+def test_the_last_outcome_and_the_exit_handlers_get_their_usual_time_after_a_long_task():
+    stop = Stop(attempt())
+    stop.ends_at(100)
+    stop.attempts.clear()
+    assert stop.ends_at() == 101 + DRAIN
+    assert stop.draining.time_left == DRAIN
+
+
+def test_a_deadlock_is_explained_and_frees_a_task_that_cannot_run_again():
+    stop, lines = Stop(attempt(awaited_runs=1, is_repeatable=False)), []
+    stop.ends_at(DRAIN)
+    assert "unrepeatable" not in stop.draining.obstacles
+    watch = DrainWatch(SimpleNamespace(id="w1", pid=7), Awaited.DURABLE, lines.append, 0.0)
+    watch.on_status(stop.draining.obstacles, DRAIN)
+    assert lines[-1].endswith(f"interrupt mail (run r1); {DEADLOCKED}")
+
+
+@pytest.mark.parametrize(
+    ("other", "status", "expected"),
+    [
+        ({"id": "w1", "reachable": True}, None, False),
+        ({"reachable": True}, None, True),
+        ({}, {"working": True}, False),
+        ({"leaving": True}, {"working": True, "active": 1}, True),
+        ({"leaving": True}, {"working": False, "active": 1}, False),
+        ({"leaving": True}, {"active": 1}, True),
+        ({"leaving": True}, TimedOut("busy"), True),
+        ({"leaving": True}, Unavailable("gone"), False),
+        (None, None, False),
+    ],
+)
+def test_which_other_workers_can_end_a_wait(other, status, expected):
+    def ask(to, request):
+        if not isinstance(request, ListWorkers):
+            return fail(status) if isinstance(status, Exception) else succeed(Ok((), status))
+        if other is None:
+            return fail(Unavailable("no leader"))
+        worker = {"id": "w2", "url": "localhost:2", "reachable": False, "leaving": False, **other}
+        return succeed(Ok((), {"workers": [worker]}))
+
+    assert Deferred.fromCoroutine(others_work("w1", "localhost:1", ask)).result is expected
