@@ -1,10 +1,10 @@
 """DIDA runs Python functions and durable flows across machines, with replicated state.
 
-A function becomes an operator, which workers run. A flow calls operators, and continues where it was after a crash:
+A function becomes a task, which workers run. A flow calls tasks, and continues where it was after a crash:
 
     import dida
 
-    @dida.operator
+    @dida.task
     def double(number: int) -> int:
         return 2 * number
 
@@ -12,12 +12,13 @@ A function becomes an operator, which workers run. A flow calls operators, and c
     async def total(flow: dida.Flow, numbers: list[int]) -> int:
         return sum(await flow.map(double, numbers))
 
-Put them in your project, start it with `dida up`, and call them from any program:
+Put them in your project, start it with `dida up`, and send them from any program:
 
-    with dida.connect() as d:
-        print(d.call(total, [1, 2, 3]))
+    run = total.enqueue([1, 2, 3])
+    print(run.value())
 
-`dida.aio` has the same client for asyncio, and `dida.testing.local_client` runs everything in a test's own process.
+`dida.connect` returns a client for everything else, and `dida.aio` has the same client for asyncio.
+`dida.testing.local_client` runs everything in a test's own process.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ __version__ = "0.6.0"
 
 _PUBLIC = {
     "functions": {
+        "functions.tasks": "task",
         "functions.definition": "operator Stop",
         "functions.resources": "resource",
         "functions.middleware": "middleware on_abort",
@@ -115,12 +117,14 @@ if TYPE_CHECKING:
     from dida.functions.state import State as State
     from dida.functions.storage import AsyncStorage as AsyncStorage
     from dida.functions.storage import Storage as Storage
+    from dida.functions.tasks import task as task
     from dida.functions.warnings import DidaWarning as DidaWarning
     from dida.protocols.wire.logs import LogLine as LogLine
     from dida.protocols.wire.records import StepMeta as StepMeta
     # <!-- end -->
 else:
-    __all__ = [name for name in _MODULES if name != "sql"]  # a star import must not replace psycopg's `sql`
+    # A star import must not replace psycopg's `sql` or Django's `task`.
+    __all__ = [name for name in _MODULES if name not in ("sql", "task")]
 
 sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 

@@ -17,7 +17,7 @@ from dida.client.queues import QueuesAndSchedules
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, UpgradeInfo, WorkerInfo
 from dida.client.run_calls import with_options as with_options
 from dida.errors import UserError
-from dida.functions.encoding import codec, encode
+from dida.functions.encoding import Codec, codec, encode
 from dida.protocols.wire.durable import Retry, Retryable, Signal, Tree
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.options import RunOptions, documented
@@ -28,6 +28,8 @@ from dida.protocols.wire.settings import Duration, build
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
+    from dida.functions.signature import Input
+
     R = TypeVar("R", default=Any)
 else:
     from typing import TypeVar
@@ -36,32 +38,50 @@ else:
 P = ParamSpec("P")
 
 
-def submit(
-    talk: Conversation,
-    target: Callable[..., Any] | str,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    wait: float = 0,
-) -> Call[Started]:
-    """Start a run of one function."""
-    from dida.functions.definition import encode_call  # slow to import, and the CLI does without
+def with_members(talk: Conversation, members: Mapping[str, Any]) -> Conversation:
+    """Return the same conversation with run options that are validated already. Its own are the defaults."""
+    other = copy(talk)
+    other.options = {**talk.options, **members}
+    return other
 
-    if isinstance(target, list | tuple):
-        raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
-    check_outside_sql_step()
-    input, result = encode_call(target, args, kwargs)
-    text = yield from talk.stored(input.text)
-    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form))
-    run.result = result
-    return run
+
+def submit(
+    talk: Conversation, target: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Call[Started]:
+    """Start a run of one function. That of a task is durable, unless the options say otherwise."""
+    definition = getattr(target, "__dida__", None)
+    if getattr(definition, "is_submitted_durably", False) and "durable" not in talk.options:
+        talk = with_members(talk, {"durable": True})
+    return _start(talk, target, args, kwargs, 0)
 
 
 def call(
     talk: Conversation, target: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Call[Any]:
     """Run one function and return its value."""
-    run = yield from submit(talk, target, args, kwargs, LOOK)
+    run = yield from _start(talk, target, args, kwargs, LOOK)
     return (yield from value(talk, run, None))
+
+
+def _start(
+    talk: Conversation, target: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any], wait: float
+) -> Call[Started]:
+    from dida.functions.definition import encode_call  # slow to import, and the CLI does without
+
+    if isinstance(target, list | tuple):
+        raise UserError("call and submit take one operator: for a chain, write run(input, [operator, ...])")
+    check_outside_sql_step()
+    return (yield from start_encoded(talk, target, *encode_call(target, args, kwargs), wait))
+
+
+def start_encoded(
+    talk: Conversation, target: Callable[..., Any] | str, input: Input, result: Codec, wait: float = 0
+) -> Call[Started]:
+    """Start a run with what `encode_call` has returned."""
+    text = yield from talk.stored(input.text)
+    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form))
+    run.result = result
+    return run
 
 
 def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:

@@ -88,6 +88,10 @@ class Driver(ABC):
         self.blob_access = StoreAccess()
         accesses.add(self.blob_access)
 
+    def take_turns_with(self, other: Driver) -> None:
+        """Share another driver's lock, so that both may drive the same conversation."""
+        self._lock = other._lock
+
     async def result(self, call: Call[T]) -> T:
         """Return the result of a call."""
         lock = self._lock.get()

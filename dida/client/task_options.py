@@ -43,10 +43,11 @@ _block: ContextVar[_Block | None] = ContextVar("task_options", default=None)
 
 @documented(TaskOptions)
 def task_options(**options: Unpack[TaskOptions]) -> AbstractContextManager[None]:
-    """Return a context manager that gives run options to the Celery and Django tasks that are sent in its block.
+    """Return a context manager that gives run options to the tasks that are sent in its block.
 
-    It applies to the current thread or coroutine, and has no effect under another broker or backend. In a nested
-    block, tags are merged and other options replace the outer ones. `None` removes an outer option.
+    It covers `enqueue`, and Celery's and Django's tasks unless they have another broker or backend. It applies to the
+    current thread or coroutine. In a nested block, tags are merged and other options replace the outer ones. `None`
+    removes an outer option.
 
     Raises `TypeError` for an unknown option, and `BadRequest` for an invalid value.
     """

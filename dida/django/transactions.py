@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections.abc import Callable
-from traceback import walk_stack
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from dida.functions.warnings import DidaWarning
-
-_LIBRARIES = ("dida.django.", "django.tasks.", "django_tasks.", "django.db.")
-"""The packages whose frames lie between the project's call of `enqueue` and this module."""
-_warned: set[tuple[str, int]] = set()
-"""The call sites that have had their warning."""
+from dida.client import open_transactions
+from dida.client.open_transactions import connections_in_transaction
 
 
 class _AfterCommit:
@@ -32,16 +25,12 @@ class _AfterCommit:
             self._send()
 
 
-def _in_transaction() -> list[Any]:
-    return [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
-
-
 def defer_until_commit(result: Any, send: Callable[[], object]) -> bool:
     """Have `send` called when this thread's transactions have committed. Return False if it has none.
 
     Django raises TransactionManagementError if autocommit was turned off by hand, since it cannot see that commit.
     """
-    waiting_for = _in_transaction()
+    waiting_for = connections_in_transaction()
     for each in connections.all(initialized_only=True):
         if each.alias == DEFAULT_DB_ALIAS and each.connection and not (each.autocommit or each.in_atomic_block):
             waiting_for.insert(0, each)
@@ -53,7 +42,7 @@ def defer_until_commit(result: Any, send: Callable[[], object]) -> bool:
 
 def uncommitted_result(id: str) -> Any | None:
     """Return the result with that id if its task waits for a transaction of this thread."""
-    for connection in _in_transaction():
+    for connection in connections_in_transaction():
         for _, hook, _ in connection.run_on_commit:
             if isinstance(hook, _AfterCommit) and hook.uncommitted and hook.result.id == id:
                 return hook.result
@@ -62,18 +51,5 @@ def uncommitted_result(id: str) -> Any | None:
 
 def warn_if_in_transaction(task: Any) -> None:
     """Warn once for each line that enqueues in a transaction. The one that wraps a `TestCase` does not count."""
-    blocks = (block for connection in _in_transaction() for block in connection.atomic_blocks)
-    if all(getattr(block, "_from_testcase", False) for block in blocks):
-        return
-    for frame, line in walk_stack(sys._getframe()):
-        module = frame.f_globals.get("__name__", "")
-        if not module.startswith(_LIBRARIES):
-            site = frame.f_code.co_filename, line
-            if site not in _warned:
-                _warned.add(site)
-                text = (
-                    f"{task.module_path} is enqueued inside a transaction, so it may start before the commit, and"
-                    ' runs even after a rollback: add "OPTIONS": {"enqueue_on_commit": True} to the backend in TASKS'
-                )
-                warnings.warn_explicit(text, DidaWarning, *site, module)
-            return
+    advice = 'add "OPTIONS": {"enqueue_on_commit": True} to the backend in TASKS'
+    open_transactions.warn_if_in_transaction(task.module_path, advice)

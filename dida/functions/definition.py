@@ -96,11 +96,23 @@ def operator(function: Any = None, /, **options: Any) -> Any:
     :param loop: ``"twisted"`` runs an ``async def`` on the reactor instead of asyncio.
     :raises TypeError: for an unknown option, or for anything but a function.
     """
-    if unknown := options.keys() - Options.__annotations__.keys():
-        raise TypeError(f"dida.operator has no option {min(unknown)}: choose from {', '.join(Options.__annotations__)}")
+    check_option_names(options, Definition)
     if function is None:
         return lambda function: operator(function, **options)
-    definition = function.__dida__ = Definition(function, options)
+    return declare(Definition(function, options))
+
+
+def check_option_names(options: Mapping[str, Any], kind: type[Definition]) -> None:
+    """Raise TypeError for an option that operators and tasks do not have."""
+    if unknown := options.keys() - Options.__annotations__.keys():
+        choices = ", ".join(Options.__annotations__)
+        raise TypeError(f"{kind.decorator} has no option {min(unknown)}: choose from {choices}")
+
+
+def declare(definition: Definition) -> Callable[..., Any]:
+    """Mark and register the definition's function, and return the one that takes its place in its module."""
+    function: Any = definition.function
+    function.__dida__ = definition
     definition.watched = _watched(function, definition.name)
     register(definition)
     return definition.watched
@@ -149,7 +161,11 @@ def _starts_per_second(rate: object, name: str) -> float:
 class Definition:
     """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
 
+    decorator = "dida.operator"
+    """What errors call the decorator."""
     is_flow = False
+    is_submitted_durably = False
+    """True if `submit` makes its run durable unless the client's options say otherwise."""
     has_default_timeout = True
     """If False, only its own `timeout` or an explicit --operator-timeout limits an attempt."""
     reads_ending = False
@@ -165,7 +181,9 @@ class Definition:
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
-            raise TypeError(f"dida.operator is for functions, not {function!r}: give options by name, as in name='x'")
+            raise TypeError(
+                f"{self.decorator} is for functions, not {function!r}: give options by name, as in name='x'"
+            )
         self.function = self.watched = function
         self.options = dict(options)
         self.name: str = self.options.pop("name", function.__name__)

@@ -5,25 +5,31 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from dida.errors import UserError
-from dida.functions.definition import Definition, F, Stop, register
+from dida.functions.definition import Definition, Stop, register
 from dida.functions.flows.api import Flow
 from dida.functions.flows.awaits import discarded_helpers, forgotten_await
 from dida.functions.flows.replay import Replay
 from dida.functions.output import output_of
 from dida.functions.signature import Signature, signature_of
+from dida.functions.tasks import P, R, add_methods
 from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
 
+if TYPE_CHECKING:
+    from dida.functions.tasks import Task, TaskDecorator
+
 
 @overload
-def flow(function: F, /) -> F: ...
+def flow(function: Callable[P, R], /) -> Task[P, R]: ...
 @overload
-def flow(*, name: str = ...) -> Callable[[F], F]: ...
+def flow(*, name: str = ...) -> TaskDecorator: ...
 def flow(function: Any = None, /, *, name: str = "") -> Any:
     """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
+
+    Like a `task`, it gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
 
     :param name: the name by which it is started; by default the function's.
     :raises TypeError: for any other kind of function.
@@ -38,6 +44,7 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
         name = getattr(function, "__name__", "name")
         raise TypeError(f"dida.flow needs a coroutine function: write async def {name}(flow: dida.Flow, ...)")
     vars(function)["__dida__"] = definition = FlowDefinition(function, options)
+    add_methods(function)
     register(definition)
     return function
 

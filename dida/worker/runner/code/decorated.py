@@ -1,4 +1,4 @@
-"""Finds the functions with `@dida.operator` or `@dida.flow` in a file's syntax tree, without executing it."""
+"""Finds the tasks, operators and flows in a file's syntax tree, without executing it."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-DECORATORS = ("dida.operator", "dida.flow")
+DECORATORS = ("dida.task", "dida.operator", "dida.flow")
 
-_ROUGHLY = re.compile(r"^@(?:dida\.)?(?:operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
+_ROUGHLY = re.compile(r"^@(?:dida\.)?(?:task|operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 

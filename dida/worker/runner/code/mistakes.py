@@ -49,7 +49,7 @@ def _direct_calls(
             if not (isinstance(meaning, tuple) and isinstance(callee := meaning[1], Function)):
                 continue
             options = meaning[0].decorated.get(callee)
-            if options and options["@"] == "dida.operator":
+            if options and options["@"] != "dida.flow":
                 yield file, call
             elif not options and callee not in seen:
                 seen.add(callee)

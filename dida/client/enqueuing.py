@@ -1,0 +1,158 @@
+"""What `enqueue` and `find` of tasks and flows do, on the client that the whole process shares.
+
+Sending blocks, so the awaitable methods do it in a thread. Their runs then wait on asyncio's own connections, since a
+wait may be long, and must be cancellable.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from dida.client import calls
+from dida.client.conversation import Call, Conversation, check_outside_sql_step
+from dida.client.open_transactions import warn_if_in_transaction
+from dida.client.outcomes import Started
+from dida.client.shared import Destination, shared_client, test_client
+from dida.client.sync import Client, Driver, Run
+from dida.client.task_options import current_options
+from dida.errors import UserError
+from dida.functions.definition import definition_of, encode_call, name_of
+from dida.functions.large import in_thread
+from dida.functions.origin import on_direct_call
+from dida.protocols.clock import monotonic
+from dida.protocols.wire.messages import Status
+from dida.protocols.wire.options import merged_options
+
+if TYPE_CHECKING:
+    from dida.client import awaited
+
+T = TypeVar("T")
+Function = Callable[..., Any]
+_Found = tuple[Conversation, Driver, Started]
+
+TIMEOUT = 15.0
+"""The seconds for one `enqueue` or `find`, which outlast the election of a new leader."""
+DESTINATION = Destination((), TIMEOUT, "", "", "that the working directory is in your project")
+
+_asyncio_drives: WeakKeyDictionary[Driver, awaited.Drive] = WeakKeyDictionary()
+
+
+def enqueue(
+    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Run:
+    """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
+    _check_sender(function)
+    return Run(*_send(function, options, args, kwargs))
+
+
+async def aenqueue(
+    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> awaited.Run:
+    """See `Enqueuer.aenqueue`."""
+    _check_sender(function)
+    return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs)))
+
+
+def find(function: Function, run: str | None, key: str | None) -> Run:
+    """See `Enqueuer.find`."""
+    _check_finder(function, run, key)
+    return Run(*_find(function, run, key))
+
+
+async def afind(function: Function, run: str | None, key: str | None) -> awaited.Run:
+    """See `Enqueuer.afind`."""
+    _check_finder(function, run, key)
+    return _awaited_run(*await _off_loop(partial(_find, function, run, key)))
+
+
+def _check_sender(function: Function) -> None:
+    name = function.__name__
+    if on_direct_call.get() is not None:
+        raise UserError(f"a flow would enqueue {name} again at every replay: write await flow.call({name}, ...)")
+    check_outside_sql_step()
+    warn_if_in_transaction(name, f"write transaction.on_commit(lambda: {name}.enqueue(...))")
+
+
+def _check_finder(function: Function, run: str | None, key: str | None) -> None:
+    calls.check_find(run, key)
+    if on_direct_call.get() is not None:
+        raise UserError(
+            f"a flow could get another result from {function.__name__}.find at every replay:"
+            " find the run in a task, and run that with await flow.call(...)"
+        )
+
+
+def _send(
+    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> _Found:
+    input, result = encode_call(function, args, kwargs)  # wrong arguments are refused even while the system is down
+    members = reduce(merged_options, options, {"durable": True, **current_options()})
+    with _connected(f"enqueue {name_of(function)}") as client:
+        talk = calls.with_members(client._talk, members)
+        return talk, client._drive, client._drive(calls.start_encoded(talk, function, input, result))
+
+
+def _find(function: Function, run: str | None, key: str | None) -> _Found:
+    result = definition_of(function).signature.result
+    with _connected(f"find a run of {name_of(function)}") as client:
+        talk, drive = client._talk, client._drive
+        if key is None:
+            # A process that only reads results must also notice that the system has left its ports.
+            drive(talk.ask_leader(Status()))
+            started = Started(run or "")
+        else:
+            started = drive(talk.with_key(key))
+    started.result = result
+    return talk, drive, started
+
+
+def _connected(action: str) -> AbstractContextManager[Client]:
+    if test_client() is None and _is_under_pytest():
+        text = "dida: warning: this test uses a real system to %s: add the dida_client fixture to run it in the test"
+        logging.getLogger("dida").warning(text, action)
+    return shared_client(DESTINATION, monotonic() + TIMEOUT, action)
+
+
+def _is_under_pytest() -> bool:
+    """An application may import pytest, and the processes that a test starts inherit its variables."""
+    return "pytest" in sys.modules and ("PYTEST_CURRENT_TEST" in os.environ or "PYTEST_VERSION" in os.environ)
+
+
+async def _off_loop(work: Callable[[], T]) -> T:
+    if test_client() is not None and "django.db" in sys.modules and _running_loop():
+        # The task runs at once, and needs the thread that has the test's transaction.
+        result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()
+        return result
+    return await in_thread(work)
+
+
+def _running_loop() -> Any:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio and asyncio._get_running_loop()
+
+
+def _awaited_run(talk: Conversation, drive: Driver, started: Started) -> awaited.Run:
+    from dida.client import aio, awaited  # asyncio is slow to import, and a blocking sender does without
+
+    if test_client() is not None or not _running_loop():  # a test's system has no sockets, and Twisted has no such loop
+        return awaited.Run(talk, partial(_drive_in_thread, drive), started)
+    if drive not in _asyncio_drives:
+        connections = aio._Driver(talk.nodes.urls, drive.access())
+        connections.take_turns_with(drive)
+        _asyncio_drives[drive] = connections.drive
+    return awaited.Run(talk, _asyncio_drives[drive], started)
+
+
+def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
+    """As in `dida.aio`, the call begins before it is awaited."""
+    work = _off_loop(partial(drive, call))
+    loop = _running_loop()
+    begun: Awaitable[T] = loop.create_task(work) if loop else work
+    return begun
