@@ -24,6 +24,7 @@ from dida.client.conversation import Conversation
 from dida.client.effects import Ask
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
+from dida.client.project_system import StopWatcher, locate_running
 from dida.client.restarts import RestartWatch, pcs_beside
 from dida.client.sync_driver import Driver
 from dida.errors import (
@@ -40,7 +41,7 @@ from dida.errors import (
 from dida.functions.warnings import collector
 from dida.machine.project.files import FOLDER
 from dida.machine.project.locate import locate, project_near, recorded_system
-from dida.protocols.clock import monotonic
+from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
 from dida.protocols.wire.durable import NO_QUEUE, ChangeQueue
@@ -114,6 +115,8 @@ class _TimedDriver(Driver):
 
     find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
     """Returns the PCSs that could be restarting a node."""
+    stop_watcher: StopWatcher | None = None
+    """Set if the system is that of the project's `dida up`."""
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)
@@ -203,12 +206,11 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
     token = _call.set(call := _Call(ends, monotonic()))
     try:
-        talk, drive = _systems.get(destination) or _share(destination, _connect(destination))
+        talk, drive = _connection_to(destination)
         # It depends on nothing that a restarted system could have lost.
         yield cast("Client", _LazyClient(talk.after({}), drive))
     except (TimeoutError, Unavailable, TimedOut, UnknownOutcome) as problem:
-        if forgotten := _systems.pop(destination, None):  # it may come back on other ports
-            forgotten[1].connections.close()
+        _forget(destination)  # it may come back on other ports
         raise _failure(call, problem, destination, action) from None
     finally:
         _call.reset(token)
@@ -263,6 +265,32 @@ def _failure(call: _Call, problem: Exception, destination: Destination, action: 
     return Unavailable(f"{text}: start it with dida up, or check DIDA_URL and {destination.setting}")
 
 
+def _connection_to(destination: Destination) -> tuple[Conversation, Driver]:
+    known = _systems.get(destination)
+    if known is None:
+        return _share(destination, _connect(destination))
+    driver = known[1]
+    if isinstance(driver, _TimedDriver) and driver.stop_watcher and driver.stop_watcher.has_stopped():
+        _forget(destination)
+        # A sender that was connected waits for its system until the timeout.
+        return _share(destination, _connect(msgspec.structs.replace(destination, retry_connecting=True)))
+    return known
+
+
+def _forget(destination: Destination) -> None:
+    if forgotten := _systems.pop(destination, None):
+        forgotten[1].connections.close()
+
+
+def _wait_for_start(destination: Destination) -> bool:
+    """Pause before looking for a stopped system again. Return False if the call does not retry, or has no time left."""
+    call = _call.get(None)
+    if call is None or not destination.retry_connecting or call.ends - monotonic() <= RECONNECT_SECONDS:
+        return False
+    sleep(RECONNECT_SECONDS)
+    return True
+
+
 def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[Conversation, Driver]:
     first = _systems.setdefault(destination, new)
     if first is not new:  # another thread has connected meanwhile
@@ -272,7 +300,8 @@ def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[
 
 def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     project = project_near(destination.directory)
-    found = locate(destination.url, destination.tls, project, own_certificate=True, token=destination.token)
+    search = partial(locate, destination.url, destination.tls, project, own_certificate=True, token=destination.token)
+    found = locate_running(search, partial(_wait_for_start, destination), DEFAULT_URL)
     if found.is_local:
         _were_local.add(destination)
     elif found.source == "profile" and destination in _were_local:
@@ -286,6 +315,8 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
         access = renewing(access, talk.nodes.servers)
     drive = _TimedDriver(talk.nodes.urls, access)
     drive.find_pcs = lambda address: pcs_beside(talk.nodes, address) or _pcs_of_project(found.root, address)
+    if found.root and found.source == "supervisor" and not found.is_local:
+        drive.stop_watcher = StopWatcher(found.root)
     try:
         _find_nodes(talk, drive, destination.timeout / min(len(urls), 2), destination.retry_connecting)
         if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:

@@ -31,6 +31,7 @@ from dida.client.live import StreamItem, StreamReader
 from dida.client.logs import LogReader
 from dida.client.membership import renewing
 from dida.client.outcomes import Outcome, Started
+from dida.client.project_system import required_urls
 from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
 from dida.client.sync_driver import Driver as Driver
 from dida.errors import DidaError
@@ -279,7 +280,7 @@ def unconnected(
 ) -> Client:
     """Return a client that has not asked any node yet."""
     found = locate(urls, tls, token=token)
-    talk = Conversation(found.urls, os.urandom(8).hex(), monotonic, deadline)
+    talk = Conversation(required_urls(found), os.urandom(8).hex(), monotonic, deadline)
     return Client(talk, renewing(Access.given(found.tls, token), talk.nodes.servers))
 
 
@@ -289,5 +290,5 @@ def failure_groups(client: Client, selection: ListRuns) -> dict[str, Any]:
 
 
 def operator_figures(client: Client, since: float) -> dict[str, Any]:
-    """Return what `dida operators --since` shows."""
+    """Return what `dida tasks --since` shows."""
     return client._drive(figures.operators(client._talk, since))
