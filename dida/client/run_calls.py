@@ -29,7 +29,7 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
-from dida.functions.origin import sending, sql_body, with_origin
+from dida.functions.origin import awaiting_run, sending, sql_body, with_origin
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
@@ -252,6 +252,10 @@ class RunCalls(BlobCalls):
 
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
+        with awaiting_run.get()():
+            return (yield from self._ended(run, timeout))
+
+    def _ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         ends = self._now() + (FOREVER if timeout is None else timeout)
         pauses = self._backoff(ends)
         dropped, tries = False, 0
