@@ -54,8 +54,8 @@ services:
       interval: 10s
       start_period: 2m
     restart: unless-stopped
-    # Allow more time than your longest task takes.
-    stop_grace_period: 1h
+    # Running tasks get an hour, and the worker needs a moment more to end. Raise this for longer tasks.
+    stop_grace_period: 62m
 
 configs:
   # A server sees a change only after it is replaced with --force-recreate.

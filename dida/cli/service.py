@@ -31,12 +31,14 @@ StartLimitIntervalSec=0
 User={user}
 WorkingDirectory={directory}
 ExecStart={python} -m dida.cli.main up
+# Saved files take effect at dida restart, unless [app] in dida.toml says reload = true.
+Environment=DIDA_RELOAD=false
 Environment={path}
 # Further variables, such as AWS_*, go into this file as NAME=value lines.
 EnvironmentFile=-{directory}/{environment}
 # dida up stops the nodes in order, and then exits with 130.
 KillMode=mixed
-# dida up limits its wait with drain, but waits for tasks that cannot run again.
+# dida up waits for running tasks, and limits that wait itself with drain.
 TimeoutStopSec=infinity
 SuccessExitStatus=130
 Restart=on-failure
@@ -56,7 +58,7 @@ WantedBy=multi-user.target
 def service() -> None:
     """Print a systemd unit that runs dida up in this directory.
 
-    Like dida up, it reloads saved files unless you set reload = false in [app], or deploy the code.
+    Unlike dida up, it does not reload a saved file of your application, unless you set reload = true in [app].
 
     \b
     To install it:
@@ -74,7 +76,7 @@ def service() -> None:
     if not project.data:
         _warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")
     if project.app and project.app.reload:
-        _warn("the service reloads your code whenever a file changes: set reload = false in [app], or use dida deploy")
+        _warn("the service reloads your code whenever a file changes: remove reload = true from [app]")
     path = os.pathsep.join(dict.fromkeys([os.path.dirname(sys.executable), "/usr/local/bin", "/usr/bin", "/bin"]))
     unit = UNIT.format(
         directory=str(here).replace("%", "%%"),

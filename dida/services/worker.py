@@ -15,6 +15,7 @@ from dida.base.records import label_problem
 from dida.client.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
 from dida.machine.project.config import Project, app_config, load, resolved
+from dida.machine.project.reloading import reloads_by_default
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import MAX_INSTALL_TIMEOUT
@@ -244,13 +245,14 @@ class Options(NodeOptions):
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
             raise UserError("give only one of --operators, --app and --modules")
         if app != App():
-            return AppOrigin(os.getcwd(), resolved(app, Path.cwd()))
+            return AppOrigin(os.getcwd(), resolved(app, Path.cwd()), reloads_by_default=reloads_by_default())
         if self["operators"] is not None or (given := self["app"] or app_config(Path())) is None:
             return None
         config = Path(given).absolute()
         if (declared := load(config, Project).app) is None:
             raise UserError(f"--app {config}: {f'it has no {APP}' if config.exists() else 'no such file'}")
-        return AppOrigin(str(config.parent), resolved(declared, config.parent, str(config)), str(config))
+        app = resolved(declared, config.parent, str(config))
+        return AppOrigin(str(config.parent), app, str(config), reloads_by_default())
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:

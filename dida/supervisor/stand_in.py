@@ -17,17 +17,22 @@ from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import Project
 from dida.machine.project.files import StateFolder
+from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.control import Control
 from dida.supervisor.layout import FreePorts, Layout, Node, in_cluster, issue_certificates, option_prefix
 
 
 def may_stand_in(id: str, entries: Sequence[NodeEntry], project: Project, reserved: Mapping[str, str] = {}) -> bool:
-    """Return True if that worker is the only one of its kind, and has no limit on its threads that two would exceed."""
+    """Return True if that worker is the only one of its kind, and its limit on threads allows a second one.
+
+    Where a stop may take an hour, serving matters more than that limit, unless it is there to run steps one at a time.
+    """
     workers = [entry.id for entry in entries if entry.role == "worker" and entry.state != "ended"]
-    if "threads" in project.worker:
+    threads = (project.worker | (project.workers[reserved[id]] if id in reserved else {})).get("threads")
+    if threads is not None and (str(threads) == "1" or not defaults_of(project.app).stop_waits_for_tasks):
         return False
     if id in reserved:
-        return id in workers and "threads" not in project.workers[reserved[id]]
+        return id in workers
     return project.worker_nodes == 1 and [each for each in workers if each not in reserved] == [id]
 
 

@@ -19,8 +19,8 @@ spec:
       # Otherwise Kubernetes sets DIDA_* variables for Services whose names begin with "dida".
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # Allow more time than your longest task takes.
-      terminationGracePeriodSeconds: 3600
+      # Running tasks get an hour, and the worker needs a moment more to end. Raise this for longer tasks.
+      terminationGracePeriodSeconds: 3720
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000

@@ -42,8 +42,8 @@ def dida(*words):
 
 def test_the_upgrade_notes_have_a_row_for_each_difference():
     notes = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text()
-    table = re.search(r"\| without `defaults` .*\n.*\n((?:\|.*\n)+)", notes)[1]
-    assert len(table.splitlines()) == len(Defaults.__struct_fields__)
+    tables = re.findall(r"\| with `defaults = .*\n.*\n((?:\|.*\n)+)", notes)
+    assert len("".join(tables).splitlines()) == len(Defaults.__struct_fields__)
 
 
 @pytest.mark.parametrize("value", ['"0.6"', "0.6"])
@@ -67,7 +67,11 @@ def test_the_setting_outside_its_table_is_shown_its_place():
 def test_the_setting_is_suggested_only_where_it_changes_something():
     assert not what_would_change(App(("tasks",)), has_schedules=False, drains_alone=False)
     assert not what_would_change(App(django="s", celery="c", defaults=LATEST), has_schedules=True, drains_alone=True)
-    assert len(what_would_change(App(django="s", celery="c"), has_schedules=True, drains_alone=True)) == 6
+    assert len(what_would_change(App(django="s", celery="c"), has_schedules=True, drains_alone=True)) == 8
+    for app, drains_alone in (App(celery="c", defaults="0.6"), False), (NEW, True):
+        stop, port = what_would_change(app, has_schedules=True, drains_alone=drains_alone)
+        assert "an hour" in stop
+        assert "port 2000" in port
 
 
 def test_the_status_names_the_workers_that_ignore_the_setting():

@@ -1,9 +1,17 @@
 """The systemd unit of `dida service`."""
 
+import re
+from pathlib import Path
+
 import pytest
 from click.testing import CliRunner
 
 from dida.cli.service import service
+from dida.errors import UserError
+from dida.machine.project.reloading import reloads_by_default
+from dida.protocols.wire.messages import DRAIN
+from dida.services.worker import Options
+from dida.worker.server.departure import LONG_DRAIN
 
 
 @pytest.mark.parametrize(("place", "mounts"), [("/mnt/backups", ["/mnt/backups"]), ("s3://bucket/backups", [])])
@@ -15,13 +23,42 @@ def test_the_unit_waits_for_the_backup_directory(tmp_path, monkeypatch, place, m
     assert "TimeoutStopSec=infinity" in lines, "systemd must not cut a drain short"
 
 
-@pytest.mark.parametrize(("setting", "is_mentioned"), [("", True), ("reload = false", False)])
+@pytest.mark.parametrize(("setting", "is_mentioned"), [("", False), ("reload = false", False), ("reload = true", True)])
 def test_it_says_that_the_service_would_reload_saved_files(tmp_path, monkeypatch, setting, is_mentioned):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "dida.toml").write_text(f'data = "data"\n[app]\nmodules = ["shop"]\n{setting}\n')
     result = CliRunner().invoke(service, catch_exceptions=False)
-    assert ("set reload = false" in result.stderr) == is_mentioned
+    assert ("remove reload = true" in result.stderr) == is_mentioned
     assert all(line.startswith("# ") for line in result.stderr.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("setting", "in_unit", "reloads"),
+    [("", False, True), ("reload = false", False, False), ("", True, False), ("reload = true", True, True)],
+)
+def test_a_worker_in_the_unit_reloads_only_if_the_project_says_so(tmp_path, monkeypatch, setting, in_unit, reloads):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "dida.toml").write_text(f'data = "data"\n[app]\nmodules = ["shop"]\n{setting}\n')
+    for line in CliRunner().invoke(service, catch_exceptions=False).stdout.splitlines():
+        if in_unit and line.startswith("Environment=DIDA_"):
+            monkeypatch.setenv(*line.split("=")[1:])
+    options = Options()
+    options.parseOptions(["--id=w1", "--url=http://localhost:4001"])
+    assert options.app.reloads == reloads
+
+
+def test_a_misspelt_default_for_reloading_is_refused(monkeypatch):
+    monkeypatch.setenv("DIDA_RELOAD", "flase")
+    with pytest.raises(UserError, match="true or false"):
+        reloads_by_default()
+
+
+def test_containers_give_a_worker_more_time_than_its_tasks_get():
+    root = Path(__file__).parents[2]
+    manifest = (root / "examples/kubernetes/workers.yaml").read_text()
+    assert int(re.search(r"terminationGracePeriodSeconds: (\d+)", manifest)[1]) >= LONG_DRAIN + 2 * DRAIN
+    minutes = re.search(r"(?s)\n  worker:.*stop_grace_period: (\d+)m", (root / "compose.yaml").read_text())[1]
+    assert 60 * int(minutes) >= LONG_DRAIN + 2 * DRAIN
 
 
 def test_the_warning_about_a_memory_only_system_is_a_comment_in_the_unit(tmp_path, monkeypatch):

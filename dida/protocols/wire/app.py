@@ -49,8 +49,8 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     """A Celery application, as `celery -A` takes it: `MODULE:NAME`, or a module that has one."""
     fork: bool = False
     """If True, one process imports the application and forks the pool. Workers of release 0.4.0 ignore it."""
-    reload: bool = True
-    """If False, a saved file does not make the workers import the application again."""
+    reload: bool | None = None
+    """Whether a saved file makes the workers import the application again. None leaves that to the worker."""
     defaults: str = ""
     """The release whose defaults apply; see `dida.protocols.wire.defaults`. Workers of release 0.5.0 ignore it."""
     beat: bool = False
@@ -61,6 +61,10 @@ class App(Struct, frozen=True, rename="kebab", omit_defaults=True):
     def adapters(self) -> dict[Adapter, str]:
         """Return the adapters that are enabled, each with the value of its setting."""
         return {adapter: value for adapter in ADAPTERS if (value := getattr(self, adapter.setting))}
+
+    def reloads(self, by_default: bool) -> bool:
+        """Return True if workers pick up saved files."""
+        return by_default if self.reload is None else self.reload
 
     def problem(self) -> tuple[str, str] | None:
         """Return a setting that is invalid, and what to do about it."""

@@ -85,4 +85,9 @@ def what_would_change(app: Settings, has_schedules: bool, drains_alone: bool) ->
         changes.append("a schedule ends when you remove its table")
     if drains_alone and not now.stop_honours_drain:
         changes.append("running tasks may finish when the system stops")
+    if drains_alone or app.django or app.celery:
+        if not now.stop_waits_for_tasks:
+            changes.append("a stop waits an hour for running tasks unless you set drain")
+        if not now.no_fallback_to_default_port:
+            changes.append("commands and senders do not try port 2000 while this project's system is stopped")
     return changes

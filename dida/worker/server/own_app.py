@@ -48,6 +48,12 @@ class AppOrigin:
     directory: str
     app: App
     config: str = ""
+    reloads_by_default: bool = True
+
+    @property
+    def reloads(self) -> bool:
+        """True if saved files are picked up."""
+        return self.app.reloads(self.reloads_by_default)
 
 
 @define(eq=False)
@@ -171,7 +177,7 @@ class OwnApp:
 
     def _new_watch(self) -> Watch:
         directory, app = self._origin.directory, self._origin.app
-        if not app.reload:
+        if not self._origin.reloads:
             return Watch([], [])
         files = [self._origin.config, app.env_file and os.path.join(directory, os.path.expanduser(app.env_file))]
         return Watch(
@@ -293,7 +299,7 @@ class OwnApp:
         def compare(stamps: object) -> None:
             watch.suspect |= isinstance(stamps, dict) and stamps != watch.stamps
 
-        if self._origin.app.reload and self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
+        if self._origin.reloads and self._reactor.seconds() >= self._rescanned + RESCAN_EVERY:
             self._rescanned, watch = self._reactor.seconds(), self._watch
             scanned: Deferred[Any] = self._settings.loading.run(watch.snapshot, self._settings.timeout, RESCAN_EVERY)
             scanned.addBoth(compare)

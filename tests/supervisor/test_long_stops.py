@@ -1,0 +1,42 @@
+"""What the processes around a worker do while it waits an hour for its tasks."""
+
+import pytest
+from twisted.internet.defer import succeed
+
+from dida.machine.pcs.messages import NodeEntry
+from dida.machine.project.config import Project
+from dida.protocols.wire.app import App
+from dida.protocols.wire.messages import Ok
+from dida.supervisor.stand_in import may_stand_in
+from tests.supervisor.test_busy_machine import stopping_worker
+
+
+def working_until(seconds):
+    return lambda clock: succeed(Ok((), {"drain_left": 3600 - clock.seconds()} if clock.seconds() <= seconds else {}))
+
+
+def test_a_pcs_counts_the_drain_time_from_the_end_of_the_last_task(monkeypatch):
+    assert stopping_worker(monkeypatch, 0, working_until(100)) == [("KILL", 133)]
+
+
+def test_a_pcs_does_not_extend_the_drain_time_that_it_has_given(monkeypatch):
+    def status(clock):
+        return succeed(Ok((), {"drain_left": 31 - clock.seconds()}))
+
+    assert stopping_worker(monkeypatch, 0, status) == [("KILL", 33)]
+
+
+def test_a_hurried_stop_interrupts_the_tasks(monkeypatch):
+    assert stopping_worker(monkeypatch, 0, working_until(1000), within=1) == [("TERM", 1)]
+
+
+@pytest.mark.parametrize(
+    ("defaults", "worker", "expected"),
+    [("0.6", {}, True), ("0.6", {"threads": 4}, False), ("0.7", {"threads": 4}, True), ("0.7", {"threads": 1}, False)],
+)
+def test_a_limit_on_threads_does_not_leave_the_machine_without_a_worker_for_an_hour(defaults, worker, expected):
+    entries = [NodeEntry("w1", "worker", "localhost:2", 7, "ready")]
+    app = App(("tasks",), defaults=defaults)
+    assert may_stand_in("w1", entries, Project(app=app, worker_nodes=1, worker=worker)) == expected
+    reserving = Project(app=app, workers={"mail": worker})
+    assert may_stand_in("w1", entries, reserving, {"w1": "mail"}) == expected
