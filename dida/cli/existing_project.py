@@ -12,6 +12,8 @@ from importlib.machinery import PathFinder
 from math import inf
 from pathlib import Path
 
+from msgspec import structs
+
 from dida.cli.output import warn
 from dida.client.own_package import project_name
 from dida.client.shipping import is_environment
@@ -24,7 +26,8 @@ from dida.worker.runner.code.modules import is_imported
 _NOT_THE_APPLICATION = ("build", "dist", "docs", "examples", "node_modules", "scripts", "setup")
 _SETTINGS = re.compile(r"""^[^#\n]*DJANGO_SETTINGS_MODULE["'\]\s]*[,=]\s*["']([\w.]+)["']""", re.MULTILINE)
 _OPERATOR = re.compile(
-    rb"^\s*(@dida\.(operator|flow|middleware)\b|(async )?def process_record\b|from dida import .*\b(operator|flow)\b)",
+    rb"^\s*(@dida\.(task|operator|flow|middleware)\b|(async )?def process_record\b"
+    rb"|from dida import .*\b(task|operator|flow)\b)",
     re.MULTILINE,
 )
 _UNFORKED_POOL = re.compile(
@@ -41,13 +44,18 @@ def is_existing_project(folder: Path) -> bool:
     return bool(_celery_in([each for each in (folder / "src", folder) if each.is_dir()], depth=1))
 
 
+def sample_app(folder: Path) -> App:
+    """Return the settings of a new project, whose code is the samples."""
+    return App(("operators",), (".",) if (folder / "src").is_dir() else ())
+
+
 def app_of(folder: Path, celery: str = "") -> App:
     """Return the settings that fit an existing project. `celery` names its application, which is otherwise sought.
 
     Raises UserError and OSError.
     """
     env_file = ".env" if (folder / ".env").is_file() else ""
-    default = folder / "src" if (folder / "src").is_dir() else folder
+    default = _default_root(folder)
     inner = (each for each in sorted(folder.glob("*/manage.py")) if _is_source(each.parent))
     for manage in (each for each in (folder / "manage.py", *inner) if each.is_file()):
         if settings := _settings_in(manage):
@@ -57,11 +65,25 @@ def app_of(folder: Path, celery: str = "") -> App:
             return App(django=settings, path=_path(folder, roots, default), env_file=env_file, celery=celery)
         if "django" in (text := manage.read_text(errors="replace")) and "execute_from_command_line" in text:
             raise UserError(f"{manage} names no settings module: set DJANGO_SETTINGS_MODULE, and run dida init again")
-    root = default if any(_modules_in(default)) else folder
-    celery = celery or _celery_in([root])
+    app = packaged_app(folder, celery or _celery_in([_root_of_package(folder)]))
+    return structs.replace(app, env_file=env_file)
+
+
+def packaged_app(folder: Path, celery: str = "") -> App:
+    """Return the settings of a project that has no `manage.py`, without looking for a Celery application."""
+    root = _root_of_package(folder)
     settings = _exported_settings()
     modules = _task_modules(folder, root, must_find=not (celery or settings))
-    return App(modules=modules, django=settings, path=_path(folder, [root], default), env_file=env_file, celery=celery)
+    return App(modules=modules, django=settings, path=_path(folder, [root], _default_root(folder)), celery=celery)
+
+
+def _default_root(folder: Path) -> Path:
+    return folder / "src" if (folder / "src").is_dir() else folder
+
+
+def _root_of_package(folder: Path) -> Path:
+    default = _default_root(folder)
+    return default if any(_modules_in(default)) else folder
 
 
 def avoids_forking(folder: Path) -> bool:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 from itertools import chain, count
 from pathlib import Path
 
 import click
-from msgspec import structs, to_builtins
+from msgspec import structs
 
 from dida.cli.output import say
 from dida.errors import UserError
@@ -18,43 +17,8 @@ from dida.protocols.security.variables import SECRETS_FILE
 from dida.protocols.wire.app import App
 from dida.protocols.wire.defaults import LATEST
 
-SETTINGS = """# Settings for dida up. Its flags override them.
-data = "{data}"  # directory for records and runs; without it they are kept in memory only
-storage-nodes = 1
-worker-nodes = 1
-
-# The code that workers import and dida deploy ships.
-[app]
-{app}
-# requirements = "requirements.txt"  # pinned libraries, installed for each deployment
-
-# The data directory has the only copy of your records and runs. Back it up to another disk, or to s3://BUCKET/PREFIX:
-#
-# [backup]
-# to = "/mnt/backups/dida"
-# every = "1d"
-
-# Any node option can go in a table named storage, worker, scheduler or gateway:
-#
-# [worker]
-# threads = 64
-
-# dida up and dida deploy apply queues and schedules:
-#
-# [queues.mail]
-# rate = "5/s"
-# fair = true  # queue keys, such as tenants, take turns
-#
-# [workers.mail]  # one more worker, for these queues only
-# queues = ["mail"]
-#
-# [schedules.morning]
-# cron = "0 8 * * *"
-# input = "Ada"
-# operators = ["welcome"]
-"""
 SAMPLES = {
-    "operators/greet.py": '''"""A flow and the operators that it calls. Workers reload this file when it changes."""
+    "operators/greet.py": '''"""Two tasks, and a workflow that calls them."""
 
 import dida
 
@@ -67,16 +31,16 @@ async def welcome(flow: dida.Flow, name: str) -> str:
     return await flow.call(shout, greeting)
 
 
-@dida.operator(name="Greet")
+@dida.task(name="Greet")
 def greet(ctx: dida.Context, name: str) -> str:
     """Greet someone and count their visits."""
     visits = ctx.state.update(f"visits/{name}", int, lambda n: n + 1, default=0)
     return f"Hello {name}, visit {visits}"
 
 
-@dida.operator(name="Shout")
+@dida.task(name="Shout")
 def shout(text: str) -> str:
-    """Turn the previous step's output into upper case."""
+    """Turn a text into upper case."""
     return text.upper()
 ''',
     "greeting": "operator Greet 0\noperator Shout 1\n",
@@ -100,7 +64,7 @@ from operators.greet import greet, shout, welcome
 
 
 def test_welcome(dida_client):
-    assert dida_client.call(welcome, "Ada") == "HELLO ADA, VISIT 1"
+    assert welcome.enqueue("Ada").value() == "HELLO ADA, VISIT 1"
 
 
 def test_welcome_survives_every_crash():
@@ -109,8 +73,9 @@ def test_welcome_survives_every_crash():
 
 
 def test_greet(dida_client):
-    assert dida_client.call(greet, "Ada") == "Hello Ada, visit 1"
-    assert dida_client.run("Ada", [greet, shout]).value() == "HELLO ADA, VISIT 2"
+    run = greet.enqueue("Ada")
+    assert greet.find(run.id).value() == "Hello Ada, visit 1"
+    assert greet.enqueue("Ada").value() == "Hello Ada, visit 2"
     assert dida_client.state.get("visits/Ada", int) == 2
 
 
@@ -120,9 +85,11 @@ def test_no_greeting_counts_twice():
 
 
 if __name__ == "__main__":
-    test_welcome(local_client())
+    with local_client() as client:
+        test_welcome(client)
     test_welcome_survives_every_crash()
-    test_greet(local_client())
+    with local_client() as client:
+        test_greet(client)
     test_no_greeting_counts_twice()
     print("ok")
 ''',
@@ -136,9 +103,9 @@ DJANGO_SETTING = 'TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTION
 IGNORED = ("/logs", ".env", ".venv", "__pycache__")
 """What git ignores in a new project, beside DIDA's state and data."""
 NEXT_WITH_SAMPLES = (
-    ("pytest", "test the flow and its operators"),
+    ("pytest", "test the workflow and its tasks"),
     ("dida up --detach", "start a local system"),
-    ("dida run Ada welcome", "run the flow in operators/greet.py"),
+    ("dida run Ada welcome", "run the workflow in operators/greet.py"),
     ("dida runs", "see what has run"),
     ("dida down", "stop the system"),
 )
@@ -151,17 +118,32 @@ def init(folder: Path, celery: str | None = None) -> None:
     """Create a project with a sample flow and its tests, or add DIDA to an existing one.
 
     Beside a manage.py, a pyproject.toml or a Celery application it writes only dida.toml, and adds to .gitignore.
-    Beside a Dockerfile it also adds to .dockerignore.
+    Beside a Dockerfile it also adds to .dockerignore. With --celery it replaces a dida.toml that nobody has edited.
     """
-    from dida.cli.existing_project import app_of, avoids_forking, is_existing_project, warn_of_foreign_settings
+    from dida.cli.existing_project import (
+        app_of,
+        avoids_forking,
+        is_existing_project,
+        sample_app,
+        warn_of_foreign_settings,
+    )
+    from dida.cli.settings_file import settings_text, unedited_settings
 
     if celery == "":
         raise UserError("--celery is empty: write MODULE:NAME, such as shop.celery:app")
     samples = {} if celery or is_existing_project(folder) else SAMPLES
-    if there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
+    earlier = None
+    if celery and os.path.lexists(folder / CONFIG):
+        earlier = unedited_settings(folder)
+        if earlier is None:
+            raise UserError(
+                f"{folder / CONFIG} exists already, and is not as dida init would have written it:"
+                f' set celery = "{celery}" under [app] there'
+            )
+    elif there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
         advice = "edit it, or start its system with dida up" if CONFIG in there else "choose another folder"
         raise UserError(f"{folder / there[0]} exists already: {advice}")
-    app = App(("operators",), (".",) if (folder / "src").is_dir() else ()) if samples else app_of(folder, celery or "")
+    app = sample_app(folder) if samples else app_of(folder, celery or "")
     if problem := app.problem():
         setting, advice = problem
         source = {"celery": "--celery", "django": "DJANGO_SETTINGS_MODULE"}.get(setting, setting)
@@ -169,12 +151,14 @@ def init(folder: Path, celery: str | None = None) -> None:
     app = structs.replace(app, fork=bool(app.celery) and not avoids_forking(folder), defaults=LATEST)
     if not samples:
         warn_of_foreign_settings(folder, app)
-    data = _data_directory(folder)
-    for name, content in {CONFIG: SETTINGS.format(data=data, app=_table_of(app)), **samples}.items():
+    # A system may already have stored something under the earlier settings.
+    data = earlier.data if earlier and earlier.data else _data_directory(folder)
+    settings = settings_text(app, data, earlier.storage_nodes if earlier else 1)
+    for name, content in {CONFIG: settings, **samples}.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(content, "utf-8")
-        say(f"made     {path}")
+        say(f"{'replaced' if earlier else 'made':8} {path}")
     _ignore(folder / ".gitignore", [FOLDER, f"/{data}", SECRETS_FILE, *(IGNORED if samples else ())])
     if any((folder / name).exists() for name in ("Dockerfile", ".dockerignore")):
         _ignore(folder / ".dockerignore", [FOLDER, SECRETS_FILE])
@@ -203,20 +187,15 @@ def _show_celery_settings(app: App) -> None:
 
 def _next_for(app: App) -> list[tuple[str, str]]:
     where = "an installed app's tasks.py" if app.django else ", ".join(app.modules)
-    decorator = "@task" if app.django else "@dida.operator"
+    decorator = "@task" if app.django else "@dida.task"
     first = [] if app.celery else [(decorator, f"put it on a function in {where}")]
     return [
         *first,
         (f"dida check {CONFIG}", "import the code as workers do"),
         ("dida up --detach", "start a local system"),
-        ("dida operators", "see what can be run"),
+        ("dida tasks", "see what can be run"),
         ("dida down", "stop the system"),
     ]
-
-
-def _table_of(app: App) -> str:
-    lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in to_builtins(app).items()]
-    return "\n".join(lines + ['# env-file = ".env"  # variables for the code; never deployed'] * (not app.env_file))
 
 
 def _data_directory(folder: Path) -> str:

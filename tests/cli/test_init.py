@@ -55,12 +55,18 @@ def files_in(folder):
             {"a/__init__.py": "", "tests/__init__.py": OPERATOR, "a/test_b.py": OPERATOR, "src/x.c": ""} | PACKAGE,
             App(("a",), (".",)),
         ),
+        (
+            {"a/b.py": "@dida.task\ndef job(): ...", "a/c.py": "from dida import task"}
+            | {"a/web.py": "from dida import task_options"}
+            | PACKAGE,
+            App(("a.b", "a.c")),
+        ),
         ({"pyproject.toml": "not toml", "main.py": "", "env/pyvenv.cfg": "", "env/tasks.py": ""}, App(("tasks",))),
     ],
 )
 def test_an_existing_project_gets_only_settings_that_fit(tmp_path, monkeypatch, files, app):
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
-    assert init(write(tmp_path, files)).app == replace(app, defaults="0.6")
+    assert init(write(tmp_path, files)).app == replace(app, defaults="0.7")
     assert files_in(tmp_path) == {*files, "dida.toml", ".gitignore"}
     assert (tmp_path / ".gitignore").read_text() == ".dida\n/data\ndida.env\n"
 
@@ -83,7 +89,7 @@ def test_the_users_own_data_and_gitignore_stay(tmp_path):
 def test_a_new_project_imports_its_operators_and_keeps_the_records_that_are_there(tmp_path):
     DataFolder(str(tmp_path / "data" / "s1"), "storage", "s1").close()
     project = init(write(tmp_path, {"src/main.c": ""}))
-    assert (project.app, project.data) == (App(("operators",), (".",), defaults="0.6"), "data")
+    assert (project.app, project.data) == (App(("operators",), (".",), defaults="0.7"), "data")
     assert {".dida", "/data", ".env"} <= set((tmp_path / ".gitignore").read_text().split())
 
 
@@ -127,6 +133,13 @@ def test_a_new_project_is_small_and_suggests_backups(tmp_path):
     assert (project.storage_nodes, project.worker_nodes, project.backup) == (1, 1, None)
     assert "# [backup]\n# to = " in (tmp_path / "dida.toml").read_text()
     assert (Project().storage_nodes, Project().worker_nodes) == (3, 2)
+
+
+def test_the_dashboard_moves_when_its_line_is_uncommented(tmp_path):
+    assert init(tmp_path).http is None
+    config = tmp_path / "dida.toml"
+    config.write_text(config.read_text().replace("# http = ", "http = "))
+    assert load(config, Project).http == 8081
 
 
 def test_a_celery_application_gets_a_forked_pool(tmp_path):
