@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Container, Iterator
+from types import FunctionType
 from typing import Any
 
 from celery import Task
@@ -13,7 +16,7 @@ from kombu.connection import Connection
 from dida.celery.bootsteps import name_of, sort_steps
 from dida.celery.client import SCHEME, TRANSPORT, URL_PREFIX
 from dida.celery.commands import replaced_in_vain
-from dida.celery.ignored import ignored_settings, operator_options, uncalled_receivers
+from dida.celery.ignored import harmless_settings, operator_options, uncalled_receivers, unsupported_settings
 from dida.celery.refused_calls import refused_calls
 from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
@@ -36,6 +39,31 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
     found += [*_worker(app), *_queues(app), *_rate_limits(app, tasks), *_tasks(app, tasks), *_pool(app, tasks)]
     found += [*_bootsteps(app), *_remote_control(app, tasks)]
     return [f"Celery: {text}" for text in found]
+
+
+def setup_advice(app: Any, module: str) -> list[str]:
+    """Return a warning if the application, which is in that module, seems to wait for a launcher to configure it."""
+    has_tasks = any(not is_built_in(name) for name in app.tasks)
+    if app.conf.broker_write_url and (has_tasks or not any(_connection(app.conf))):
+        return []
+    lacking = "tasks" if app.conf.broker_write_url else "broker"
+    functions = [name for name, each in vars(sys.modules.get(module, object)).items() if _configures(each)]
+    setup = f"{module}:{functions[0]}" if len(functions) == 1 else "MODULE:FUNCTION"
+    return [
+        f"Celery: the application has no {lacking} after its import: if a function configures it,"
+        f' such as a factory, name that under [app] in dida.toml, as in setup = "{setup}"'
+    ]
+
+
+def _configures(function: object) -> bool:
+    """Return True for a function that needs no arguments, and uses a Celery application's settings."""
+    if type(function) is not FunctionType or {"conf", "config_from_object"}.isdisjoint(function.__code__.co_names):
+        return False
+    try:
+        inspect.signature(function).bind()
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _import_order(tasks: list[Any], earlier_modules: Container[str]) -> Iterator[str]:
@@ -75,7 +103,9 @@ def _accepts_transport_in_url() -> bool:
 
 
 def _worker(app: Any) -> Iterator[str]:
-    yield from ignored_settings(app.conf)
+    yield from unsupported_settings(app.conf)
+    if not worker_of(app).has_started:  # they need no action, and may belong to a packaged application
+        yield from harmless_settings(app.conf)
     yield from uncalled_receivers(worker_of(app).is_forking)
 
 

@@ -67,16 +67,26 @@ _UNSENT_SIGNALS = {
 }
 
 
-def ignored_settings(conf: Any) -> Iterator[str]:
-    """Yield a warning for each changed setting that is not supported. Values are left out, as they may be secret."""
+def _changed_settings(conf: Any) -> Iterator[str]:
+    """Yield the changed settings that DIDA does not read. Warnings leave out their values, which may be secret."""
     for name, default in sorted(DEFAULTS.items()):
         is_relevant = name.startswith(("broker_", "worker_")) or name in _ADVICE
-        if not is_relevant or name in SUPPORTED or conf.get(name) in (None, default):
-            continue
+        if is_relevant and name not in SUPPORTED and conf.get(name) not in (None, default):
+            yield name
+
+
+def unsupported_settings(conf: Any) -> Iterator[str]:
+    """Yield a warning for each changed setting whose effect the application may miss."""
+    for name in _changed_settings(conf):
         if name in _ADVICE:
             yield f"{name} is unsupported: {_ADVICE[name]}"
-        elif name != "broker_read_url" or SCHEME not in str(conf.get(name)):
-            yield f"{name} has no effect on DIDA's workers: you can remove it"
+
+
+def harmless_settings(conf: Any) -> Iterator[str]:
+    """Yield a warning for each other setting that DIDA ignores."""
+    for name in _changed_settings(conf):
+        if name not in _ADVICE and (name != "broker_read_url" or SCHEME not in str(conf.get(name))):
+            yield f"{name} has no effect on DIDA's workers"
     for name in conf.broker_transport_options or ():
         if name not in (*_TRANSPORT_OPTIONS, *_KOMBU_OPTIONS):
             yield f"{name} in broker_transport_options has no effect: DIDA reads {', '.join(_TRANSPORT_OPTIONS)}"

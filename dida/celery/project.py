@@ -16,7 +16,7 @@ from kombu.utils.imports import symbol_by_name
 
 from dida.base.addresses import HERE, is_loopback
 from dida.base.private_names import library_warnings
-from dida.celery.checks import warnings_for
+from dida.celery.checks import setup_advice, warnings_for
 from dida.celery.client import SCHEME
 from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
@@ -144,5 +144,8 @@ class Project(Integration):
 
     def warnings(self) -> list[str]:
         """Return the versions and the settings that are unsupported, or work differently."""
-        found = library_warnings(NAMES) + warnings_for(self.app, self._earlier_modules)
+        found = library_warnings(NAMES)
+        if not self.has_setup:
+            found = found + setup_advice(self.app, self.source.partition(":")[0])
+        found = found + warnings_for(self.app, self._earlier_modules)
         return found + (self._sender.warnings() if self._sender else [])

@@ -183,6 +183,7 @@ class AppCode:
         integration: Integration = guarded(lambda: kind(value, self._worker, is_forking(self.app), self._testing))
         integration.defaults = defaults_of(self.app)
         integration.runs_periodic_tasks = self.app.beat
+        integration.has_setup = bool(self.app.setup)
         if self._deployed and (problem := guarded(lambda: integration.deployment_problem(self.path))):
             raise BrokenFile(self._shown(problem))
         if problem := guarded(integration.local_problem):

@@ -34,6 +34,8 @@ class Integration(ABC):
         """The behaviour that the project has chosen. It is known before `set_up` is called."""
         self.runs_periodic_tasks = False
         """The project's setting `beat`, which is known as early."""
+        self.has_setup = False
+        """True if the project names a `setup` function, which is known as early."""
         self.hints: dict[str, str] = {}
         """What to tell somebody who runs a task under a wrong name, by that name."""
         self.aliases: dict[str, str] = {}
