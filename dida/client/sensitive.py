@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dida.base.permissions import OF_PEOPLE
 
+DATABASE = "a SQLite database"
 KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
 _HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
 _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
@@ -21,6 +22,8 @@ _SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
 _BACKUP_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
 _SQLITE = b"SQLite format 3\0"
 _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
+DATABASE_ENDINGS = (*_DATABASE_SUFFIXES, ".db")
+JOURNAL_ENDINGS = ("-wal", "-shm", "-journal")
 
 
 def sensitive_file(path: Path, content: bytes) -> str:
@@ -29,7 +32,7 @@ def sensitive_file(path: Path, content: bytes) -> str:
 
     is_code = path.suffix in (".py", ".pyi")
     if content.startswith(_SQLITE) or path.suffix in _DATABASE_SUFFIXES or _belongs_to_database(path):
-        return "a SQLite database"
+        return DATABASE
     if path.suffix.lower() in KEY_SUFFIXES or (
         b"PRIVATE KEY" in content and (_WHOLE_KEY.search(content) or (not is_code and _KEY_HEADER.search(content)))
     ):
@@ -43,13 +46,16 @@ def sensitive_file(path: Path, content: bytes) -> str:
 
 def _belongs_to_database(path: Path) -> bool:
     name, _, ending = path.name.rpartition("-")
-    if not name or ending not in ("wal", "shm", "journal"):
+    if not name or f"-{ending}" not in JOURNAL_ENDINGS:
         return False
-    if name.endswith((*_DATABASE_SUFFIXES, ".db")):
-        return True
-    if not (database := path.with_name(name)).is_file():
+    return name.endswith(DATABASE_ENDINGS) or is_database(path.with_name(name))
+
+
+def is_database(path: Path) -> bool:
+    """Return True for a file with the header of an SQLite database. Raises OSError."""
+    if not path.is_file():
         return False
-    with database.open("rb") as file:
+    with path.open("rb") as file:
         return file.read(len(_SQLITE)) == _SQLITE
 
 

@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from dida.client.gitignore import GitIgnore
 from dida.client.include import Include
 from dida.client.own_package import with_project_as_dot
-from dida.client.sensitive import is_backup, is_data_directory, sensitive_file
+from dida.client.sensitive import (
+    DATABASE,
+    DATABASE_ENDINGS,
+    JOURNAL_ENDINGS,
+    is_backup,
+    is_data_directory,
+    is_database,
+    sensitive_file,
+)
 from dida.errors import BadRequest
 from dida.machine.project.config import CONFIG, Project, load
 from dida.protocols.wire.app import APP, APP_FILE, App
@@ -29,6 +37,12 @@ SNIFFED = 2**20
 """The bytes of an ignored file that are searched for secrets."""
 NOT_MISSED = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
 """The endings of caches, backups and files of secrets, which need no warning when git ignores them."""
+MAX_SEARCHED = 200
+"""The most files of one ignored directory among which databases are sought."""
+UNSEEN_DATABASES = (
+    "tasks will not see the SQLite data in {}, and may write to another database, because deployed code runs from"
+    " a temporary copy: use an absolute path that does not depend on where the code is"
+)
 
 
 def folder_files(folder: Path) -> dict[str, bytes]:
@@ -125,9 +139,23 @@ class AppFiles:
         if groups:
             advice = f"if the code needs them, add them to include in {APP}"
             yield f"not shipped, because git ignores them: {'; '.join(groups)}: {advice}"
+        databases = list(islice(self._databases(), MAX_NAMED + 1))
+        if databases:
+            yield UNSEEN_DATABASES.format(", ".join(databases[:MAX_NAMED]) + " and more" * (len(databases) > MAX_NAMED))
         unmatched = self._include.unmatched(self.files.keys() - {APP_FILE})
         if unmatched:
             yield f"{APP} include: no file that can be shipped matches {', '.join(unmatched)}"
+
+    def _databases(self) -> Iterator[str]:
+        """Yield the SQLite databases that stay behind. Git usually ignores them."""
+        for name, what in self.withheld.items():
+            if what == DATABASE and not name.endswith(JOURNAL_ENDINGS):
+                yield name
+        for ignored in filter(self._ignoring_line, self._skipped):
+            for name in islice(self._walk(ignored, lambda directory: True), MAX_SEARCHED):
+                with suppress(OSError):
+                    if name.endswith(DATABASE_ENDINGS) and is_database(self._project / name):
+                        yield name
 
     def _missed(self) -> dict[str, list[str]]:
         """Return the first ignored files that the code may need, by the line that ignores them.

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from dida.base.permissions import Permission
 from dida.client.deployments import bundle_of, default_folder
-from dida.client.shipping import app_files
+from dida.client.shipping import UNSEEN_DATABASES, app_files
 from dida.errors import BadRequest
 from dida.protocols.security import tokens
 from dida.protocols.wire.app import APP_FILE, App
@@ -225,8 +225,18 @@ def test_secrets_and_data_are_withheld_and_named(tmp_path):
     count = len([*secret, *links, "records", "store", "old/s1", "mine.txt", "access"])
     assert warnings == [
         "not shipped: access (a token file), account.json (a private key), both.pem (a private key),"
-        f" conf/production (the env-file), gone.db-journal (a SQLite database), and {count - 5} more"
+        f" conf/production (the env-file), gone.db-journal (a SQLite database), and {count - 5} more",
+        UNSEEN_DATABASES.format("new.sqlite3, store"),
     ]
+
+
+@pytest.mark.parametrize("ignored", ["", "*.db", "instance/"])
+def test_a_database_that_is_left_behind_is_named_even_if_git_ignores_it(tmp_path, ignored):
+    project(tmp_path, {".gitignore": ignored, "instance/notes.db": "not a database"})
+    with closing(sqlite3.connect(tmp_path / "instance/n.db")) as database:
+        database.execute("create table t (c)")
+    shipped(tmp_path, warnings := [])
+    assert warnings[-1].startswith("tasks will not see the SQLite data in instance/n.db,")
 
 
 @pytest.mark.parametrize("config", ["not toml", "[schedules.a.input]\napp = 1"])
