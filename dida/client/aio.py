@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, TypeVar
 
 from dida.base.addresses import Address
-from dida.client.awaited import Client
+from dida.client.awaited import Client, Drive
 from dida.client.connecting import find_system
 from dida.client.conversation import Ask, Call, Conversation
 from dida.client.driver import Driver
@@ -265,6 +265,13 @@ async def _connect(address: Address, access: Access, timeout: float) -> _Connect
         connection.close()
         raise
     return connection
+
+
+def drive_beside(blocking: Driver, talk: Conversation) -> Drive:
+    """Return what carries out the calls of a blocking driver's conversation on asyncio."""
+    connections = _Driver(talk.nodes.urls, blocking.access())
+    connections.take_turns_with(blocking)
+    return connections.drive
 
 
 async def connect(
