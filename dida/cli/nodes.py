@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -18,10 +17,15 @@ from dida.client.health import Health, health_of
 from dida.errors import NO_SUCH_NODE, UNAVAILABLE, DidaError, Unavailable, exit_status
 
 if TYPE_CHECKING:
+    from dida.client.sync import Client
     from dida.console.style import Page
 
 REFRESH = 1.0
 """Seconds between two looks of `top`."""
+PID_TIMEOUT = 1.0
+"""Seconds for a worker to tell its pid."""
+MAX_SILENT = 3
+"""The number of workers that may fail to tell it before the others are not asked either."""
 DRAIN = 130.0
 """Seconds for the reply to `drain`: a worker gives its steps 120 (`dida.protocols.wire.runs`)."""
 
@@ -135,6 +139,24 @@ def top(url: str | None) -> None:
             sleep(REFRESH)
 
 
+def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return the status of each worker that answers, by its id. The scheduler does not know their pids."""
+    from dida.protocols.wire.messages import Status
+
+    found = {}
+    silent = 0
+    for each in workers:
+        if each["reachable"] and silent < MAX_SILENT:  # a firewall may hide hundreds from this machine
+            try:
+                status = d.ask(each["url"], Status(deadline=PID_TIMEOUT)).object
+            except DidaError:
+                silent += 1
+                continue
+            if status.get("id") == each["id"]:  # from another machine, localhost leads to another node
+                found[each["id"]] = status
+    return found
+
+
 def _worker_table(rows: list[list[str]], page: Page) -> list[str]:
     """Leave out the least useful columns if the terminal would otherwise cut off the last ones."""
     from dida.console.tables import table
@@ -157,10 +179,7 @@ def workers(url: str | None, form: str) -> None:
         reserved = {name for each in found for name in each.get("queues", ())}
         for name in sorted(reserved and reserved - {queue.name for queue in d.queues()}):
             warn(f"warning: a worker is reserved for {name}, but {NO_QUEUE.format(name)}")
-        reports: dict[str, Mapping[str, Any]] = {}
-        if form == "table":
-            with suppress(DidaError):  # only the workers know their pids, and the list is useful without them
-                reports = {node["id"]: node for node in d.status() if node["role"] == "worker"}
+        reports = _statuses(d, found) if form == "table" else {}
     is_elsewhere = any(node.get("hostname") not in (None, socket.gethostname()) for node in reports.values())
     process = {"pid": "pid"} | ({"machine": "hostname"} if is_elsewhere else {})
     rows = [["worker", "active", "ever", "url", *process, "state", "processes", "threads", "memory"]]

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dida.errors import DidaError, plain
-from dida.machine.project.state import StateFolder, running_pid
+from dida.machine.project.files import StateFolder
+from dida.machine.project.state import running_pid
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.history import ListFailures
 from dida.protocols.wire.runs import ListWorkers

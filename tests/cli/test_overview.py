@@ -14,11 +14,11 @@ from dida.client.results import WorkerInfo
 from dida.console.style import Page
 from dida.errors import Forbidden, TimedOut, Unavailable
 from dida.machine.pcs.backups import ScheduleState
-from dida.machine.project.state import StateFolder
+from dida.machine.project.files import StateFolder
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.history import ListFailures
-from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.messages import Ok, Status
 from dida.protocols.wire.runs import ListWorkers
 
 
@@ -59,6 +59,11 @@ class System:
 
     def ask(self, url, request):
         self.asked.append((url, request))
+        if isinstance(request, Status):
+            for each in self.nodes.values():
+                if each["url"].endswith(url):
+                    return Ok((), each)
+            raise Unavailable(url)
         if isinstance(answer := self.answers[type(request)], Exception):
             raise answer
         return Ok((), answer)
@@ -208,9 +213,10 @@ def test_a_silent_machine_may_have_backups(system):
 
 
 def test_workers_have_pids_but_their_json_stays(system):
+    assert json.loads(run(commands.workers, "-o", "json")) == {"workers": system.workers()}
+    assert system.asked == []
     head, first, second = map(str.split, run(commands.workers).splitlines())
     assert (head[3:6], first[4], second[4]) == (["url", "pid", "state"], "14001", "14002")
-    assert json.loads(run(commands.workers, "-o", "json")) == {"workers": system.workers()}
 
 
 def test_a_pid_elsewhere_comes_with_its_machine(system):
@@ -219,12 +225,20 @@ def test_a_pid_elsewhere_comes_with_its_machine(system):
     assert (head[4:6], second[4:6]) == (["pid", "machine"], ["14002", "elsewhere"])
 
 
-def test_workers_are_listed_without_their_pids(system):
-    def fail():
-        raise Unavailable("no")
+def pids():
+    return [row.split()[4] for row in run(commands.workers).splitlines()[1:]]
 
-    system.status = fail
-    assert run(commands.workers).splitlines()[1].split()[4] == "-"
+
+def test_few_silent_workers_are_waited_for(system):
+    listed = [worker(3, reachable=False), worker(4), worker(1), *map(worker, range(5, 10))]
+    system.answers[ListWorkers] = {"workers": listed}
+    assert pids() == ["-", "-", "14001", *"-----"]
+    assert [url[-1] for url, _ in system.asked] == ["4", "1", "5", "6"]
+
+
+def test_the_pid_of_another_node_at_that_address_is_not_shown(system):
+    system.nodes["w1"]["id"] = "other"
+    assert pids() == ["-", "14002"]
 
 
 @pytest.mark.parametrize(("width", "left_out"), [(100, []), (90, ["ever"]), (80, ["ever", "url"])])
