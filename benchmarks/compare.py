@@ -109,7 +109,8 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
         ):
             simulated = leader.Simulated(system, stand_ins)
             simulated.change([f"queue set {QUEUE}"])
-            simulated.cost(TASKS_BEFORE_PACKING)
+            for sent in range(0, TASKS_BEFORE_PACKING, 10_000):  # each call has a deadline
+                simulated.cost(min(10_000, TASKS_BEFORE_PACKING - sent))
             yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
     elif row == "celery":
         with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:
