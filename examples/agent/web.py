@@ -1,26 +1,17 @@
 """Serves the page, starts chats, and relays their streams as server-sent events."""
 
 import json
-import os
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, Request
 from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
+from support.tasks import chat
 
 import dida
-import dida.aio
 from dida.errors import TimedOut, Unavailable
 
-
-@asynccontextmanager
-async def lifespan(app: FastAPI):
-    async with await dida.aio.connect(*os.environ.get("DIDA_URL", "localhost:2000").split(",")) as app.state.dida:
-        yield
-
-
-app = FastAPI(lifespan=lifespan)
+app = FastAPI()
 
 
 @app.exception_handler(dida.DidaError)
@@ -35,13 +26,14 @@ def page() -> FileResponse:
 
 @app.post("/chats")
 async def start(prompt: Annotated[str, Body(embed=True)]) -> str:
-    return (await app.state.dida.submit("chat", prompt)).id
+    return (await chat.aenqueue(prompt)).id
 
 
 @app.post("/chats/{id}/approvals")
 async def decide(id: str, call: Annotated[str, Body()], approved: Annotated[bool, Body()]) -> bool:
     """The key makes the first decision final: a second click gets the same reply."""
-    return await app.state.dida.find(id).ask(f"approve/{call}", approved, key=call, timeout=30)
+    run = await chat.afind(id)
+    return await run.ask(f"approve/{call}", approved, key=call, timeout=30)
 
 
 @app.get("/chats/{id}/events")
@@ -52,7 +44,7 @@ async def events(id: str, last_event_id: Annotated[int, Header(ge=0)] = 0) -> St
 async def relay(id: str, after: int):
     yield "retry: 1000\n\n"
     try:
-        run = app.state.dida.find(id)
+        run = await chat.afind(id)
         async for item in run.stream(after, timeout=30):
             ranges = [[each.start, each.stop] for each in item.superseded]
             data = {"item": item.value, "superseded": ranges, "gap": item.missing}[item.kind]

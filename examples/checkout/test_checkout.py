@@ -14,7 +14,7 @@ def bank(dida_client, monkeypatch):
 
 
 def test_an_approved_order(dida_client, bank):
-    run = dida_client.submit(checkout, Order("o1", {"tea": 2}))
+    run = checkout.enqueue(Order("o1", {"tea": 2}))
     run.signal("approved", True)
     assert run.value() == "payment-o1"
     assert (dida_client.state.get("stock/tea"), bank.paid()) == (3, ["o1"])
@@ -30,5 +30,5 @@ def test_an_approved_order(dida_client, bank):
 )
 def test_a_failed_order_is_undone(dida_client, bank, order, reason):
     with pytest.raises(dida.RunFailed, match=reason):
-        dida_client.call(checkout, order)
+        checkout.enqueue(order).value()
     assert (dida_client.state.get("stock/tea"), bank.paid()) == (5, [])

@@ -1,10 +1,8 @@
-"""A FastAPI app that submits typed functions and reports their status."""
+"""A FastAPI app that enqueues typed tasks and reports their status."""
 
-import os
-from functools import cache
 from typing import Annotated
 
-from fastapi import Depends, FastAPI, Header, HTTPException
+from fastapi import FastAPI, Header, HTTPException
 from operators.shop import Order, place, restock
 
 import dida
@@ -12,28 +10,20 @@ import dida
 app = FastAPI()
 
 
-@cache
-def client() -> dida.Client:
-    return dida.connect(os.environ.get("DIDA_URL", "localhost:2000"))
-
-
-Dida = Annotated[dida.Client, Depends(client)]
-
-
 @app.post("/stock/{item}")
-def add_stock(d: Dida, item: str, count: int) -> int:
-    return d.call(restock, item, count)
+def add_stock(item: str, count: int) -> int:
+    return restock.enqueue(item, count).value()
 
 
 @app.post("/orders", status_code=202)
-def submit_order(d: Dida, order: Order, idempotency_key: Annotated[str | None, Header()] = None) -> dict[str, str]:
-    return {"id": d.options(key=idempotency_key).submit(place, order).id}
+def place_order(order: Order, idempotency_key: Annotated[str | None, Header()] = None) -> dict[str, str]:
+    return {"id": place.options(key=idempotency_key).enqueue(order).id}
 
 
 @app.get("/orders/{id}")
-def order_status(d: Dida, id: str) -> dict[str, object]:
-    run = d.find(id)
+def order_status(id: str) -> dict[str, object]:
     try:
+        run = place.find(id)
         status = run.status()
     except dida.DidaError as error:
         raise HTTPException(404 if error.code == "no-such-run" else 503, str(error)) from error

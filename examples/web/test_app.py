@@ -1,13 +1,12 @@
 import pytest
-from app import app, client
+from app import app
 from fastapi.testclient import TestClient
 
 from operators import shop
 
 
 @pytest.fixture
-def http(dida_client, monkeypatch):
-    monkeypatch.setitem(app.dependency_overrides, client, lambda: dida_client)
+def http(dida_client):
     http = TestClient(app)
     assert http.post("/stock/tea?count=3").json() == 3
     return http

@@ -76,8 +76,6 @@ def test_an_example_runs_reloads_deploys_and_rolls_back(example, installed, tmp_
     copy(example, tmp_path)
     variables = {"PATH": f"{installed}/bin:{os.environ['PATH']}", "PYTHONPATH": ""}
     with Reader(place := Place(tmp_path, forking=False, variables=variables)) as reader:
-        if example is FASTAPI:  # Django finds the system by itself
-            variables["DIDA_URL"] = place.here("localhost:2000")
         assert place.shell("python -c 'import dida; print(dida.__file__)'").startswith(str(installed))
         for block in all_blocks(tmp_path / "README.md"):
             text = re.sub(r"^(pytest|uvicorn)", r"python -m \1", block.text)  # their scripts are not lent

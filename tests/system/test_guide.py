@@ -1,8 +1,8 @@
 """The guide works as printed."""
 
-import json
 import os
 import re
+import runpy
 import signal
 
 import pytest
@@ -18,6 +18,7 @@ from tools.harness.secured import SECURED
 
 GUIDE = DOCS / "guide"
 TUTORIAL = GUIDE / "tutorial.md"
+FLASK = GUIDE / "fastapi-and-flask.md"
 
 
 def follow(reader, page):
@@ -121,18 +122,16 @@ def test_the_tutorial(tmp_path):
             if command == "dida workers":
                 header, *rows = reader.place.shell(command).splitlines()
                 assert alike(shown.splitlines()[0], header)
-                (busy,) = (row.split()[0] for row in rows if row.split()[1] == "1")
-            elif "dida shell" in command:
-                status = reader.place.shell(command.replace("w2", busy)).strip()
-                assert alike(shown.replace("4002", "…"), status)
+                table = [dict(zip(header.split(), row.split(), strict=False)) for row in rows]
+                (busy,) = (row for row in table if row["active"] == "1")
             elif command.startswith("kill -9"):
-                os.kill(json.loads(status.removeprefix("ok "))["pid"], signal.SIGKILL)
+                os.kill(int(busy["pid"]), signal.SIGKILL)
             else:
                 reader.follow(block)
 
 
 def test_the_flow_in_the_readme_is_that_of_the_tutorial():
-    assert blocks(README, "# DIDA")[0].text in TUTORIAL.read_text()
+    assert blocks(README, "# DIDA")[1].text in TUTORIAL.read_text()
 
 
 @pytest.mark.parametrize("way", ["Django", "Celery"])
@@ -178,10 +177,21 @@ def test_the_concepts():
 def test_a_guide_quotes_its_example(page, example):
     """tests/system/test_framework_examples.py runs the examples."""
     folder = ROOT / "examples" / example
-    quoted = [each for each in all_blocks(GUIDE / page) if each.name or each.language == "console"]
+    flask = blocks(FLASK, "## Flask")  # it stands alone
+    shown = [each for each in all_blocks(GUIDE / page) if each not in flask]
+    quoted = [each for each in shown if each.name or each.language == "console"]
     assert len(quoted) > 5
     for block in quoted:
         assert block.text in (folder / (block.name or "README.md")).read_text()
+
+
+def test_the_flask_application(dida_client, tmp_path):
+    pytest.importorskip("flask")
+    write(tmp_path, {"app.py": blocks(FLASK, "## Flask")[0].text})
+    http = runpy.run_path(str(tmp_path / "app.py"))["app"].test_client()
+    id = http.post("/reports/2026").json["id"]
+    assert http.get(f"/runs/{id}").json == {"phase": "done", "report": "Report for 2026"}
+    assert http.get("/runs/nothing").status_code == 404
 
 
 def test_the_move_from_celery(tmp_path):

@@ -23,7 +23,7 @@ class Turn:
     answer: str = ""
 
 
-@dida.operator(retries=3, timeout=600)
+@dida.task(retries=3, timeout=600)
 async def think(ctx: dida.AsyncContext, prompt: str | None, history: str, approvals: dict[str, bool]) -> Turn:
     result = await agent.run(
         prompt,

@@ -14,7 +14,7 @@ class Order:
     items: dict[str, int]
 
 
-@dida.operator(atomic=True)  # all items or none
+@dida.task(atomic=True)  # all items or none
 def reserve(ctx: dida.Context, order: Order) -> None:
     for item, count in order.items.items():
         left = ctx.state.get(f"stock/{item}", int, default=0)
@@ -23,7 +23,7 @@ def reserve(ctx: dida.Context, order: Order) -> None:
         ctx.state.set(f"stock/{item}", left - count)
 
 
-@dida.operator(retries=5, timeout=20)
+@dida.task(retries=5, timeout=20)
 def charge(ctx: dida.Context, order: Order) -> str:
     return payments().charge(order.id, idempotency_key=ctx.idempotency_key)
 
@@ -38,12 +38,12 @@ async def checkout(flow: dida.Flow, order: Order) -> str:
     return payment
 
 
-@dida.operator(atomic=True, retries=10)
+@dida.task(atomic=True, retries=10)
 def release(ctx: dida.Context, order: Order) -> None:
     for item, count in order.items.items():
         ctx.state.set(f"stock/{item}", ctx.state.get(f"stock/{item}", int) + count)
 
 
-@dida.operator(retries=10)
+@dida.task(retries=10)
 def void_payment(ctx: dida.Context, order_id: str) -> None:
     payments().void(order_id, idempotency_key=ctx.idempotency_key)

@@ -1,17 +1,15 @@
 import pytest
 from fastapi.testclient import TestClient
 from shop.database import Base, SessionLocal
-from shop.dependencies import get_dida
 from shop.main import app
 from sqlalchemy import create_engine
 
 
 @pytest.fixture
-def http(dida_client, monkeypatch, tmp_path):
+def http(dida_client, tmp_path):
     engine = create_engine(f"sqlite:///{tmp_path}/test.db")
     Base.metadata.create_all(engine)
     SessionLocal.configure(bind=engine)
-    monkeypatch.setitem(app.dependency_overrides, get_dida, lambda: dida_client)
     yield TestClient(app)
     engine.dispose()
 

@@ -6,18 +6,18 @@ from pathlib import Path
 import dida
 
 
-@dida.operator
+@dida.task
 def split(directory: str, size: int) -> list[list[str]]:
     paths = sorted(str(path.resolve()) for path in Path(directory).iterdir() if path.is_file())
     return [paths[start : start + size] for start in range(0, len(paths), size)]
 
 
-@dida.operator(retries=2)
+@dida.task(retries=2)
 def count(paths: list[str]) -> dict[str, int]:
     return dict(Counter(word for path in paths for word in Path(path).read_text().lower().split()))
 
 
-@dida.operator(engine="dask", cores=1, memory="100MB", retries=2)
+@dida.task(engine="dask", cores=1, memory="100MB", retries=2)
 def count_on_dask(paths: list[str]) -> dict[str, int]:
     return count(paths)
 

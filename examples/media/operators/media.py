@@ -10,7 +10,7 @@ MIB = 2**20
 NEGATIVE = bytes(reversed(range(256)))
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def record(ctx: dida.Context, mib: int) -> dida.Blob:
     """Stand in for a camera."""
     noise = random.Random(mib)
@@ -21,24 +21,24 @@ def record(ctx: dida.Context, mib: int) -> dida.Blob:
         return ctx.blobs.put(file)
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def cut(recording: dida.Blob, start: int, size: int) -> bytes:
     with recording.open() as stream:
         stream.seek(start)
         return stream.read(size)
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def invert(clip: bytes) -> bytes:
     return clip.translate(NEGATIVE)
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def join(ctx: dida.Context, clips: list[bytes]) -> dida.Blob:
     return ctx.blobs.put(b"".join(clips))
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def checksum(file: dida.Blob) -> str:
     with file.open() as stream:
         return hashlib.file_digest(stream, "sha256").hexdigest()[:12]

@@ -13,12 +13,12 @@ def crm() -> dict[str, str]:
     return json.loads(Path("crm.json").read_text())
 
 
-@dida.operator(retries=5)
+@dida.task(retries=5)
 def list_contacts(after: str) -> list[str]:
     return sorted(id for id in crm() if id > after)[:PAGE]
 
 
-@dida.operator(retries=5)
+@dida.task(retries=5)
 def copy_contact(ctx: dida.Context, id: str) -> None:
     ctx.state.set(f"contacts/{id}", crm()[id])
 

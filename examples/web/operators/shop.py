@@ -1,4 +1,4 @@
-"""The shop's functions. The web app imports them for their types; workers run them."""
+"""The shop's tasks. The web app enqueues them, and workers run them."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -25,13 +25,13 @@ def send_confirmation(order: Order, idempotency_key: str) -> None:
     print(f"confirming {order} as {idempotency_key}")  # noqa: T201
 
 
-@dida.operator
+@dida.task
 def restock(ctx: dida.Context, item: str, count: int) -> int:
     """Add to an item's stock."""
     return ctx.state.update(f"stock/{item}", int, lambda stock: stock + count, default=0)
 
 
-@dida.operator(retries=3, retry_on=ConnectionError)
+@dida.task(retries=3, retry_on=ConnectionError)
 def place(ctx: dida.Context, order: Order) -> Receipt:
     """Take an order from the stock and confirm it."""
 

@@ -6,7 +6,7 @@ from .models import Invoice, Order
 PRICE = 4
 
 
-@dida.operator(retries=3)
+@dida.task(retries=3)
 def write_invoice(order_id: int) -> str:
     """Write the invoice of an order, or replace it."""
     with SessionLocal.begin() as session:

@@ -1,7 +1,7 @@
 from fastapi import APIRouter, HTTPException
 from pydantic import BaseModel, PositiveInt
 
-from ..dependencies import DidaDep, SessionDep
+from ..dependencies import SessionDep
 from ..models import Invoice, Order
 from ..tasks import write_invoice
 
@@ -14,10 +14,10 @@ class NewOrder(BaseModel):
 
 
 @router.post("", status_code=202)
-def create_order(new: NewOrder, session: SessionDep, d: DidaDep) -> dict[str, int]:
+def create_order(new: NewOrder, session: SessionDep) -> dict[str, int]:
     session.add(order := Order(item=new.item, count=new.count))
     session.commit()
-    d.options(durable=True).submit(write_invoice, order.id)
+    write_invoice.enqueue(order.id)
     return {"id": order.id}
 
 
