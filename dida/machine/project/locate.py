@@ -39,6 +39,10 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     """The settings that cannot change while the system runs."""
     honours_drain: bool | None = None
     """Whether its `defaults` at the start made a stop wait for durable steps. None if an earlier release wrote it."""
+    latest_defaults: str = ""
+    """The newest `defaults` that its release knows. Empty for release 0.6.0 and earlier."""
+    reloads_by_default: bool = True
+    """False if DIDA_RELOAD has turned reloading off, as in the unit of `dida service`."""
 
 
 class Profile(Struct, frozen=True):
