@@ -43,7 +43,7 @@ def _submit(system: Chains, line: str, count: int) -> None:
     pipelined(system.port, repeat(f"#r {line}", count), 500, b"#r ok")
 
 
-def _drain(system: Chains, to: int = 0) -> None:
+def drain(system: Chains, to: int = 0) -> None:
     """Wait until at most so many runs are queued or running."""
 
     def drained() -> bool:
@@ -91,7 +91,7 @@ def job_rate(system: Chains, count: int, job: str = JOB) -> float:
     """Return the jobs per second, from the first submission to the last outcome."""
     begun = time.perf_counter()
     _submit(system, job, count)
-    _drain(system)
+    drain(system)
     return count / (time.perf_counter() - begun)
 
 
@@ -101,7 +101,7 @@ def _client_job_rate(system: Chains, count: int, senders: int) -> float:
         durable = client.options(durable=True)
         begun = time.perf_counter()
         list(pool.map(lambda _: durable.submit("empty", "x" * 100), range(count)))
-        _drain(system)
+        drain(system)
         return count / (time.perf_counter() - begun)
 
 
@@ -113,7 +113,7 @@ def _dbos(bench: Bench, stack: ExitStack, measurement: str, count: int, target: 
 
 def _submit_p50(bench: Bench, system: Chains) -> float:
     p50 = one_by_one(system.port, JOB, bench.scaled(200), "ok").p50
-    _drain(system)
+    drain(system)
     return p50
 
 
@@ -138,7 +138,7 @@ def cpu_per_job(bench: Bench, system: Chains, job: str = JOB) -> float:
     """Return the milliseconds of CPU to queue and finish a job."""
     before, count = cpu_of(system), bench.scaled(2000)
     _submit(system, job, count)
-    _drain(system)
+    drain(system)
     return 1000 * (cpu_of(system) - before) / count
 
 
@@ -151,7 +151,7 @@ def _cpu_per_job(system: Chains, depth: int, count: int) -> float:
     """Return the milliseconds of CPU to finish a job from a backlog of `depth`, and to queue another."""
     before = cpu_of(system)
     ask(system.port, "queue resume default")
-    _drain(system, depth - count)
+    drain(system, depth - count)
     ask(system.port, "queue pause default")
     until("no job is running", lambda: not object_of(ask(system.port, "queues"))["queues"][0]["running"])
     finished = depth - queue_depth(system)
@@ -243,7 +243,7 @@ def sleeping(bench: Bench) -> Iterator[Row]:
 
     def fill() -> None:
         _submit(full, "run 86400 sleeper", bench.backlog)
-        _drain(full)
+        drain(full)
 
     def idle(system: Chains) -> float:
         before = cpu_of(system)

@@ -36,6 +36,7 @@ from benchmarks.secured import tls
 from benchmarks.sender import sender
 from benchmarks.sql import sql
 from benchmarks.steps import steps
+from benchmarks.tasks import task
 from benchmarks.transactions import transactions
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
@@ -359,6 +360,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "steps": steps,
     "transactions": transactions,
     "queues": ledger.queues,
+    "task": task,
     "backlog": ledger.backlog,
     "keys": keys,
     "scale": scale,

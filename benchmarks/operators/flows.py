@@ -10,6 +10,11 @@ def empty(text: str) -> str:
     return ""
 
 
+@dida.task
+def empty_task(text: str) -> str:
+    return ""
+
+
 @dida.flow
 async def in_a_row(flow: dida.Flow, calls: int) -> None:
     for _ in range(calls):

@@ -19,7 +19,7 @@ from dida.client import calls
 from dida.client.conversation import Call, Conversation, check_outside_sql_step
 from dida.client.open_transactions import warn_if_in_transaction
 from dida.client.outcomes import Started
-from dida.client.shared import Destination, shared_client, test_client
+from dida.client.shared import Destination, follow_system, shared_client, test_client
 from dida.client.sync import Client, Driver, Run
 from dida.client.task_options import current_options
 from dida.errors import UserError
@@ -27,7 +27,6 @@ from dida.functions.definition import definition_of, encode_call, name_of
 from dida.functions.large import in_thread
 from dida.functions.origin import on_direct_call
 from dida.protocols.clock import monotonic
-from dida.protocols.wire.messages import Status
 from dida.protocols.wire.options import merged_options
 
 if TYPE_CHECKING:
@@ -49,7 +48,7 @@ def enqueue(
 ) -> Run:
     """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
     _check_sender(function)
-    return Run(*_send(function, options, args, kwargs))
+    return _blocking_run(*_send(function, options, args, kwargs))
 
 
 async def aenqueue(
@@ -63,7 +62,7 @@ async def aenqueue(
 def find(function: Function, run: str | None, key: str | None) -> Run:
     """See `Enqueuer.find`."""
     _check_finder(function, run, key)
-    return Run(*_find(function, run, key))
+    return _blocking_run(*_find(function, run, key))
 
 
 async def afind(function: Function, run: str | None, key: str | None) -> awaited.Run:
@@ -103,12 +102,7 @@ def _find(function: Function, run: str | None, key: str | None) -> _Found:
     result = definition_of(function).signature.result
     with _connected(f"find a run of {name_of(function)}") as client:
         talk, drive = client._talk, client._drive
-        if key is None:
-            # A process that only reads results must also notice that the system has left its ports.
-            drive(talk.ask_leader(Status()))
-            started = Started(run or "")
-        else:
-            started = drive(talk.with_key(key))
+        started = Started(run or "") if key is None else drive(talk.with_key(key))
     started.result = result
     return talk, drive, started
 
@@ -138,16 +132,28 @@ def _running_loop() -> Any:
     return asyncio and asyncio._get_running_loop()
 
 
-def _awaited_run(talk: Conversation, drive: Driver, started: Started) -> awaited.Run:
-    from dida.client import aio, awaited  # asyncio is slow to import, and a blocking sender does without
+def _blocking_run(talk: Conversation, driver: Driver, started: Started) -> Run:
+    return Run(talk, lambda call: driver(follow_system(talk, driver, call)), started)
+
+
+def _awaited_run(talk: Conversation, driver: Driver, started: Started) -> awaited.Run:
+    from dida.client import awaited  # a blocking sender does without
 
     if test_client() is not None or not _running_loop():  # a test's system has no sockets, and Twisted has no such loop
-        return awaited.Run(talk, partial(_drive_in_thread, drive), started)
-    if drive not in _asyncio_drives:
-        connections = aio._Driver(talk.nodes.urls, drive.access())
-        connections.take_turns_with(drive)
-        _asyncio_drives[drive] = connections.drive
-    return awaited.Run(talk, _asyncio_drives[drive], started)
+        drive: awaited.Drive = partial(_drive_in_thread, driver)
+    else:
+        drive = _drive_on_asyncio(talk, driver)
+    return awaited.Run(talk, lambda call: drive(follow_system(talk, driver, call)), started)
+
+
+def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
+    from dida.client import aio
+
+    if driver not in _asyncio_drives:
+        connections = aio._Driver(talk.nodes.urls, driver.access())
+        connections.take_turns_with(driver)
+        _asyncio_drives[driver] = connections.drive
+    return _asyncio_drives[driver]
 
 
 def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:

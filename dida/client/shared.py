@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
@@ -21,10 +21,11 @@ from dida.base.addresses import Address, is_loopback
 from dida.client.connecting import RECONNECT_SECONDS as RECONNECT_SECONDS
 from dida.client.connecting import find_system
 from dida.client.conversation import Conversation
-from dida.client.effects import Ask
+from dida.client.effects import Ask, Call
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
 from dida.client.project_system import StopWatcher, locate_running
+from dida.client.relocation import following
 from dida.client.restarts import RestartWatch, pcs_beside
 from dida.client.sync_driver import Driver
 from dida.errors import (
@@ -40,7 +41,7 @@ from dida.errors import (
 )
 from dida.functions.warnings import collector
 from dida.machine.project.files import FOLDER
-from dida.machine.project.locate import locate, project_near, recorded_system
+from dida.machine.project.locate import Location, locate, project_near, recorded_system
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
@@ -52,6 +53,8 @@ from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
+
+T = TypeVar("T")
 
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
@@ -117,6 +120,8 @@ class _TimedDriver(Driver):
     """Returns the PCSs that could be restarting a node."""
     stop_watcher: StopWatcher | None = None
     """Set if the system is that of the project's `dida up`."""
+    search: Callable[[], Location] | None = None
+    """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)
@@ -214,6 +219,13 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         raise _failure(call, problem, destination, action) from None
     finally:
         _call.reset(token)
+
+
+def follow_system(talk: Conversation, driver: Driver, call: Call[T]) -> Call[T]:
+    """Return the same call for use after `shared_client` has ended. It finds a system that has changed its ports."""
+    if isinstance(driver, _TimedDriver) and driver.search is not None:
+        return following(call, talk.nodes, driver.search)
+    return call
 
 
 def submit(client: Client, request: Run) -> str:
@@ -315,6 +327,7 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
         access = renewing(access, talk.nodes.servers)
     drive = _TimedDriver(talk.nodes.urls, access)
     drive.find_pcs = lambda address: pcs_beside(talk.nodes, address) or _pcs_of_project(found.root, address)
+    drive.search = search if found.source == "supervisor" else None
     if found.root and found.source == "supervisor" and not found.is_local:
         drive.stop_watcher = StopWatcher(found.root)
     try:

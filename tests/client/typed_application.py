@@ -1,6 +1,6 @@
 """An application as a user would annotate it. It is type-checked, not run."""
 
-from typing import assert_type
+from typing import Any, assert_type
 
 import dida
 import dida.aio
@@ -73,3 +73,67 @@ def functions(d: dida.Client) -> None:
     assert_type(d.options(key="k").submit(double, n=1).value(), int)
     d.call(visits, 1)  # type: ignore
     d.call(double, "1")  # type: ignore
+
+
+@dida.task(retries=3)
+def write_invoice(order: int, note: str = "") -> str:
+    return f"{order} {note}"
+
+
+@dida.task
+def with_context(ctx: dida.Context, order: int) -> bytes:
+    return bytes(order)
+
+
+@dida.task
+async def awaiting(ctx: dida.AsyncContext, order: int) -> float:
+    return order
+
+
+@dida.task
+async def with_any(fields: dict[str, Any], order: int) -> int:
+    return len(fields) + order
+
+
+@dida.flow(name="Bill")
+async def bill(flow: dida.Flow, order: int) -> str:
+    assert_type(await flow.call(with_context, order), bytes)
+    assert_type(await flow.call(awaiting, order), float)
+    return assert_type(await flow.call(write_invoice, order), str)
+
+
+def enqueuing(ctx: dida.Context, d: dida.Client) -> None:
+    assert_type(write_invoice(1, note=write_invoice.__name__), str)
+    assert_type(with_context(ctx=ctx, order=1), bytes)
+    assert_type(write_invoice.enqueue(order=1), dida.Run[str])
+    assert_type(write_invoice.options(delay="10m").options(key="k").enqueue(1, "note").value(), str)
+    assert_type(with_context.enqueue(1).value(), bytes)
+    assert_type(awaiting.enqueue(order=1).value(), float)
+    assert_type(with_any.enqueue({"a": 1}, 1).value(), int)
+    assert_type(bill.options(key="k").enqueue(1).value(), str)
+    assert_type(write_invoice.find("id").value(), str)
+    assert_type(bill.find(key="k").value(), str)
+    assert_type(d.submit(with_context, 1).value(), bytes)
+    assert_type(d.call(bill, 1), str)
+    write_invoice("1")  # type: ignore[arg-type]
+    write_invoice.enqueue("1")  # type: ignore[arg-type]
+    write_invoice.enqueue()  # type: ignore[call-arg]
+    write_invoice.options(key="k").enqueue(1, notes="")  # type: ignore[call-arg]
+    write_invoice.options(countdown=3)  # type: ignore[call-arg]
+    with_context.enqueue("1")  # type: ignore[call-overload]
+    awaiting.enqueue("1")  # type: ignore[call-overload]
+    with_any.enqueue({}, "1")  # type: ignore[call-overload]
+    bill.enqueue("1")  # type: ignore[call-overload]
+
+
+async def enqueuing_on_asyncio(ctx: dida.AsyncContext) -> None:
+    assert_type(await awaiting(ctx, 1), float)
+    run = assert_type(await write_invoice.aenqueue(1), dida.aio.Run[str])
+    assert_type(await run.value(), str)
+    assert_type(await with_context.aenqueue(1), dida.aio.Run[bytes])
+    assert_type(await awaiting.aenqueue(1), dida.aio.Run[float])
+    assert_type(await with_any.aenqueue({"a": 1}, 1), dida.aio.Run[int])
+    assert_type(await bill.aenqueue(1), dida.aio.Run[str])
+    assert_type(await write_invoice.afind("id"), dida.aio.Run[str])
+    assert_type(await bill.afind(key="k"), dida.aio.Run[str])
+    await write_invoice.aenqueue("1")  # type: ignore[arg-type]
