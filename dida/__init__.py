@@ -33,7 +33,7 @@ __version__ = "0.6.0"
 
 _PUBLIC = {
     "functions": {
-        "functions.tasks": "task",
+        "client.tasks": "task",
         "functions.definition": "operator Stop",
         "functions.resources": "resource",
         "functions.middleware": "middleware on_abort",
@@ -46,7 +46,7 @@ _PUBLIC = {
         "blobs.handle": "Blob",
     },
     "flows": {
-        "functions.flows.definition": "flow",
+        "client.tasks": "flow",
         "functions.flows.api": "Flow",
         "functions.flows.outputs": "Request",
         "functions.flows.errors": "StepFailed Cancelled",
@@ -93,6 +93,8 @@ if TYPE_CHECKING:
     from dida.client.sync import Run as Run
     from dida.client.sync import connect as connect
     from dida.client.task_options import task_options as task_options
+    from dida.client.tasks import flow as flow
+    from dida.client.tasks import task as task
     from dida.errors import DidaError as DidaError
     from dida.errors import Error as Error
     from dida.errors import InvalidValue as InvalidValue
@@ -103,7 +105,6 @@ if TYPE_CHECKING:
     from dida.functions.definition import operator as operator
     from dida.functions.failure import Failure as Failure
     from dida.functions.flows.api import Flow as Flow
-    from dida.functions.flows.definition import flow as flow
     from dida.functions.flows.errors import Cancelled as Cancelled
     from dida.functions.flows.errors import StepFailed as StepFailed
     from dida.functions.flows.outputs import Request as Request
@@ -117,7 +118,6 @@ if TYPE_CHECKING:
     from dida.functions.state import State as State
     from dida.functions.storage import AsyncStorage as AsyncStorage
     from dida.functions.storage import Storage as Storage
-    from dida.functions.tasks import task as task
     from dida.functions.warnings import DidaWarning as DidaWarning
     from dida.protocols.wire.logs import LogLine as LogLine
     from dida.protocols.wire.records import StepMeta as StepMeta

@@ -150,9 +150,7 @@ def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
     from dida.client import aio
 
     if driver not in _asyncio_drives:
-        connections = aio._Driver(talk.nodes.urls, driver.access())
-        connections.take_turns_with(driver)
-        _asyncio_drives[driver] = connections.drive
+        _asyncio_drives[driver] = aio.drive_beside(driver, talk)
     return _asyncio_drives[driver]
 
 

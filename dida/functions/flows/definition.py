@@ -5,31 +5,27 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, overload
+from typing import Any, overload
 
 from dida.errors import UserError
-from dida.functions.definition import Definition, Stop, register
+from dida.functions.definition import Definition, F, Stop, register
 from dida.functions.flows.api import Flow
 from dida.functions.flows.awaits import discarded_helpers, forgotten_await
 from dida.functions.flows.replay import Replay
 from dida.functions.output import output_of
 from dida.functions.signature import Signature, signature_of
-from dida.functions.tasks import P, R, add_methods
 from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
 
-if TYPE_CHECKING:
-    from dida.functions.tasks import Task, TaskDecorator
-
 
 @overload
-def flow(function: Callable[P, R], /) -> Task[P, R]: ...
+def flow(function: F, /) -> F: ...
 @overload
-def flow(*, name: str = ...) -> TaskDecorator: ...
+def flow(*, name: str = ...) -> Callable[[F], F]: ...
 def flow(function: Any = None, /, *, name: str = "") -> Any:
     """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
 
-    Like a `task`, it gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+    `dida.flow` does this, and also adds the methods that send it, which belong to the client.
 
     :param name: the name by which it is started; by default the function's.
     :raises TypeError: for any other kind of function.
@@ -44,7 +40,6 @@ def _mark(function: Any, options: dict[str, str]) -> Any:
         name = getattr(function, "__name__", "name")
         raise TypeError(f"dida.flow needs a coroutine function: write async def {name}(flow: dida.Flow, ...)")
     vars(function)["__dida__"] = definition = FlowDefinition(function, options)
-    add_methods(function)
     register(definition)
     return function
 

@@ -1,20 +1,20 @@
-"""`@dida.task`, and the methods with which tasks and flows are sent.
+"""`@dida.task` and `@dida.flow`, and the methods with which those functions are sent.
 
-They are real functions, so the methods are attributes that belong to an `Enqueuer`. The client is a higher layer, and a
-worker does without it, so `dida.client.enqueuing` is imported by name when a method is first called.
+They are real functions, so the methods are attributes that belong to an `Enqueuer`. A worker that only runs them needs
+no client, so `dida.client.enqueuing` is imported when a method is first called.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.functions.definition import Definition, Options, check_option_names, declare
 from dida.protocols.wire.options import RunOptions, documented, to_members
 
 if TYPE_CHECKING:
-    import dida
+    from dida.client import awaited
+    from dida.client.sync import Run
     from dida.functions.context import AsyncContext, Context
     from dida.functions.flows.api import Flow
 
@@ -48,19 +48,19 @@ class Enqueuer(Generic[F_co]):
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.Run[R]: ...
+    ) -> Run[R]: ...
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.Run[R]: ...
+    ) -> Run[R]: ...
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[Context, P], R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.Run[R]: ...
+    ) -> Run[R]: ...
     @overload
-    def enqueue(self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs) -> dida.Run[R]: ...
+    def enqueue(self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
     @overload
-    def enqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> dida.Run[R]: ...
+    def enqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Store a durable run with these arguments, and return it without waiting for its end.
 
@@ -71,21 +71,21 @@ class Enqueuer(Generic[F_co]):
     @overload
     async def aenqueue(
         self: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     @overload
     async def aenqueue(
         self: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     @overload
     async def aenqueue(
         self: Enqueuer[Callable[Concatenate[Context, P], R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     @overload
     async def aenqueue(
         self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     @overload
-    async def aenqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> dida.aio.Run[R]: ...
+    async def aenqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> awaited.Run[R]: ...
     async def aenqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Like `enqueue`, without blocking the event loop. The methods of the run are awaited too."""
         return await _client().aenqueue(self._function, self._options, args, kwargs)
@@ -93,9 +93,9 @@ class Enqueuer(Generic[F_co]):
     @overload
     def find(
         self: Enqueuer[Callable[..., Awaitable[R]]], run: str | None = None, *, key: str | None = None
-    ) -> dida.Run[R]: ...
+    ) -> Run[R]: ...
     @overload
-    def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> dida.Run[R]: ...
+    def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> Run[R]: ...
     def find(self, run: str | None = None, *, key: str | None = None) -> Any:
         """Return an earlier run by its id, or by its idempotency key. Its value has the function's result type.
 
@@ -106,18 +106,20 @@ class Enqueuer(Generic[F_co]):
     @overload
     async def afind(
         self: Enqueuer[Callable[..., Awaitable[R]]], run: str | None = None, *, key: str | None = None
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     @overload
     async def afind(
         self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None
-    ) -> dida.aio.Run[R]: ...
+    ) -> awaited.Run[R]: ...
     async def afind(self, run: str | None = None, *, key: str | None = None) -> Any:
         """Like `find`, without blocking the event loop. The methods of the run are awaited too."""
         return await _client().afind(self._function, run, key)
 
 
 def _client() -> Any:
-    return import_module("dida.client.enqueuing")
+    from dida.client import enqueuing
+
+    return enqueuing
 
 
 if TYPE_CHECKING:
@@ -136,7 +138,7 @@ if TYPE_CHECKING:
         def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
 
 
-def add_methods(function: Callable[..., Any]) -> None:
+def _with_methods(function: Callable[..., Any]) -> Any:
     """Give a decorated function the methods of an `Enqueuer`. Attributes that its author has set are kept."""
     enqueuer = Enqueuer(function)
     attributes = vars(function)
@@ -144,6 +146,7 @@ def add_methods(function: Callable[..., Any]) -> None:
         # `functools.wraps` may have copied the methods of another task.
         if name not in attributes or isinstance(getattr(attributes[name], "__self__", None), Enqueuer):
             attributes[name] = getattr(enqueuer, name)
+    return function
 
 
 class TaskDefinition(Definition):
@@ -170,6 +173,24 @@ def task(function: Any = None, /, **options: Any) -> Any:
     check_option_names(options, TaskDefinition)
     if function is None:
         return lambda function: task(function, **options)
-    declared = declare(TaskDefinition(function, options))
-    add_methods(declared)
-    return declared
+    return _with_methods(declare(TaskDefinition(function, options)))
+
+
+@overload
+def flow(function: Callable[P, R], /) -> Task[P, R]: ...
+@overload
+def flow(*, name: str = ...) -> TaskDecorator: ...
+def flow(function: Any = None, /, *, name: str = "") -> Any:
+    """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
+
+    Like a `task`, it gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+
+    :param name: the name by which it is started; by default the function's.
+    :raises TypeError: for any other kind of function.
+    """
+    from dida.functions.flows import definition  # slow to import, and an application without flows does without
+
+    def decorate(function: Any) -> Any:
+        return _with_methods(definition.flow(name=name)(function))
+
+    return decorate if function is None else decorate(function)

@@ -4,13 +4,13 @@ import asyncio
 import functools
 import inspect
 import math
-import pickle  # noqa: TID251
+import pickle  # noqa: TID251 - only what this test has pickled
 
 import pytest
 
 import dida
+from dida.client.tasks import METHODS
 from dida.functions.definition import definition_in, definition_of, registered
-from dida.functions.tasks import METHODS
 from dida.worker.runner.code.decorated import roughly
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, NO_TIMEOUT, policy_of
@@ -138,3 +138,12 @@ def test_a_folder_finds_its_tasks_without_running_the_file(tmp_path):
     (tmp_path / "other.py").write_text("from django.tasks import task\n@task\ndef three(): ...\n")
     assert set(OperatorFolder(str(tmp_path)).operators()) == {"one", "Two"}
     assert list(roughly(text + "(")) == ["one", "two"]
+
+
+def test_a_flow_takes_its_name_with_or_without_a_call(dida_client):
+    async def body(flow: dida.Flow) -> int:
+        return 1
+
+    assert definition_of(dida.flow(body, name="First")).name == "First"
+    assert definition_of(dida.flow(name="Second")(body)).name == "Second"
+    assert dida.flow()(body).enqueue().value() == 1
