@@ -13,6 +13,8 @@ from dida.client.tasks import METHODS
 from dida.functions.definition import definition_in, definition_of, registered
 from dida.worker.runner.code.decorated import roughly
 from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.mistakes import direct_calls_in
+from dida.worker.runner.code.names import Names
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, NO_TIMEOUT, policy_of
 
 
@@ -147,3 +149,13 @@ def test_a_flow_takes_its_name_with_or_without_a_call(dida_client):
     assert definition_of(dida.flow(body, name="First")).name == "First"
     assert definition_of(dida.flow(name="Second")(body)).name == "Second"
     assert dida.flow()(body).enqueue().value() == 1
+
+
+def test_a_flow_that_calls_a_task_directly_is_found_without_running_it(tmp_path):
+    flows = "@dida.flow\nasync def inner(flow): ...\n@dida.flow\nasync def outer(flow):\n    one()\n    inner(flow)\n"
+    (tmp_path / "steps.py").write_text("import dida\n@dida.task\ndef one(): ...\n" + flows)
+    folder = OperatorFolder(str(tmp_path))
+    folder.scan()
+    (file,) = folder.files.values()
+    (text,) = direct_calls_in(file, Names([file]))
+    assert "the flow outer calls the operator one directly" in text
