@@ -64,13 +64,14 @@ class DrainWatch:
         if self.is_waiting:
             self._last_waited = now
         self._name_unrepeatable(unrepeatable)
+        if status.get("deadlocked"):
+            self.name_interrupted(DEADLOCKED)
+            return
         if uses_drain and seconds:
             self._name_limit(durable + plain if self._awaited is Awaited.ALL else durable, seconds)
         if unrepeatable:
             return
-        if status.get("deadlocked"):
-            self.name_interrupted(DEADLOCKED)
-        elif self._awaited is Awaited.NONE:
+        if self._awaited is Awaited.NONE:
             self.name_interrupted(SET_DEFAULTS)
         elif uses_drain:
             if seconds <= LAST_SECOND:

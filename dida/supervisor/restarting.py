@@ -24,6 +24,7 @@ from dida.machine.project.locate import SystemState, read_state
 from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.app import App
+from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.control import Control, restart_timeout
 from dida.supervisor.declaring import declare
 from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine, option_prefix
@@ -65,6 +66,9 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         reporter.warn(f"dida up itself is of an earlier release, and cannot load its code any more: {STOP_AND_START}")
     machine = MachineFolder(files.membership).read()
     project = settings(state.flags, machine)
+    if defaults_of(project.app).stop_waits_for_tasks and not state.latest_defaults:
+        what = 'dida up itself is of an earlier release, which interrupts tasks despite defaults = "0.7"'
+        raise UserError(f"{what}: run dida down --wait and dida up")
     fixed = fixed_part(project, in_cluster := machine is not None or project.cluster is not None)
     if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {STOP_AND_START}")
@@ -92,7 +96,8 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             member.certify()
         elif project.tls:
             issue_certificates(files.tls, chosen)
-        must_import = project.app is not None and not project.app.reload  # otherwise saving a fix reloads the code
+        # Where saving a fix reloads the code, a failed import is only worth a warning.
+        must_import = project.app is not None and not project.app.reloads(state.reloads_by_default)
         replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter, must_import)
         for node in chosen:
             replacer.replace(node, guard)

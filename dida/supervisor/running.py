@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
-from msgspec import json
+from msgspec import json, structs
 
 from dida.client.declared import Declared
 from dida.client.membership import peers_of
@@ -23,13 +23,14 @@ from dida.machine.pcs.backups import store_system_name
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
+from dida.machine.project.reloading import reloads_by_default
 from dida.machine.project.reserved import reserved_queues
 from dida.machine.project.state import generation_of
 from dida.protocols.clock import sleep, time_of_day
 from dida.protocols.security.files import write
 from dida.protocols.security.variables import take_secret
 from dida.protocols.slowdown import stretched
-from dida.protocols.wire.defaults import defaults_of
+from dida.protocols.wire.defaults import LATEST, defaults_of
 from dida.supervisor.backup.encryption import PASSPHRASE
 from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.control import start_timeout
@@ -332,9 +333,10 @@ class Supervisor:
         root, fixed = str(self._folder.parent), fixed_part(project, not layout.expected_workers)
         urls += script_pcs or filter(None, [pcs])
         honours_drain = defaults_of(project.app).stop_honours_drain
-        return SystemState(
+        state = SystemState(
             urls, os.getpid(), gateway, certificate, root, not project.data, pcs, self._flags, fixed, honours_drain
         )
+        return structs.replace(state, latest_defaults=LATEST, reloads_by_default=reloads_by_default())
 
     def _declare(self, state: SystemState, await_leader: bool = False) -> None:
         if not self._declared.is_empty or await_leader:

@@ -1,18 +1,32 @@
 """With `defaults = "0.7"`, a stopping worker waits for its tasks, but neither for endless steps nor in a deadlock."""
 
+from contextlib import nullcontext
+from contextvars import copy_context
 from math import inf
 from types import SimpleNamespace
 
 import pytest
+import pytest_twisted
+from celery import Celery
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
+import dida
+from dida.celery.backend import Backend
+from dida.celery.definition import TaskDefinition
 from dida.errors import TimedOut, Unavailable
+from dida.functions.origin import awaiting_run
+from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.messages import DRAIN, Ok
 from dida.protocols.wire.runs import Drain, ListWorkers
 from dida.supervisor.draining import DEADLOCKED, Awaited, DrainWatch
+from dida.testing import local_client
+from dida.worker.runner.policy import policy_of
 from dida.worker.server.departure import LONG_DRAIN, Draining, step_name
 from dida.worker.server.patience import Patience, others_work
+from dida.worker.server.versions import Versions
+from tests.support.fakes import until
+from tests.worker.test_node import Stage, stage  # noqa: F401
 
 
 def attempt(endless=False, awaited_runs=0, is_repeatable=True, oldest_wait=None):
@@ -106,7 +120,7 @@ def test_a_deadlock_is_explained_and_frees_a_task_that_cannot_run_again():
     assert "unrepeatable" not in stop.draining.obstacles
     watch = DrainWatch(SimpleNamespace(id="w1", pid=7), Awaited.DURABLE, lines.append, 0.0)
     watch.on_status(stop.draining.obstacles, DRAIN)
-    assert lines[-1].endswith(f"interrupt mail (run r1); {DEADLOCKED}")
+    assert lines == [f"stopping w1 is about to interrupt mail (run r1); {DEADLOCKED}"]
 
 
 @pytest.mark.parametrize(
@@ -133,3 +147,80 @@ def test_which_other_workers_can_end_a_wait(other, status, expected):
         return succeed(Ok((), {"workers": [worker]}))
 
     assert Deferred.fromCoroutine(others_work("w1", "localhost:1", ask)).result is expected
+
+
+@pytest.mark.parametrize("of_worker", [None, inf])
+def test_only_a_declared_infinite_timeout_marks_a_step_as_endless(of_worker):
+    def definition(decorator):
+        def work() -> None: ...
+
+        return decorator(work).__dida__
+
+    def celery_task(): ...
+
+    class Consumer:
+        timeout = inf
+
+        def process_record(self, meta, input, previous): ...
+
+    endless = [definition(dida.operator(timeout=inf)), definition(dida.task(timeout=inf)), Consumer]
+    others = [definition(dida.task), definition(dida.operator(timeout=86_400))]
+    others.append(TaskDefinition(Celery(set_as_current=False).task(celery_task, shared=False)))
+    assert [policy_of(each, of_worker).may_never_end for each in endless + others] == [True] * 3 + [False] * 3
+
+
+def test_a_client_says_when_it_waits_for_a_run():
+    @dida.operator
+    def child() -> None: ...
+
+    waits, client = [], local_client()
+    run = client.submit(child)
+    variables = copy_context()
+    variables.run(awaiting_run.set, lambda: nullcontext(waits.append(1)))
+    variables.run(run.value)
+    assert waits
+
+
+@pytest.mark.parametrize(
+    ("defaults", "drain", "verb", "seconds"),
+    [
+        ("0.7", None, None, LONG_DRAIN),
+        ("0.7", 45, None, 45),
+        ("0.6", None, None, DRAIN),
+        ("0.7", None, Drain(), LONG_DRAIN),
+        ("0.7", None, Drain(within=45), 45),
+    ],
+)
+@pytest_twisted.ensureDeferred
+async def test_a_worker_follows_the_defaults_of_its_code(stage: Stage, monkeypatch, defaults, drain, verb, seconds):  # noqa: F811
+    monkeypatch.setattr(Versions, "manifest", Manifest(defaults=defaults))
+    worker = stage.start("w1", drain=drain)
+    stage.operator(f"return str({stage.block()})")
+    worker.cmd_execute(stage.request("Op@w1"))
+    await until(worker.operators.attempts)
+    left = worker.leave() if verb is None else worker.cmd_drain(verb)
+    time_left = worker.departure.obstacles["drain_left"]
+    stage.unblock()
+    await left
+    assert time_left == pytest.approx(seconds, abs=5)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_worker_knows_while_its_step_waits_for_a_run(stage: Stage):  # noqa: F811
+    worker = stage.workers["w1"]
+    wait = "__import__('dida.functions.origin').functions.origin.awaiting_run.get()()"
+    stage.operator(f"with {wait}: return str({stage.block()})")
+    worker.cmd_execute(stage.request("Op@w1"))
+    await until(lambda: any(each.awaited_runs for each in worker.operators.attempts()))
+    (waiting,) = worker.operators.attempts()
+    stage.unblock()
+    await until(lambda: not waiting.awaited_runs)
+
+
+def test_celery_says_when_it_waits_for_a_result():
+    waits, variables = [], copy_context()
+    backend = Backend(Celery(set_as_current=False))
+    backend.store = SimpleNamespace(changes=lambda known, seconds: {})
+    variables.run(awaiting_run.set, lambda: nullcontext(waits.append(1)))
+    variables.run(list, backend.get_many(["id"], max_iterations=1))
+    assert waits

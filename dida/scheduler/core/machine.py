@@ -243,6 +243,12 @@ class SchedulerMachine:
             self.plain.on_progress(run)
         return reply
 
+    def on_worker_left(self, worker: str) -> None:
+        """Record what a worker's stop has interrupted. This cannot wait for a tick: the scheduler may stop next."""
+        if self.term is not None:
+            self.term.children.on_worker_left(worker)
+            self.election.wake()
+
     def _on_run_ended(self, run: RunRecord | None) -> None:
         if run is not None and run.parent is None:
             self.plain.on_ended(run)

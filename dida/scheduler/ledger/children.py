@@ -20,8 +20,8 @@ from dida.protocols.wire.journal import outcome_of
 from dida.protocols.wire.live import DECISIONS_FORMAT, NEEDS_UPGRADE
 from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
 from dida.protocols.wire.records import Assignment, Step
-from dida.protocols.wire.runs import CallInfo
-from dida.scheduler.ledger.effects import Launch
+from dida.protocols.wire.runs import GOING_ON, CallInfo
+from dida.scheduler.ledger.effects import Acknowledge, Launch
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import is_waiting
 from dida.scheduler.ledger.rows import DONE, RUNNING, Failure, Job, Postponed
@@ -265,6 +265,22 @@ class Children:
         if (job := self.job_of(run)) and (job.defaults, job.attempts) != known:
             job.defaults, job.attempts = known
             self._ledger.table.put(job)
+
+    def on_worker_left(self, worker: str) -> None:
+        """Count the attempts that a worker was executing when it ended, and say so on their runs."""
+        for run in self._runs.children.values():
+            step = run.current
+            if run.state != GOING_ON or step is None or step.worker != worker:
+                continue
+            if run.queued is step or run.redispatch_reason or (job := self.job_of(run)) is None:
+                continue
+            attempt, failures = run.retry_at(0)
+            attempt = max(attempt, step.attempt)
+            why = f"was interrupted when {worker} stopped"
+            run.last_retry, run.failures = (0, attempt + 1, why), failures
+            self.remember(run)
+            self._ledger.jobs.warn(job, [f"attempt {attempt} of {step.operator} {why}"])
+            self._ledger.table.effects.append(Acknowledge())  # so that the batch is written now
 
     def has_succeeded(self, run: RunRecord) -> bool:
         """Return True if an ended child's success counts. If its items are superseded, the step must run again."""

@@ -395,6 +395,10 @@ class SchedulerNode(ClientVerbs):
         """Look at the requests that wait for workers."""
         self._admission.on_workers()
 
+    def on_left(self, id: str) -> None:
+        """Record the attempts that a worker's stop has interrupted."""
+        self.machine.on_worker_left(id)
+
     def follow_servers(self, settings: ClusterSettings) -> None:
         """Use the storage nodes of the listed servers."""
         self.storage_client.follow_servers(settings)

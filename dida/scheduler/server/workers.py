@@ -164,6 +164,9 @@ class WorkersListener(Protocol):
     def on_workers(self) -> None:
         """Other workers may get operators than before, or all have reported the runs of earlier schedulers."""
 
+    def on_left(self, id: str) -> None:
+        """A worker that was draining has ended."""
+
     def on_storage(self, addresses: object) -> None:
         """A worker has sent the addresses of the storage nodes that it knows."""
 
@@ -613,6 +616,7 @@ class Workers:
             worker.silent = worker.leaving = False
             if worker.left:
                 _log.info("{id} has left", id=worker.id)
+                self._listener.on_left(worker.id)
             else:
                 _log.warn("{id} can't be reached", id=worker.id)
         self.look()
