@@ -246,6 +246,7 @@ operators = tasks
 def drain(worker: str, url: str | None, form: str) -> None:
     """Stop a worker after its current steps (verb: drain)."""
     from dida.protocols.wire.runs import Drain
+    from dida.supervisor.draining import awaited_steps
 
     with system(url) as d:
         nodes = {node["id"]: node for node in d.status()}
@@ -255,8 +256,8 @@ def drain(worker: str, url: str | None, form: str) -> None:
         for name in nodes[worker].get("unrepeatable", ()):
             warn(f"{worker} is finishing {name}, which cannot run again")
         reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
-        while "unrepeatable" in reply.object:
-            warn(f"{worker} is still finishing {', '.join(reply.object['unrepeatable'])}")
+        while steps := awaited_steps(reply.object):
+            warn(f"{worker} is still finishing {', '.join(steps)}")
             reply = d.ask(nodes[worker]["url"], Drain(deadline=DRAIN))
     text = "has finished its steps" if reply.words == ("drained",) else "did not finish its steps in time"
     emit(form, {reply.words[0]: worker}, lambda page: [f"{worker} {text}"], [worker])

@@ -31,6 +31,12 @@ class Awaited(Enum):
     ALL = auto()
 
 
+def awaited_steps(status: Mapping[str, Any]) -> list[str]:
+    """Return the steps for which a draining worker is still waiting."""
+    repeatable = [*status.get("durable_steps", ()), *status.get("plain_steps", ())]
+    return [*status.get("unrepeatable", ()), *(repeatable if status.get("drain_left") else ())]
+
+
 @define
 class DrainWatch:
     """Follows one worker that was asked to stop at the time `began`."""

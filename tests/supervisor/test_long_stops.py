@@ -10,6 +10,7 @@ from dida.machine.project.locate import SystemState
 from dida.protocols.wire.app import App
 from dida.protocols.wire.messages import Ok
 from dida.supervisor import restarting
+from dida.supervisor.draining import awaited_steps
 from dida.supervisor.stand_in import may_stand_in
 from tests.supervisor.test_busy_machine import stopping_worker
 from tests.support.reporter import RecordingReporter
@@ -61,3 +62,9 @@ def test_a_restart_does_not_leave_the_new_default_to_an_older_supervisor(tmp_pat
     monkeypatch.setattr(restarting, "review", review)
     with pytest.raises(UserError, match=error):
         restarting.restart(tmp_path / ".dida", "all", RecordingReporter())
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(3400, ["pay", "mail", "resize"]), (0, ["pay"])])
+def test_dida_drain_keeps_waiting_while_steps_have_time_left(seconds, expected):
+    status = {"unrepeatable": ["pay"], "durable_steps": ["mail"], "plain_steps": ["resize"], "drain_left": seconds}
+    assert awaited_steps(status) == expected
