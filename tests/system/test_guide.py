@@ -198,9 +198,9 @@ def test_the_move_from_celery(tmp_path):
     place, found = Place(tmp_path), blocks(DOCS / "reference" / "celery.md", "## Rewrite tasks without Celery")
     for block in found:
         place.run(block)
-    (submit,) = (each.text for each in found if each.text.startswith("run = d."))
+    (submit,) = (each.text for each in found if each.text.startswith("run = "))
     script = (
-        "from dida.testing import local_client\nfrom crawler.flows import *\nd = local_client()\n"
+        "from dida.testing import local_client\nfrom crawler.flows import *\nd = local_client().__enter__()\n"
         f"{submit}print(d.call(measure_site, ['a', 'bc']))"
     )
     write(tmp_path, {"crawler/web.py": "def download(url): return url", "script.py": script})
