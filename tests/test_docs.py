@@ -109,7 +109,7 @@ def test_the_reference_has_exactly_the_public_names():
     exported = {f"{module.__name__}.{name}" for module in modules for name in module.__all__}
     documented = set(re.findall(r"^\.\. \S+:: (.+)", PYTHON.read_text(), re.MULTILINE))
     assert exported - documented == {"dida.aio", "dida.errors"}
-    assert documented - exported == {"dida.client.sync.Storage", "dida.client.results"}
+    assert documented - exported == {"dida.task", "dida.client.sync.Storage", "dida.client.results"}
 
 
 @pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)
