@@ -36,6 +36,7 @@ from dida.testing.memory import MemoryStorage, driven
 from dida.testing.worker import Crash, LocalWorkers, Meanwhile, Surroundings
 from dida.worker.core import effects
 from dida.worker.runner import policy
+from dida.worker.runner.code.app import as_bound
 from dida.worker.runner.code.packages import PREFIX
 from dida.worker.runner.failures import UnawaitedCalls
 
@@ -207,7 +208,7 @@ def target_of(operator: Operator, folder: str) -> Target:
     """
     app = app_for(folder)
     if not isinstance(operator, str):
-        return operator if isinstance(operator, type) else definition_of(operator).checked()
+        return operator if isinstance(operator, type) else as_bound(definition_of(operator)).checked()
     if app is not None:
         return app.find(operator)
     within = os.path.join(os.path.abspath(folder), "")

@@ -315,7 +315,7 @@ class AppCode:
                 modules = ", ".join(self.app.modules) or next(sources, "the application")
                 raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
             try:
-                self._found[name] = _as_bound(target).checked() if isinstance(target, Definition) else target
+                self._found[name] = as_bound(target).checked() if isinstance(target, Definition) else target
             except UserError as problem:
                 file, line = self._where(target)
                 raise NoOperator(f"{file} line {line}: {problem}") from None
@@ -435,7 +435,7 @@ class AppCode:
         return found
 
 
-def _as_bound(definition: Definition) -> Definition:
+def as_bound(definition: Definition) -> Definition:
     """Return the definition with the decorators that its module has put around `@dida.operator`."""
     function = definition.function
     outer: Any = vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
