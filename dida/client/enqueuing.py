@@ -59,16 +59,18 @@ async def aenqueue(
     return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs)))
 
 
-def find(function: Function, run: str | None, key: str | None) -> Run:
+def find(function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None) -> Run:
     """See `Enqueuer.find`."""
     _check_finder(function, run, key)
-    return _blocking_run(*_find(function, run, key))
+    return _blocking_run(*_find(function, options, run, key))
 
 
-async def afind(function: Function, run: str | None, key: str | None) -> awaited.Run:
+async def afind(
+    function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None
+) -> awaited.Run:
     """See `Enqueuer.afind`."""
     _check_finder(function, run, key)
-    return _awaited_run(*await _off_loop(partial(_find, function, run, key)))
+    return _awaited_run(*await _off_loop(partial(_find, function, options, run, key)))
 
 
 def _check_sender(function: Function) -> None:
@@ -98,10 +100,10 @@ def _send(
         return talk, client._drive, client._drive(calls.start_encoded(talk, function, input, result))
 
 
-def _find(function: Function, run: str | None, key: str | None) -> _Found:
+def _find(function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None) -> _Found:
     result = definition_of(function).signature.result
     with _connected(f"find a run of {name_of(function)}") as client:
-        talk, drive = client._talk, client._drive
+        talk, drive = reduce(calls.with_options, options, client._talk), client._drive
         started = Started(run or "") if key is None else drive(talk.with_key(key))
     started.result = result
     return talk, drive, started

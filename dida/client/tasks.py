@@ -38,7 +38,7 @@ class Enqueuer(Generic[F_co]):
 
     @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Enqueuer[F_co]:
-        """Return an object whose `enqueue` and `aenqueue` use these options, besides those of `dida.task_options`.
+        """Return an object whose methods use these options, besides those of `dida.task_options`.
 
         For example, `send.options(queue="mail", delay="10m").enqueue(user)`.
         """
@@ -101,7 +101,7 @@ class Enqueuer(Generic[F_co]):
 
         An unknown key raises `NoSuchRun`. With an unknown id, the methods of the run do.
         """
-        return _client().find(self._function, run, key)
+        return _client().find(self._function, self._options, run, key)
 
     @overload
     async def afind(
@@ -113,7 +113,7 @@ class Enqueuer(Generic[F_co]):
     ) -> awaited.Run[R]: ...
     async def afind(self, run: str | None = None, *, key: str | None = None) -> Any:
         """Like `find`, without blocking the event loop. The methods of the run are awaited too."""
-        return await _client().afind(self._function, run, key)
+        return await _client().afind(self._function, self._options, run, key)
 
 
 def _client() -> Any:
