@@ -1,0 +1,43 @@
+"""Which attempts and which settings make a stopping worker wait."""
+
+from types import SimpleNamespace
+
+import pytest
+import pytest_twisted
+
+from dida.protocols.wire.deployments import Manifest
+from dida.services.worker import makeService
+from dida.worker.server.versions import Versions
+from tests.services.test_worker import parsed
+from tests.support.fakes import the_reactor, until
+from tests.worker.test_node import Stage, stage  # noqa: F401
+from tools.harness.nodes import free_port
+
+
+@pytest_twisted.ensureDeferred
+async def test_an_attempt_that_was_given_up_is_not_awaited(stage: Stage):  # noqa: F811
+    worker = stage.workers["w1"]
+    stage.operator(f"return str({stage.block()})")
+    worker.cmd_execute(stage.request("Op@w1"))
+    await until(worker.operators.attempts)
+    (running,) = worker.operators.attempts()
+    running.give_up("timeout")
+    is_open, awaited = running.is_open, worker.operators.attempts()
+    stage.unblock()
+    assert (is_open, awaited) == (True, [])
+
+
+@pytest.mark.parametrize(("pids", "expected"), [([7], True), ([], False)])
+def test_code_that_was_replaced_keeps_its_long_stop_while_it_runs(pids, expected):
+    replaced = SimpleNamespace(manifest=Manifest(defaults="0.7"), pids=pids)
+    versions = SimpleNamespace(manifest=Manifest(defaults="0.6"), all_runners=[replaced])
+    assert Versions.stop_waits_for_tasks.fget(versions) is expected
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], None), (["--drain=30"], 30)])
+def test_a_worker_can_tell_whether_drain_was_given(tmp_path, flags, expected):
+    options = parsed("--id=w1", f"--url=127.0.0.1:{free_port()}", f"--operators={tmp_path}", *flags)
+    service = makeService(options, the_reactor())
+    (listening,) = service
+    listening._socket.close()
+    assert service.node._drain == expected
