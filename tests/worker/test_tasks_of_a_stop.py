@@ -7,11 +7,17 @@ import pytest_twisted
 
 from dida.protocols.wire.deployments import Manifest
 from dida.services.worker import makeService
+from dida.worker.server.departure import LONG_DRAIN
 from dida.worker.server.versions import Versions
 from tests.services.test_worker import parsed
 from tests.support.fakes import the_reactor, until
 from tests.worker.test_node import Stage, stage  # noqa: F401
+from tests.worker.test_patient_stop import Stop, attempt
 from tools.harness.nodes import free_port
+
+
+def test_a_slow_import_is_not_a_deadlock():
+    assert Stop(attempt(oldest_wait=(0.0, "an import"))).ends_at() == LONG_DRAIN + 2
 
 
 @pytest_twisted.ensureDeferred

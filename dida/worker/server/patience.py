@@ -51,7 +51,9 @@ class Patience:
         if attempt.awaited_runs:
             return True
         wait = attempt.budget.oldest_wait
-        return attempt.budget.is_repeatable and wait is not None and self._reactor.seconds() >= wait[0] + LONG_WAIT
+        if wait is None or wait[1] == "an import":  # that stops the step's clock too, but is its own work
+            return False
+        return attempt.budget.is_repeatable and self._reactor.seconds() >= wait[0] + LONG_WAIT
 
     def watch(self, on_deadlock: Callable[[], None]) -> None:
         """Call `on_deadlock` once all tasks have waited in vain for DRAIN seconds."""
