@@ -115,6 +115,14 @@ class _Conversation(Conversation):
             raise TimedOut(text, object=late.object) from None
 
 
+def _as_received(request: Request) -> Request:
+    """Convert or refuse a key or an id that the client leaves to the wire to check. Raises BadRequest."""
+    if isinstance(request, Result) or (isinstance(request, Run) and not isinstance(request.id, str)):
+        kind = type(request)
+        return grammar.decode(grammar.encode(request).rstrip(), {grammar.form_of(kind).verb: kind})[1]
+    return request
+
+
 class LocalSystem(Driver):
     """Answers as scheduler, worker and storage node. A run is executed as soon as it is submitted."""
 
@@ -147,7 +155,7 @@ class LocalSystem(Driver):
         self.outbox.relay(is_waiting=isinstance(step.request, GetResults) and bool(step.request.wait))
         try:
             with self.lock.held():
-                reply = self._answer(step.request)
+                reply = self._answer(_as_received(step.request))
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)
         while self.durable.warnings:  # only now, since pytest may turn them into exceptions
