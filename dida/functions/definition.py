@@ -112,8 +112,14 @@ def check_option_names(options: Mapping[str, Any], kind: type[Definition]) -> No
 def declare(definition: Definition) -> Callable[..., Any]:
     """Mark and register the definition's function, and return the one that takes its place in its module."""
     function: Any = definition.function
-    function.__dida__ = definition
-    definition.watched = _watched(function, definition.name)
+    earlier = getattr(function, "__dida__", None)
+    # `patient = task(send, name="patient", retries=9)` must not change what `send.enqueue` sends. An operator that is
+    # declared again has always taken the new options.
+    is_declared = isinstance(earlier, Definition) and earlier.watched is function
+    if not is_declared or type(earlier) is type(definition) is Definition:
+        function.__dida__ = definition
+    watched: Any = _watched(function, definition.name)
+    watched.__dida__, definition.watched = definition, watched
     register(definition)
     return definition.watched
 
