@@ -28,7 +28,7 @@ from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.protocols.wire.logs import ReadLogs
-from dida.protocols.wire.messages import Error, Ok, Reply, Request, Status, System
+from dida.protocols.wire.messages import Error, Ok, Reply, Request, Status, System, form_of
 from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.protocols.wire.whole import whole
@@ -119,7 +119,7 @@ def _as_received(request: Request) -> Request:
     """Convert or refuse a key or an id that the client leaves to the wire to check. Raises BadRequest."""
     if isinstance(request, Result) or (isinstance(request, Run) and not isinstance(request.id, str)):
         kind = type(request)
-        return grammar.decode(grammar.encode(request).rstrip(), {grammar.form_of(kind).verb: kind})[1]
+        return grammar.decode(grammar.encode(request).rstrip(), {form_of(kind).verb: kind})[1]
     return request
 
 
