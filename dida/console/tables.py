@@ -407,6 +407,8 @@ def _did(name: str, value: object) -> str:
     if name == "disk" and isinstance(value, Mapping) and "free" in value:
         odd = (_did(each, value[each]) for each in ("unsynced", "orphans") if value.get(each))
         return ", ".join([f"{value['bytes'] / 2**20:.0f} MiB on disk", f"{value['free'] / 2**30:.1f} GiB free", *odd])
+    if name == "drain_left":
+        return f"{value} s left"
     words = name.replace("_", " ")
     if value is True:
         return words
