@@ -186,7 +186,6 @@ def test_a_guide_quotes_its_example(page, example):
 
 
 def test_the_flask_application(dida_client, tmp_path):
-    pytest.importorskip("flask")
     write(tmp_path, {"app.py": blocks(FLASK, "## Flask")[0].text})
     http = runpy.run_path(str(tmp_path / "app.py"))["app"].test_client()
     id = http.post("/reports/2026").json["id"]
