@@ -9,17 +9,18 @@ from dida.protocols.wire.chains import Parent
 from dida.protocols.wire.records import Meta
 from dida.worker.core.attempts import Attempts
 from dida.worker.core.budget import Budget
-from dida.worker.core.effects import Pause, StepFailed
+from dida.worker.core.effects import Pause, RunnerLost, StepFailed
 from dida.worker.core.state import WorkerState
 from tests.support.runs import step_request
 
 
-def fail_once(paced):
+def fail_once(paced=False, leaving=False, kind=StepFailed):
     """Return what the worker does after an attempt has failed with a backoff of 0.1 s."""
     request = replace(step_request(Meta("r1", "host:2")), parent=Parent("r1", 1, paced=paced), upgraded=True)
-    work = Attempts(WorkerState("w1", "life", lambda: 0.0, Mock()), request, Budget(request, 0.0)).execute()
+    worker = WorkerState("w1", "life", lambda: 0.0, Mock(), leaving=leaving)
+    work = Attempts(worker, request, Budget(request, 0.0)).execute()
     next(work)
-    failure = StepFailed("no")
+    failure = kind("no")
     failure.retries, failure.backoff = 1, 0.1
     return work.throw(failure)
 
@@ -32,3 +33,13 @@ def test_it_waits_in_the_ledger_if_its_key_or_operator_has_a_rate():
     with pytest.raises(StepFailed) as caught:
         fail_once(paced=True)
     assert caught.value.postponement.seconds == 0.1
+
+
+def test_a_stopping_worker_leaves_the_next_attempt_to_another():
+    with pytest.raises(StepFailed) as caught:
+        fail_once(leaving=True)
+    assert (caught.value.postponement.seconds, caught.value.postponement.failures) == (0.1, 1)
+
+
+def test_a_runner_that_a_stop_ends_is_not_counted_in_the_ledger():
+    assert fail_once(leaving=True, kind=RunnerLost) == Pause(0.0)

@@ -136,10 +136,12 @@ class Attempts:
         error = bounded(str(failed), MAX_ERROR)
         self._worker.counts["retried"] += 1
         parent = self.request.parent
+        # A stop would wait for the new attempt too. It ends the runners itself, which must not count against the step.
+        is_leaving = self._worker.leaving and not isinstance(failed, RunnerLost)
         if (
             parent
             and self.request.upgraded
-            and (failed.retry_after is not None or seconds > LONG_PAUSE or parent.paced)
+            and (failed.retry_after is not None or seconds > LONG_PAUSE or parent.paced or is_leaving)
         ):
             failed.postponement = Postponement(
                 min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost, failed.continuation
