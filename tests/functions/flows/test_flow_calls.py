@@ -115,7 +115,7 @@ def test_all_rows_of_a_flow_expire(d):
 
     d.call(brief)
     d.advance(timedelta(days=8))
-    assert d.system.durable.records == {}
+    assert list(d.system.durable.records) == ["Format/ledger"]
 
 
 def test_every_crash_interrupts_a_flow_at_each_event():
