@@ -59,6 +59,7 @@ def test_a_backup_neither_loses_nor_doubles_rows_that_move_into_a_pack(monkeypat
     if is_staged:
         monkeypatch.setattr(leadership, "MAX_KEYS", 3)
     scheduler.tick(1.0)
+    scheduler.tick(1.0)  # results are packed once for each batch, and the first one had begun
     begin_backup()
 
     found = [recovered_results(each) for each in backups]
