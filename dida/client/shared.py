@@ -283,9 +283,11 @@ def _connection_to(destination: Destination) -> tuple[Conversation, Driver]:
         return _share(destination, _connect(destination))
     driver = known[1]
     if isinstance(driver, _TimedDriver) and driver.stop_watcher and driver.stop_watcher.has_stopped():
-        _forget(destination)
-        # A sender that was connected waits for its system until the timeout.
-        return _share(destination, _connect(msgspec.structs.replace(destination, retry_connecting=True)))
+        # A sender that was connected waits for its system until the timeout, at every send until it is back.
+        new = _connect(msgspec.structs.replace(destination, retry_connecting=True))
+        if _systems.get(destination) is known:
+            _forget(destination)
+        return _share(destination, new)
     return known
 
 

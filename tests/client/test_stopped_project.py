@@ -123,6 +123,16 @@ def test_a_connected_sender_waits_for_its_own_system_when_another_has_taken_the_
     assert machine.send() == 3000
 
 
+def test_a_connected_sender_waits_again_after_a_send_has_failed(machine):
+    machine.start(2000)
+    machine.send()
+    machine.addresses.unlink()
+    with pytest.raises(Unavailable):
+        machine.send()
+    machine.later = lambda: machine.start(3000)
+    assert machine.send() == 3000
+
+
 def test_a_connected_sender_follows_its_system_to_another_port(machine):
     machine.start(2000)
     machine.send()
