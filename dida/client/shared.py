@@ -283,7 +283,7 @@ def _connection_to(destination: Destination) -> tuple[Conversation, Driver]:
         return _share(destination, _connect(destination))
     driver = known[1]
     if isinstance(driver, _TimedDriver) and driver.stop_watcher and driver.stop_watcher.has_stopped():
-        # A sender that was connected waits for its system until the timeout, at every send until it is back.
+        # A sender that was connected waits for its system until the timeout, also after an interrupted send.
         new = _connect(msgspec.structs.replace(destination, retry_connecting=True))
         if _systems.get(destination) is known:
             _forget(destination)

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import json
 import os
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -123,11 +124,12 @@ def test_a_connected_sender_waits_for_its_own_system_when_another_has_taken_the_
     assert machine.send() == 3000
 
 
-def test_a_connected_sender_waits_again_after_a_send_has_failed(machine):
+def test_a_connected_sender_waits_again_after_its_application_has_interrupted_a_send(machine):
     machine.start(2000)
     machine.send()
     machine.addresses.unlink()
-    with pytest.raises(Unavailable):
+    machine.later = Mock(side_effect=InterruptedError)
+    with pytest.raises(InterruptedError):
         machine.send()
     machine.later = lambda: machine.start(3000)
     assert machine.send() == 3000
