@@ -159,7 +159,7 @@ def test_up_bounds_its_warnings_and_prints_them_even_if_it_fails(tmp_path):
     assert status != 0
     assert "there is no queue mail" in text
     assert text.count("warning: Celery:") == 10
-    assert "dida check lists 4 more warnings" in text
+    assert "dida check lists 5 more warnings" in text
 
 
 PERIODIC = """

@@ -35,7 +35,7 @@ def here(tmp_path):
     machine("init")
     (machine.folder / "operators/hold.py").write_text(HOLD)
     config = machine.folder / "dida.toml"
-    config.write_text(f"ports = {free_port()}\n{config.read_text()}\n[worker]\nprocesses = 2\n")
+    config.write_text(f"ports = {free_port()}\n{config.read_text()}\n[worker]\nprocesses = 2\ndrain = 5\n")
     yield machine
     machine.power_off()
 
