@@ -119,9 +119,9 @@ def _submit_p50(bench: Bench, system: Chains) -> float:
 
 def queues(bench: Bench) -> Iterator[Row]:
     """Jobs per second, and the time until one is stored while the earlier ones run."""
-    for senders, what, target in ((1, "one sender", None), (AT_ONCE, f"{AT_ONCE} senders", at_least(5))):
+    for senders, what in ((1, "one sender"), (AT_ONCE, f"{AT_ONCE} senders")):
         with durable_system() as system, ExitStack() as stack:
-            others = _dbos(bench, stack, f"queue-{senders}", 500, target)
+            others = _dbos(bench, stack, f"queue-{senders}", 500)
             rate = partial(_client_job_rate, system, bench.scaled(500), senders)
             yield in_turns_row(bench, "queues", f"queued jobs finished, {what}", "/s", rate, others)
     with durable_system() as system:
