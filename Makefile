@@ -27,7 +27,7 @@ DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
-.PHONY: mutants release-check test-release
+.PHONY: mutants release-check test-release test-docs
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -73,6 +73,9 @@ test-rest: $(READY)
 test-release: $(READY)
 	@$(pytest) -m "release and (smoke or not long)" $(TESTS)
 
+test-docs: docs
+	@$(pytest) -m "smoke or not long" $$(grep -rlE --include 'test_*.py' '\b(DOCS|GUIDE|README)\b|\.md"' tests)
+
 test-all: check
 	@$(pytest) -m "not long" $(TESTS)
 
@@ -80,7 +83,7 @@ unit: $(READY)
 	@$(pytest) -m "not long and not system" $(TESTS)
 
 long: $(READY)
-	@$(BIN)/pytest -m long
+	@$(BIN)/pytest -m long $(TESTS)
 
 SEEDS ?= 0-999
 simulate: $(READY)
@@ -94,16 +97,11 @@ mutants: $(READY)
 	@$(BIN)/python -m pip install -qq --disable-pip-version-check mutmut==3.10.0
 	@$(BIN)/python -m tools.mutants --since $(SINCE) --files $(FILES) --tests $(TESTS)
 
-# What .ci/run has no time for. The seeds begin at a number that the commit decides, so each release gets fresh ones.
-release-check: $(READY)
-	@$(MAKE) engine test-release secured django6
-	@$(MAKE) manifests lowest parity-5.5 celery
-	@$(MAKE) evaluate EVALUATE="--quick --folder build/quick-evaluation"
-	@$(MAKE) chaos SCENARIO=starved
-	@$(MAKE) chaos SCENARIO=aged
-	@$(MAKE) bugs
-	@$(MAKE) bugs BUGS=--simulator
-	@first=$$((0x$$(git rev-parse --short=7 HEAD | cut -c1-7) * 10000)); $(MAKE) simulate SEEDS=$$first-$$((first + 1999))
+# tools/release/stages.py lists the stages. STAGES= runs only some.
+release-check:
+	@.ci/install pgbouncer:pgbouncer mariadbd:mariadb-server
+	@PATH="/usr/bin:$$PATH" $(MAKE) engine
+	@$(BIN)/python -m tools.release.check $(STAGES)
 
 ifdef SCENARIO
 chaos: $(filter $(SCENARIOS),$(SCENARIO))

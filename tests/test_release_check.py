@@ -1,0 +1,165 @@
+"""The release check runs every stage, and repeats only those whose files have changed or that have failed."""
+
+import os
+import re
+import subprocess
+
+import pytest
+
+from tools.release import check
+from tools.release.check import ReleaseCheck
+from tools.release.stages import Part, Stage, part_of, seeds_of, stages_of
+
+pytestmark = [pytest.mark.system]
+
+
+def stage(name, then="true", reads=(Part.CODE, Part.TESTS), **options):
+    return Stage(name, f"echo {name} >> build/ran; {then}", reads, **options)
+
+
+class Project:
+    def __init__(self, root):
+        self.root = root
+        for name in ("dida/a.py", "tests/test_a.py", "docs/a.md"):
+            self.write(name, "")
+        self.write(".gitignore", "build/\n")
+        self.git("init")
+        self.commit()
+
+    def write(self, name, text):
+        (self.root / name).parent.mkdir(exist_ok=True)
+        (self.root / name).write_text(text)
+
+    def git(self, *arguments):
+        identity = ["-c", "user.name=A", "-c", "user.email=a@example.com", "-c", "commit.gpgsign=false"]
+        subprocess.run(["git", *identity, *arguments], cwd=self.root, check=True, capture_output=True)
+
+    def commit(self):
+        self.git("add", "-A")
+        self.git("commit", "--allow-empty", "-m", "a")
+
+    def check(self, stages, names=()):
+        """Return whether the check passed, and the stages that it ran."""
+        self.write("build/ran", "")
+        passed = ReleaseCheck(self.root, stages).run(names)
+        return passed, (self.root / "build/ran").read_text().split()
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+def test_a_failure_stops_no_stage_and_only_it_is_repeated(project, capsys):
+    stages = [stage("a"), stage("b", "echo the reason; test -e build/fixed"), stage("c")]
+    assert project.check(stages) == (False, ["a", "b", "c"])
+    output = capsys.readouterr().out
+    assert "    the reason\n" in output
+    assert re.findall(r"(?m)^(\w) +(\w+) +\d+ +(\d)", output) == [
+        ("a", "passed", "1"),
+        ("b", "FAILED", "1"),
+        ("c", "passed", "1"),
+    ]
+    project.write("build/fixed", "")
+    assert project.check(stages) == (True, ["b"])
+    assert re.search(r"(?m)^b +passed +\d+ +2 ", capsys.readouterr().out)
+    project.commit()
+    assert project.check(stages) == (True, [])
+    assert "Every stage has passed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("name", "repeated"),
+    [
+        ("docs/a.md", ["manual"]),
+        ("tests/test_a.py", ["tests", "manual"]),
+        ("dida/a.py", ["seeds", "tests", "manual"]),
+        ("dida/untracked.py", ["seeds", "tests", "manual"]),
+    ],
+)
+def test_a_change_repeats_the_stages_that_read_it(project, name, repeated):
+    stages = [stage("seeds", reads=(Part.CODE,)), stage("tests"), stage("manual", reads=tuple(Part))]
+    project.check(stages)
+    project.write(name, "changed")
+    assert project.check(stages) == (True, repeated)
+    project.commit()
+    assert project.check(stages) == (True, [])
+
+
+def test_a_renamed_or_deleted_file_is_a_change(project):
+    project.check([stage("a")])
+    (project.root / "dida/a.py").rename(project.root / "dida/b.py")
+    assert project.check([stage("a")]) == (True, ["a"])
+    (project.root / "dida/b.py").unlink()
+    assert project.check([stage("a")]) == (True, ["a"])
+
+
+def test_no_result_is_kept_for_files_that_changed_meanwhile(project):
+    editing = [stage("a", 'test ! -e "$PROGRESS" && touch "$PROGRESS" && echo changed > dida/a.py')]
+    assert project.check(editing) == (False, ["a"])
+    project.write("dida/a.py", "")
+    assert project.check([stage("a", 'test ! -e "$PROGRESS"')]) == (True, ["a"])
+
+
+def test_a_stage_keeps_its_progress_until_its_files_change(project):
+    second_time = [stage("a", 'test -e "$PROGRESS" || { touch "$PROGRESS"; false; }')]
+    assert project.check(second_time) == (False, ["a"])
+    assert project.check(second_time) == (True, ["a"])
+    project.write("dida/a.py", "changed")
+    assert project.check(second_time) == (False, ["a"])
+
+
+def test_chosen_stages_do_not_pass_for_the_whole(project, capsys):
+    assert project.check([stage("a"), stage("b")], ["b"]) == (True, ["b"])
+    output = capsys.readouterr().out
+    assert re.search(r"(?m)^a +not run$", output)
+    assert "Every stage" not in output
+
+
+def test_a_stage_is_not_narrowed_by_the_callers_variables(project, monkeypatch):
+    monkeypatch.setenv("TESTS", "tests/one")
+    monkeypatch.setenv("MAKEFLAGS", "TESTS=tests/one")
+    assert project.check([stage("a", 'test -z "$TESTS$MAKEFLAGS"')]) == (True, ["a"])
+
+
+def test_a_background_stage_runs_beside_the_others(project):
+    waits = stage("a", "until test -e build/done; do sleep 0.01; done")
+    passed, ran = project.check([waits, stage("b", "touch build/done", background=True)])
+    assert (passed, sorted(ran)) == (True, ["a", "b"])
+
+
+def test_a_stuck_stage_fails(project, monkeypatch):
+    monkeypatch.setattr(check, "STAGE_TIMEOUT", 0.0)
+    monkeypatch.setattr(check, "EXIT_TIMEOUT", 0.1)
+    assert not project.check([stage("a", "trap 'exit 0' INT; sleep 9999")])[0]
+
+
+def test_an_interrupted_stage_is_ended_and_has_no_result(project, capsys):
+    interrupts = stage("b", f"echo $$ > build/pid; kill -INT {os.getpid()}; exec sleep 9999")
+    assert project.check([stage("a"), interrupts, stage("c")]) == (False, ["a", "b"])
+    assert re.search(r"(?m)^b +not run$", capsys.readouterr().out)
+    with pytest.raises(ProcessLookupError):
+        os.kill(int((project.root / "build/pid").read_text()), 0)
+    assert project.check([stage("a"), stage("b"), stage("c")]) == (True, ["b", "c"])
+
+
+@pytest.mark.parametrize(
+    ("part", "names"),
+    [
+        (
+            Part.DOCUMENTATION,
+            "README.md docs/guide/sql.md docs/images/run.jpg examples/pi/README.md newsfragments/+a.md",
+        ),
+        (Part.TESTS, "tests/conftest.py tests/compat/format7/README.md"),
+        (Part.CODE, "Makefile docs/conf.py dida/stock/README.md examples/pi/pi.py requirements/dev.lock .ci/run"),
+    ],
+)
+def test_each_file_belongs_to_one_part(part, names):
+    assert {part_of(name) for name in names.split()} == {part}
+
+
+def test_the_seeds_follow_from_the_version():
+    assert len(seeds_of("0.7.0")) == 2000
+    assert not set(seeds_of("0.7.0")) & set(seeds_of("0.7.1"))
+    (command,) = [each.command for each in stages_of("0.7.0") if each.name == "seeds"]
+    assert f"SEEDS={seeds_of('0.7.0')[0]}-{seeds_of('0.7.0')[-1]} " in command

@@ -1,0 +1,179 @@
+"""Run every stage that has not yet passed on these files, even if one fails, and print a table of the results."""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from attrs import frozen
+
+from dida import __version__
+from tools.release.results import Attempt, Results
+from tools.release.stages import Stage, digest_of, stages_of
+
+ROOT = Path(__file__).parents[2]
+STAGE_TIMEOUT = 4 * 3600.0
+"""Seconds after which a stage counts as stuck. One in the background may have to wait for all the others."""
+EXIT_TIMEOUT = 60.0
+"""Seconds that an interrupted stage gets to end its own processes."""
+POLL_INTERVAL = 0.02
+SHOWN_LINES = 20
+NARROWING = (
+    *("MAKEFLAGS", "PYTEST_ADDOPTS", "HYPOTHESIS_PROFILE", "PYTHON"),
+    *("TESTS", "BUGS", "CELERY", "AGE", "BACKLOG", "ENGINE"),
+)
+"""Variables that no stage inherits, since a pass of a part of it would be kept as a pass of the whole."""
+
+
+@frozen
+class Running:
+    """A stage whose command has started."""
+
+    stage: Stage
+    digest: str
+    commit: str
+    process: subprocess.Popen[bytes]
+    started: float
+    log: Path
+
+
+class ReleaseCheck:
+    """Runs stages in a git work tree, and keeps their results and logs in its `build/release-check`."""
+
+    def __init__(self, root: Path, stages: Sequence[Stage]) -> None:
+        self._root = root
+        self._stages = stages
+        self._folder = root / "build" / "release-check"
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self._results = Results(self._folder / "results.json")
+
+    def run(self, names: Sequence[str] = ()) -> bool:
+        """Run the named stages, or all, and print the table. Return whether each of them has passed on these files."""
+        chosen = [stage for stage in self._stages if not names or stage.name in names]
+        with suppress(KeyboardInterrupt):
+            self._run_stages(chosen)
+        by_parts = {parts: digest_of(self._root, parts) for parts in {stage.reads for stage in self._stages}}
+        digests = {stage.name: by_parts[stage.reads] for stage in self._stages}
+        left = [name for name, digest in digests.items() if not self._results.has_passed(name, digest)]
+        _say(f"\n{self._results.table(digests)}")
+        if left:
+            _say(f"{len(left)} of {len(digests)} stages have not passed. make release-check goes on with those.")
+        else:
+            _say(f"Every stage has passed on the files of {self._commit()}.")
+        return not any(stage.name in left for stage in chosen)
+
+    def _run_stages(self, stages: Sequence[Stage]) -> None:
+        """Run the stages in order, one at a time, and beside them those of the background, one at a time."""
+        waiting = list(stages)
+        running: list[Running] = []
+        try:
+            while waiting or running:
+                for stage in list(waiting):
+                    if any(each.stage.background == stage.background for each in running):
+                        continue
+                    waiting.remove(stage)
+                    digest = digest_of(self._root, stage.reads)
+                    if not self._results.has_passed(stage.name, digest):
+                        running.append(self._start(stage, digest))
+                time.sleep(POLL_INTERVAL)
+                for each in list(running):
+                    is_stuck = time.monotonic() - each.started > STAGE_TIMEOUT
+                    if is_stuck or each.process.poll() is not None:
+                        _end(each.process)
+                        running.remove(each)
+                        self._record(each, passed=not is_stuck and each.process.returncode == 0)
+        finally:
+            for each in running:
+                _end(each.process)
+
+    def _start(self, stage: Stage, digest: str) -> Running:
+        name = f"{stage.name}-{digest}"
+        log = self._folder / f"{name}-{len(self._results.attempts(stage.name, digest)) + 1}.log"
+        environment = {key: value for key, value in os.environ.items() if key not in NARROWING}
+        environment["PROGRESS"] = str(self._folder / f"{name}.json")
+        priority = ["nice", "-n", "19"] if stage.background else []
+        commit = self._commit()
+        _say(f"started  {stage.name}: {log.relative_to(self._root)}")
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                [*priority, "sh", "-c", stage.command],
+                cwd=self._root,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                process_group=0,
+            )
+        return Running(stage, digest, commit, process, time.monotonic(), log)
+
+    def _record(self, ended: Running, *, passed: bool) -> None:
+        name = ended.stage.name
+        seconds = round(time.monotonic() - ended.started)
+        if digest_of(self._root, ended.stage.reads) != ended.digest:
+            (self._folder / f"{name}-{ended.digest}.json").unlink(missing_ok=True)
+            _say(f"dropped  {name}, because files changed while it ran: see git status")
+            return
+        self._results.add(Attempt(name, ended.digest, ended.commit, passed, seconds))
+        _say(f"{'passed' if passed else 'FAILED'}   {name} after {seconds} s")
+        if not passed:
+            for line in ended.log.read_text(errors="replace").splitlines()[-SHOWN_LINES:]:
+                _say(f"    {line}")
+
+    def _commit(self) -> str:
+        """Return the commit, with a note if the files differ from it."""
+
+        def git(*arguments: str) -> str:
+            return subprocess.run(
+                ["git", *arguments], cwd=self._root, capture_output=True, text=True, check=True
+            ).stdout
+
+        commit = git("rev-parse", "--short=8", "HEAD").strip()
+        return f"{commit} with uncommitted changes" if git("status", "--porcelain") else commit
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    """Interrupt a stage if it still runs, and then kill whatever is left of its process group."""
+    with suppress(ProcessLookupError, subprocess.TimeoutExpired):
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGINT)
+            process.wait(EXIT_TIMEOUT)
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def _say(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+def main() -> int:
+    """Return 0 if every chosen stage has passed."""
+    stages = stages_of(__version__)
+    names = [stage.name for stage in stages]
+    parser = argparse.ArgumentParser("make release-check", description=__doc__)
+    parser.add_argument("stages", nargs="*", metavar="STAGES", help="run only these")
+    chosen = parser.parse_args().stages
+    if unknown := sorted(set(chosen) - set(names)):
+        sys.exit(f"there is no stage {unknown[0]}: choose STAGES from {', '.join(names)}")
+    # A shell starts a background job with SIGINT ignored, and the stages would inherit that.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+    with Path(__file__).open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"make release-check is already running in {ROOT}: wait for it, or use another clone")
+        return 0 if ReleaseCheck(ROOT, stages).run(chosen) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

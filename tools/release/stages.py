@@ -1,0 +1,99 @@
+"""What a release must pass, and which files each stage depends on."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import zlib
+from collections.abc import Iterable
+from enum import Enum
+from pathlib import Path
+
+from attrs import frozen
+
+SEED_COUNT = 2000
+
+
+class Part(Enum):
+    """A part of the project's files. A stage's result holds until one of the parts that it reads changes."""
+
+    CODE = "code"
+    TESTS = "tests"
+    DOCUMENTATION = "documentation"
+
+
+@frozen
+class Stage:
+    """A shell command that must succeed.
+
+    It finds in `$PROGRESS` the name of a file that is its own for as long as the parts that it reads stay the same.
+    """
+
+    name: str
+    command: str
+    reads: tuple[Part, ...] = (Part.CODE, Part.TESTS)
+    background: bool = False
+    """Whether it only computes, so that it can run beside the others on the CPU time that they leave."""
+
+
+def seeds_of(version: str) -> range:
+    """Return the simulator's seeds for a version: fresh ones for each release, and the same ones after each fix."""
+    first = zlib.crc32(version.encode()) * SEED_COUNT
+    return range(first, first + SEED_COUNT)
+
+
+def stages_of(version: str) -> list[Stage]:
+    """Return the stages in their order. Those that are most likely to fail after a change come first."""
+    seeds = seeds_of(version)
+    code = (Part.CODE,)
+    everything = tuple(Part)
+    return [
+        Stage("ci", ".ci/run"),
+        # Other stages run some of these tests too, but this one runs all that read a page.
+        Stage("documentation", "make test-docs STRICT=1", everything),
+        Stage("test-release", "make test-release STRICT=1"),
+        Stage("newest-libraries", "make newest-libraries"),
+        Stage("newest-python", "make newest-python"),
+        Stage("lowest", "make lowest"),
+        Stage("parity-5.5", "make parity-5.5", everything),
+        Stage("celery", "make celery", code),
+        Stage("databases", "make databases"),
+        Stage("ray", "make ray"),
+        Stage("secured", "make secured STRICT=1"),
+        Stage("manifests", "make manifests", code),
+        Stage("evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'"),
+        Stage("upgrade", "make chaos SCENARIO=upgrade"),
+        Stage("aged", "make chaos SCENARIO=aged"),
+        Stage("starved", "make chaos SCENARIO=starved"),
+        Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py"),
+        Stage("bugs", "make bugs"),
+        Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
+        Stage("simulator-bugs", "make bugs BUGS=--simulator", code, background=True),
+    ]
+
+
+def part_of(name: str) -> Part:
+    """Return the part that a file belongs to, given its path from the project's root."""
+    folder = name.partition("/")[0]
+    if folder == "tests":
+        return Part.TESTS
+    if folder in ("docs", "newsfragments") and not name.endswith(".py"):
+        return Part.DOCUMENTATION
+    if name.endswith(".md") and folder in (name, "examples"):
+        return Part.DOCUMENTATION
+    return Part.CODE
+
+
+def digest_of(root: Path, parts: Iterable[Part]) -> str:
+    """Return a hash of these parts as they are on disk, committed or not. Ignored files are left out."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    names = subprocess.run(listing, cwd=root, capture_output=True, text=True, check=True).stdout.split("\0")
+    wanted = set(parts)
+    digest = hashlib.sha256()
+    for name in sorted(set(names)):
+        path = root / name
+        if part_of(name) in wanted and path.is_file():
+            is_executable = bool(path.stat().st_mode & 0o100)
+            content = hashlib.sha256(path.read_bytes()).hexdigest()
+            digest.update(f"{name}\0{is_executable}\0{content}\0".encode())
+    return digest.hexdigest()[:16]
