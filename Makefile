@@ -93,9 +93,9 @@ bugs: $(READY)
 	@$(BIN)/python -m tools.bugs $(BUGS)
 
 SINCE ?= HEAD
+MINUTES ?= 5
 mutants: $(READY)
-	@$(BIN)/python -m pip install -qq --disable-pip-version-check mutmut==3.10.0
-	@$(BIN)/python -m tools.mutants --since $(SINCE) --files $(FILES) --tests $(TESTS)
+	@$(BIN)/python -m tools.mutants --since $(SINCE) --files $(FILES) --tests $(TESTS) --minutes $(MINUTES)
 
 # tools/release/stages.py lists the stages. STAGES= runs only some.
 release-check:

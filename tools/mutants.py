@@ -1,27 +1,31 @@
-"""Mutate pure code with mutmut, and list the mutants that no test without processes notices.
+"""Mutate code, and list the mutants that no test without processes notices.
 
 A survivor that could lose, double or stall work needs a test, and one that changes nothing may show dead code. There is
-no score to reach. mutmut leaves properties alone, and strings are not mutated, since wording needs no test.
+no score to reach. Results are kept in build/mutants.json, so the next run tries only the survivors, and only with tests
+that they have not passed yet. Delete that file after you have removed or weakened a test.
 """
 
 from __future__ import annotations
 
 import argparse
-import ast
-import json
+import contextlib
 import os
-import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import pytest
+
+from tools.mutation.edits import Function, Mutant, functions_in, mutants_of
+from tools.mutation.results import Results
+from tools.mutation.trials import Trials, cpu_seconds
+
 ROOT = Path(__file__).parents[1]
-COPY = ROOT / "build" / "mutants"
-"""mutmut reads its settings from pyproject.toml and writes beside it, so it runs in a copy of the project."""
+RESULTS = ROOT / "build" / "mutants.json"
 PURE_CONTRACT = "the cores are pure"
-UNNOTICED = ("survived", "no tests")
 
 
 def git(*arguments: str) -> str:
@@ -35,21 +39,28 @@ def pure_directories() -> tuple[str, ...]:
     return tuple(f"{package.replace('.', '/')}/" for package in packages if not package.startswith("dida.testing"))
 
 
-def functions_in(source: str) -> dict[str, str]:
-    """Return the code of each function and method, by the name that mutmut gives it."""
-    found = {}
-    for node in ast.parse(source).body:
-        prefix, members = (f"xǁ{node.name}ǁ", node.body) if isinstance(node, ast.ClassDef) else ("x_", [node])
-        for member in members:
-            if isinstance(member, ast.FunctionDef | ast.AsyncFunctionDef):
-                found[prefix + member.name] = ast.dump(member)
-    return found
+def changed_functions(file: str, old_source: str, new_source: str) -> list[Function]:
+    """Return the functions whose code differs between two versions of a file."""
+    old = {function.digest() for function in functions_in(file, old_source)}
+    return [function for function in functions_in(file, new_source) if function.digest() not in old]
 
 
-def changed_mutants(file: str, old_source: str, new_source: str) -> list[str]:
-    """Return patterns for the mutants of the functions that differ between two versions of a file."""
-    old, module = functions_in(old_source), file.removesuffix(".py").replace("/", ".")
-    return [f"{module}.{name}__mutmut_*" for name, code in functions_in(new_source).items() if old.get(name) != code]
+def functions_since(commit: str) -> Iterator[Function]:
+    """Yield the pure functions that differ from a commit."""
+    changed = git("diff", "--name-only", "--diff-filter=d", commit) + git("ls-files", "-o", "dida/*.py")
+    for file in changed.splitlines():
+        if file.startswith(pure_directories()) and file.endswith(".py"):
+            yield from changed_functions(file, git("show", f"{commit}:{file}"), (ROOT / file).read_text())
+
+
+def functions_at(place: str) -> Iterator[Function]:
+    """Yield the functions of a directory or a file, or those that `FILE::CLASS` or `FILE::FUNCTION` names."""
+    path, _, name = place.partition("::")
+    for file in git("ls-files", "-co", "--exclude-standard", "--", path).splitlines():
+        if file.startswith("dida/") and file.endswith(".py"):
+            for function in functions_in(file, (ROOT / file).read_text()):
+                if name in ("", function.name, function.node.name, *function.classes):
+                    yield function
 
 
 def tests_of(file: str) -> str:
@@ -58,70 +69,71 @@ def tests_of(file: str) -> str:
     return next(str(each) for each in mirror.parents if (ROOT / each).is_dir())
 
 
-def prepare(files: Sequence[str], tests: Sequence[str]) -> None:
-    """Copy the project, with the settings for these files."""
-    shutil.rmtree(COPY, ignore_errors=True)
-    names = [name for name in git("ls-files", "-co", "--exclude-standard").splitlines() if (ROOT / name).is_file()]
-    for name in names:
-        (COPY / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, COPY / name)
-    settings = {
-        "source_paths": ["dida"],
-        "only_mutate": files,
-        "also_copy": sorted({Path(name).parts[0] for name in names} - {"dida"}),
-        "process_isolation": "forkserver",
-        "disable_mutation_types": ["string.wrap", "string.lower", "string.upper"],
-        "use_git_change_detection": False,
-        "pytest_add_cli_args": ["-m", "not long and not system"],
-        "pytest_add_cli_args_test_selection": tests,
-    }
-    with (COPY / "pyproject.toml").open("a") as file:
-        file.write("\n[tool.mutmut]\n")
-        file.writelines(f"{name} = {json.dumps(value)}\n" for name, value in settings.items())
+def report(trials: Trials) -> Iterator[str]:
+    """Yield a line for each survivor, with how thoroughly it was tested, and one with the totals."""
+    survivors = trials.survivors()
+    unfinished = 0
+    for mutant in survivors:
+        passed = len(trials.results.passed.get(mutant.key, set()).intersection(trials.tests))
+        untried = len(trials.results.untried(mutant, trials.tests))
+        unfinished += untried > 0
+        verdict = f"passed {passed} of {passed + untried} tests" if passed or untried else "no test has this case"
+        yield f"{mutant}  [{verdict}]"
+    killed = len(trials.mutants) - len(survivors)
+    yield f"{len(trials.mutants)} mutants, {killed} killed, {len(survivors)} survivors, {cpu_seconds():.0f} CPU seconds"
+    if unfinished:
+        yield f"{unfinished} survivors have tests left to try: run this again to continue"
 
 
-def survivors() -> Iterator[str]:
-    """Yield the name and the changed lines of each mutant that no test has noticed."""
-    from mutmut.mutation.diff_apply import get_diff_for_mutant
+def run(mutants: Sequence[Mutant], tests: Sequence[str], minutes: float, kept: Path) -> int:
+    """Try the mutants, print the survivors, and return the exit status. Ctrl-C ends it early, with a report."""
+    results = Results.read(kept)
 
-    results = subprocess.run([sys.executable, "-m", "mutmut", "results"], capture_output=True, text=True, check=True)
-    for line in results.stdout.splitlines():
-        name, _, status = line.strip().partition(": ")
-        if status in UNNOTICED:
-            file = name.rpartition(".")[0].replace(".", "/") + ".py"
-            diff = get_diff_for_mutant(name, path=file).splitlines()[2:]
-            yield "\n".join([f"{name} ({status})", *(each for each in diff if each.startswith(("+", "-")))])
+    def on_progress(text: str) -> None:
+        results.write(kept)
+        sys.stderr.write(f"{cpu_seconds():4.0f} s  {text}\n")
+
+    trials = Trials(mutants, results, 60 * minutes, on_progress)
+    with tempfile.TemporaryDirectory() as folder, open(Path(folder, "output"), "w+") as output:
+        options = ["-qq", "-m", "not long and not system", "-pno:cacheprovider", f"--basetemp={folder}/tests"]
+        with contextlib.redirect_stdout(output):
+            status = pytest.main([*options, "-Wignore::pytest.PytestAssertRewriteWarning", *tests], [trials])
+        results.write(kept)
+        if status != pytest.ExitCode.OK:
+            output.seek(0)
+            sys.stderr.writelines(output.readlines()[-40:])
+    if trials.tests:
+        sys.stdout.writelines(f"{line}\n" for line in report(trials))
+    elif status == pytest.ExitCode.OK:
+        sys.stderr.write("no test passes without a mutant\n")
+        return 1
+    return int(status)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser("make mutants", description=__doc__)
     parser.add_argument("--since", default="HEAD", help="mutate the pure functions that differ from this commit")
-    parser.add_argument("--files", nargs="*", default=[], help="mutate these files or directories whole instead")
+    parser.add_argument("--files", nargs="*", default=[], help="mutate these directories, files or FILE::NAME instead")
     parser.add_argument("--tests", nargs="*", default=[], help="the tests to run (default: those of their packages)")
+    parser.add_argument("--minutes", type=float, default=5.0, help="the CPU time after which no more mutants are tried")
     options = parser.parse_args()
-    patterns: list[str] = []
-    if options.files:
-        files = git("ls-files", "-co", "--exclude-standard", "--", *options.files).splitlines()
-        files = [file for file in files if file.startswith("dida/") and file.endswith(".py")]
-        if not files:
-            parser.error(f"FILES={' '.join(options.files)} has no module of dida: give paths from the project's root")
-    else:
+    functions: list[Function] = []
+    for place in options.files:
+        found = list(functions_at(place))
+        if not found:
+            parser.error(f"FILES={place} has no function of dida: give paths from the project's root")
+        functions += found
+    if not options.files:
         if not git("rev-parse", "--verify", "--quiet", f"{options.since}^{{commit}}"):
             parser.error(f"SINCE={options.since} is not a commit")
-        changed = git("diff", "--name-only", "--diff-filter=d", options.since) + git("ls-files", "-o", "dida/*.py")
-        files = [file for file in changed.splitlines() if file.startswith(pure_directories()) and file.endswith(".py")]
-        for file in files:
-            patterns += changed_mutants(file, git("show", f"{options.since}:{file}"), (ROOT / file).read_text())
-        if not patterns:
+        functions += functions_since(options.since)
+        if not functions:
             sys.stdout.write(f"no pure function has changed since {options.since}: give SINCE=COMMIT or FILES=PATHS\n")
             return 0
-    prepare(files, options.tests or sorted(set(map(tests_of, files))))
-    os.chdir(COPY)
-    if status := subprocess.run([sys.executable, "-m", "mutmut", "run", *patterns], check=False).returncode:
-        return status
-    found = list(survivors())
-    sys.stdout.write("".join(f"\n{each}\n" for each in found) + f"\n{len(found)} survivors\n")
-    return 0
+    distinct = {function.digest(): function for function in functions}
+    mutants = [mutant for function in distinct.values() for mutant in mutants_of(function)]
+    os.chdir(ROOT)
+    return run(mutants, options.tests or sorted({tests_of(each.file) for each in functions}), options.minutes, RESULTS)
 
 
 if __name__ == "__main__":
