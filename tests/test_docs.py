@@ -482,14 +482,13 @@ def test_the_demo(place):
     assert list(place.folder.glob("dida-demo-*")) == []
 
 
-@pytest.mark.parametrize("name", ["demo", "baseline"])
 @pytest.mark.system
-def test_the_stock_scripts(place, name):
-    """The scripts print what their page shows."""
-    shown = dict(commands_of(block.text) for block in blocks(SCRIPTS, "## Play a script"))
-    (place.folder / name).write_text(place.here((ROOT / "pmscripts" / name).read_text()))
-    played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < {name}")
-    place.compare(shown[f".venv/bin/twistd -n puppetmaster < pmscripts/{name}"], played)
+def test_the_stock_script(place):
+    """The script prints what its page shows."""
+    (block,) = blocks(SCRIPTS, "## Play a script")
+    (place.folder / "demo").write_text(place.here((ROOT / "pmscripts" / "demo").read_text()))
+    played = place.shell(f"twistd -n puppetmaster --pcs localhost:10000 --files {ROOT}/pmscripts < demo")
+    place.compare(commands_of(block.text)[1], played)
 
 
 @pytest.mark.system
@@ -685,10 +684,10 @@ def test_partial_lines(by_hand: Place, piece: int) -> None:
 
 
 @pytest.mark.system
-def test_help_on_every_port(by_hand: Place) -> None:
-    """`help` lists every verb, one a line with what it does, then ok. (The telnet tour shows that of the PCS.)"""
-    for role, port in [("storage", "5001"), ("scheduler", "2000"), ("worker", "4001")]:
-        with Netcat(by_hand.ports[port]) as netcat:
+def test_help_on_every_port(conversed: Place) -> None:
+    """`help` lists every verb, one a line with what it does, then ok."""
+    for role, port in [("storage", "5001"), ("scheduler", "2000"), ("worker", "4001"), ("PCS", "10000")]:
+        with Netcat(conversed.ports[port]) as netcat:
             netcat.send("help")
             netcat.send("quit")
             *lines, last, quitted = netcat.rest()
