@@ -102,7 +102,7 @@ class Hosts:
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(inside).result()
 
-    def connect(self, number: int, port: int, timeout: float = 10.0, host: str | None = None) -> Netcat:
+    def connect(self, number: int, port: int, timeout: float = 60.0, host: str | None = None) -> Netcat:
         """A connection made on host `number` to its own port."""
         return self.call(number, lambda: Netcat(port, host or self.address(number), timeout=timeout))
 

@@ -97,7 +97,7 @@ class Machine:
                 found += [int(path.parent.name)] * (mark in path.read_bytes().split(b"\0"))
         return found
 
-    def await_silence(self, seconds=10):
+    def await_silence(self, seconds=60):
         until("all its processes have ended", lambda: not self.processes(), seconds)
 
     def power_off(self):

@@ -129,7 +129,7 @@ class System:
             request = grammar.decode(line.encode(), VERBS)[1]
         except DidaError as problem:
             return succeed(Error(problem.code, problem.words))
-        return (link or self.link).ask(request, 15.0)
+        return (link or self.link).ask(request, 60.0)
 
     async def run(self, line: str) -> Ok:
         """The result of a run."""

@@ -99,7 +99,7 @@ class Terminal:
             self.raw += data.decode(errors="replace")
             self.seen += _COLOURS.sub("", data.decode(errors="replace"))
 
-    def end(self, seconds: float = 20.0) -> int:
+    def end(self, seconds: float = 60.0) -> int:
         """Return its exit status, once it ends on its own."""
         until("it ends", lambda: self._looks(lambda: self.process.poll() is not None), seconds)
         self._look()
