@@ -238,21 +238,28 @@ engine: $(READY)
 	$(say) "engine" "getting $(ENGINE)"
 	@$(install) --require-hashes -r requirements/$(ENGINE).lock
 
-ray:
-	@$(MAKE) engine ENGINE=ray
-	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k ray -m "long or not long" \
-	    tests/system/test_engines.py tests/system/test_engine_needs.py tests/system/test_shared_engines.py \
-	    tests/system/test_engine_apps.py \
-	    tests/contract/test_operators_storage.py'
+# $(call environment,INTERPRETER,REQUIREMENTS) makes build/TARGET anew, with pytest. uv lets one build at a time use the tree.
+define environment
+@$(BIN)/uv venv -q --clear --no-python-downloads --python "$(1)" build/$@
+@$(BIN)/uv pip install -q --python build/$@ $(2) hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
+endef
+strict_pytest = build/$@/bin/pytest -q -n $(JOBS) --fail-on-skip
+
+# Ray listens at all addresses and reports its usage, so it gets a network that has only the loopback interface.
+RAY_TESTS := tests/system/test_engine*.py tests/system/test_shared_engines.py tests/contract/test_operators_storage.py
+ray: $(READY)
+	$(call environment,$(BIN)/python,-c requirements/dev.lock -c requirements/ray.lock -e '.[ray]' uv)
+	@unshare --map-root-user --net sh -c 'ip link set lo up && exec "$$@"' - \
+	    build/$@/bin/pytest -q --fail-on-skip -k ray $(or $(TESTS),$(RAY_TESTS))
 
 s3: $(READY)
 	@command -v weed > /dev/null || { echo "there is no weed: install SeaweedFS, which conda-forge has" >&2; exit 1; }
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec $(BIN)/pytest -k s3 -m "long or not long" \
 	    tests/blobs/test_objects.py tests/system/test_media_example.py'
 
-# The other targets run the SQL contract only on SQLite and PostgreSQL.
+# The part of the SQL contract that CI leaves out: two of the four databases, and the long tests.
 databases: $(READY)
-	@TESTS_DATABASES=all $(pytest) --fail-on-skip $(or $(TESTS),tests/sql)
+	@TESTS_DATABASES=all $(pytest) --fail-on-skip $(or $(TESTS),tests/sql -k "pgbouncer or mariadb or long")
 
 makespan: $(READY)
 	@$(BIN)/python -m tools.makespan
@@ -299,12 +306,39 @@ lowest:
 	    --ignore tests/cli/test_debug.py --ignore tests/console/puppetmaster
 
 # The development environment has Django 5.2, since Django 6 needs Python 3.12.
+django_python = $(or $(call first,python3.15 python3.14 python3.13 python3.12),$(error Django 6 needs Python 3.12 or newer: install it))
 django6:
-	@"$(or $(call first,python3.15 python3.14 python3.13 python3.12),$(error Django 6 needs Python 3.12 or newer: install it))" \
-	    -m venv --clear build/django6
+	@"$(django_python)" -m venv --clear build/django6
 	@build/django6/bin/python -m pip install -q --disable-pip-version-check -e . 'django>=6,<7' 'django-tasks>=0.12' \
 	    'psycopg[binary,pool]' hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
 	@build/django6/bin/pytest -q $(if $(STRICT),--fail-on-skip) $(or $(TESTS),tests/system/test_django.py)
+
+.PHONY: newest-libraries newest-python
+# Nothing is pinned, so this finds what a library's next release breaks. tests/test_private_names.py names an untested version.
+LIBRARIES := -e '.[otel,s3]' aiomysql aiosqlite alembic asyncpg celery django django-tasks fastapi flask httpx pip \
+    'psycopg[binary,pool]' pydantic pymysql setuptools 'sqlalchemy[asyncio]' uvicorn
+LIBRARY_TESTS := tests/celery tests/sql tests/test_private_names.py tests/client/test_enqueue_in_django.py \
+    $(addprefix tests/system/test_,django*.py celery.py celery_workers.py declaring_workers.py forked_pool.py \
+    framework_examples.py sql_bank.py)
+newest-libraries: $(READY)
+	$(call environment,$(django_python),--upgrade $(LIBRARIES))
+	@$(BIN)/uv pip freeze -q --python build/$@ | grep -E '^(celery|kombu|django|django-tasks|sqlalchemy|psycopg)==' | xargs
+	@$(strict_pytest) -m "smoke or not long" $(or $(TESTS),$(LIBRARY_TESTS))
+
+# The libraries have their locked versions, except NumPy, whose locked version would have to be compiled.
+NEWEST := 3.15
+installed_newest = $(call first,python3.17 python3.16 python$(NEWEST))
+newest-python: $(READY)
+	@test -n "$(installed_newest)" || $(MAKE) -s build/python$(NEWEST)/bin/python
+	@mkdir -p build && grep -hoE '^[^ #]+==[^ ]+' requirements/dev.lock requirements/dask.lock | grep -v ^numpy= > build/$@.txt
+	$(call environment,$(or $(installed_newest),build/python$(NEWEST)/bin/python),-c build/$@.txt -e '.[$(EXTRAS)]' -e '.[test]' pip)
+	@build/$@/bin/python --version
+	@$(strict_pytest) -m "not long and not release and $(QUICK)" $(TESTS)
+	@build/$@/bin/python -m tools.demo
+
+build/python$(NEWEST)/bin/python:
+	@command -v micromamba > /dev/null || { echo "there is no python$(NEWEST): install it, or micromamba to get it" >&2; exit 1; }
+	@micromamba create -q -y -p "$(CURDIR)/build/python$(NEWEST)" --override-channels -c conda-forge python=$(NEWEST)
 
 # The development environment lacks the many libraries that an MCP client and server need.
 mcp:
