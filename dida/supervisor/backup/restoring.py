@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from heapq import heappush, heappushpop
 from math import inf
 from pathlib import Path
 from random import Random
@@ -15,9 +17,11 @@ import msgspec
 from dida.base import decoding
 from dida.blobs.references import digests_in
 from dida.blobs.store import LEASE, prepare, store_at
-from dida.errors import Damaged
+from dida.errors import Damaged, Unavailable
 from dida.protocols.wire import history
+from dida.scheduler.archive import run_table
 from dida.scheduler.archive.history import Archive
+from dida.scheduler.archive.run_table import MAX_NAMES, NotNow, RunTable
 from dida.scheduler.ledger.history import History
 from dida.scheduler.ledger.identity import rename_after_recovery
 from dida.scheduler.ledger.leadership import Leader
@@ -191,14 +195,31 @@ def has_format_row(state: ReplicaState) -> bool:
 def write_history(repository: Repository, manifest: Manifest, folder: Path, compress: bool = False) -> None:
     """Create the directory of the scheduler whose id is its name.
 
+    The scheduler also gets the ids of the newest plain runs, which are not in the ledger. Otherwise a repeated
+    idempotency key would start such a run again, instead of finding it in the history.
+
     A history that was compressed must be so again, or it may not fit the archive's size.
     """
-    with closing(DataFolder(str(folder), "scheduler", folder.name)), closing(Archive(folder, inf, 0)) as runs:
+    plain: list[tuple[int, str]] = []
+    table = RunTable(DataFolder(str(folder), "scheduler", folder.name), 0, 0)
+    with closing(table), closing(Archive(folder, inf, 0)) as runs:
         if compress:
             runs.start_compressing()
         runs.open().executescript(f"PRAGMA cache_size = -{HISTORY_CACHE_KIB}; PRAGMA temp_store = MEMORY")
         for entries in _merged_pages(repository.read_lines(f"{manifest.name}.history")):
             runs.put(entries)
+            for entry in filter(_is_plain, entries):
+                keep = heappush if len(plain) < MAX_NAMES else heappushpop
+                keep(plain, (entry.ended, entry.id))
+        try:
+            table.save(run_table.Row(id, ended=True, run=None) for _, id in sorted(plain))
+        except (NotNow, sqlite3.Error) as problem:
+            raise Unavailable(f"cannot restore the ids of plain runs: {problem}: free disk space") from None
+
+
+def _is_plain(entry: history.Entry) -> bool:
+    """Return True for a run that was not durable. A tombstone does not say which kind its run was."""
+    return entry.ending != history.DELETED and '"durable":true' not in entry.summary
 
 
 def _merged_pages(pages: Iterable[Any]) -> Iterator[list[history.Entry]]:

@@ -22,12 +22,21 @@ from dida.protocols.security import authority
 from dida.protocols.wire.backups import Secrets, Setup
 from dida.protocols.wire.cluster import ClusterSettings, Ports
 from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.history import DELETED, Entry
 from dida.protocols.wire.messages import Commit, Error, No, Ok, Replace
+from dida.protocols.wire.records import Assignment, Step
+from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.runs import Run
 from dida.scheduler.archive.history import Archive
+from dida.scheduler.archive.run_table import NotNow, RunTable
 from dida.scheduler.ledger.leadership import Leader
 from dida.scheduler.ledger.rows import DONE, WAITING, Format, Job, Queue, RecordedCommand, Schedule, Segment
 from dida.scheduler.ledger.table import LEADER, STAGED, Table, record_of
+from dida.scheduler.runs.archived import entry_of
+from dida.scheduler.runs.run_view import RunView
+from dida.scheduler.server.keeping import Keeping
 from dida.storage.disk import archive
+from dida.storage.disk.folder import DataFolder
 from dida.storage.replication.snapshot import Snapshot, parts_of
 from dida.supervisor.backup import former, restoring
 from dida.supervisor.backup.encryption import PASSPHRASE, encrypt
@@ -37,6 +46,7 @@ from dida.supervisor.facts import require_startable
 from dida.supervisor.recovery import steps
 from dida.testing.memory import MemoryStorage
 from tests.support.buckets import FakeS3, error
+from tests.support.leaders import LeadingScheduler
 from tools.harness.history import order
 
 DAY = 86_400.0
@@ -224,6 +234,50 @@ def test_an_old_history_is_kept_for_a_week_but_later_runs_expire_as_usual(dest):
         assert history.get(old.id) and not history.get(later.id)
         history.trim(now + 7.1 * DAY)
         assert not history.get(old.id)
+
+
+def plain_run(key, ended=0.0):
+    """Return the entry of a successful run that is not durable."""
+    chain, steps = [Assignment("ship", 0, "w1", "", 0)], [Step("ship", "w1", "shipped", 1.0, ended)]
+    run = RunView(computed(key, "in", ("ship",), ""), ended, "done", "done", "in", chain, steps, client_id=key)
+    return entry_of(run, 0, ended, keyed=True)
+
+
+def recovered_scheduler():
+    """Return a leader that has loaded the recovered directory."""
+    leader = LeadingScheduler()
+    with closing(RunTable(DataFolder("data/sc1", "scheduler", "sc1"), 10, 2**20)) as table:
+        Keeping(None, table).load(leader.runs, 0.0)
+    return leader
+
+
+def test_the_key_of_a_plain_run_that_had_ended_starts_no_second_run(dest):
+    """The storage would refuse that run's updates, and its failure would replace the outcome in the history."""
+    ended = plain_run("order-1")
+    back_up(dest, runs=[ended])
+    dida(f"recover {dest.where}")
+    leader = recovered_scheduler()
+    assert leader.machine.submit(Run("in", ("ship",), id="order-1")) == Ok((ended.id,))
+    assert leader.runs.get(ended.id) is None
+
+
+def test_only_the_ids_of_the_newest_plain_runs_are_recovered(dest, monkeypatch):
+    monkeypatch.setattr(restoring, "MAX_NAMES", 2)
+    plain = [plain_run(str(ended), ended) for ended in (3.0, 1.0, 2.0)]
+    back_up(dest, runs=[*plain, order(1, 9.0), Entry("r1-deleted", 1, DELETED, 0, 9000)])
+    dida(f"recover {dest.where}")
+    with closing(RunTable(DataFolder("data/sc1", "scheduler", "sc1"), 10, 2**20)) as table:
+        assert [row.id for row in table.load()] == [plain[2].id, plain[0].id]
+
+
+def test_a_full_disk_ends_the_recovery_of_those_ids_with_one_line(dest, monkeypatch):
+    def save(table, rows):
+        raise NotNow("runs.sqlite: database or disk is full")
+
+    monkeypatch.setattr(RunTable, "save", save)
+    back_up(dest, runs=[plain_run("order-1")])
+    assert "disk is full" in CliRunner().invoke(main, ["recover", dest.where], catch_exceptions=False).output
+    assert not Path("data/s1").exists()
 
 
 def test_recovery_counts_the_overdue_timers(dest):
