@@ -13,6 +13,12 @@ JOINED_ITSELF = (
 )
 
 
+def _takes_new_input(job: Job) -> bool:
+    """Return True if nothing has used a run's input yet. A retry resets `began`, and need not have an id."""
+    is_retried = job.retry_id or job.generation or job.steps or job.updates
+    return job.phase == QUEUED and not job.began and not is_retried
+
+
 class UniqueRuns:
     """The open runs by their key, oldest first."""
 
@@ -63,7 +69,7 @@ class UniqueRuns:
             raise IdInUse(key, f"run {runs[0].id} holds that unique key, with {other}: use another key")
         if not debounce:
             return runs[0] if runs else None
-        if not runs or (job := runs[-1]).phase != QUEUED or job.began or job.retry_id or job.generation:
+        if not runs or not _takes_new_input(job := runs[-1]):
             new.not_before = max(new.not_before, now + min(debounce, new.option("max_wait") or debounce))
             return None
         latest = job.start + (new.option("max_wait") or job.option("max_wait") or float("inf"))

@@ -3,17 +3,17 @@
 import pytest
 
 from dida.errors import BadRequest, IdInUse
-from dida.protocols.wire.durable import ChangeQueue, Retry
-from dida.protocols.wire.runs import TASK_ID, CallInfo
+from dida.protocols.wire.durable import ChangeQueue, ListTasks, Retry, Revoke
+from dida.protocols.wire.runs import TASK_ID, CallInfo, Cancel
 from dida.scheduler.ledger import retention
 from dida.scheduler.ledger.aliases import run_id_for
-from dida.scheduler.ledger.rows import Failure
+from dida.scheduler.ledger.rows import CANCELLED, QUEUED, Failure
 from tests.support.ledgers import StoredLedger
 
 
 @pytest.fixture
 def it():
-    return StoredLedger()
+    return StoredLedger(may_postpone=True)
 
 
 def test_a_key_has_one_open_run_and_is_free_once_that_has_ended(it):
@@ -25,19 +25,51 @@ def test_a_key_has_one_open_run_and_is_free_once_that_has_ended(it):
     assert [it.submit(unique="key")] == it.advance()
 
 
-def test_a_run_does_not_stand_for_one_with_other_operators(it):
-    it.submit(unique="key")
-    with pytest.raises(IdInUse):
-        it.submit(operators=("b",), unique="key")
+def test_runs_with_other_keys_or_none_neither_join_nor_wait(it):
+    runs = [it.submit(unique=key) for key in ("key", "other", "", "")]
+    assert it.advance() == runs
+
+
+def test_without_debounce_a_submission_changes_nothing_in_the_run_that_it_joins(it):
+    it.answer(ChangeQueue("set", "other"))
+    run = it.submit("first", unique="key", delay=10)
+    assert it.submit("second", unique="key", queue="other", delay=100) == run
+    assert it.advance(10) == [run]
+    assert it.jobs.all[run].input == "first"
+
+
+@pytest.mark.parametrize("options", [{}, {"debounce": 1}])
+def test_a_run_does_not_stand_for_one_with_other_operators(it, options):
+    it.submit(unique="key", **options)
+    with pytest.raises(IdInUse, match="with a:"):
+        it.submit(operators=("b",), unique="key", **options)
+
+
+def test_a_key_is_not_debounced_across_queues_since_its_runs_could_overlap(it):
+    it.answer(ChangeQueue("set", "other"))
+    it.submit(unique="key", debounce=1)
+    with pytest.raises(IdInUse, match="with queue default"):
+        it.submit(unique="key", debounce=1, queue="other")
+
+
+@pytest.mark.parametrize(
+    ("options", "error"), [({"debounce": 1}, "needs a unique"), ({"unique": "key", "max_wait": 1}, "needs debounce")]
+)
+def test_an_option_that_would_have_no_effect_is_refused(it, options, error):
+    with pytest.raises(BadRequest, match=error):
+        it.submit(**options)
 
 
 def test_a_failed_run_is_not_retried_while_another_one_holds_its_key(it):
     failed = it.submit(unique="key")
     it.advance()
     it.jobs.on_failure(it.jobs.all[failed], Failure("raised"), 0, 0)
-    it.submit(unique="key")
+    holder = it.submit(unique="key")
     with pytest.raises(BadRequest, match="holds the unique key"):
         it.answer(Retry(failed))
+    it.answer(Cancel(holder))
+    it.answer(Retry(failed))
+    assert it.submit(unique="key") == failed
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
@@ -54,6 +86,101 @@ def test_a_debounced_run_starts_once_with_the_last_input(it, pause, fails_over):
         it.fail_over()
     assert (it.advance(9), it.advance(1), it.advance(60)) == ([], [run], [])
     assert it.jobs.all[run].input == "new"
+
+
+def test_all_that_belongs_to_the_last_input_is_stored_with_it(it):
+    run = it.submit("old", unique="key", debounce=10, call=CallInfo(summary="old"))
+    it.advance()
+    trace = f"00-{'1' * 32}-{'2' * 16}-01"
+    it.submit("new", unique="key", debounce=10, call=CallInfo(summary="new"), traceparent=trace, after={"1:s": 5})
+    assert it.ledger.after == {"1:s": 5}
+    it.advance()
+    it.fail_over()
+    job = it.jobs.all[run]
+    assert (job.input, job.call.summary, job.traceparent) == ("new", "new", trace)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "start"),
+    [
+        ({}, None, 10),
+        ({"delay": 3}, None, 10),
+        ({"delay": 30}, None, 30),
+        ({"max_wait": 7}, None, 7),
+        ({"max_wait": 30}, None, 10),
+        ({"max_wait": 30}, {"max_wait": 30}, 15),
+        ({"max_wait": 12}, {}, 12),
+        ({}, {"max_wait": 12}, 12),
+        ({}, {"delay": 30}, 35),
+    ],
+)
+def test_a_debounced_run_starts_after_its_pause_its_delay_or_its_longest_wait(it, first, second, start):
+    """The second submission comes after five seconds."""
+    run = it.submit(unique="key", debounce=10, **first)
+    assert it.advance(5) == []
+    if second is not None:
+        it.submit(unique="key", debounce=10, **second)
+    assert (it.advance(start - 6), it.advance(1), it.advance(60)) == ([], [run], [])
+
+
+def test_an_overdue_run_gets_the_last_input_and_keeps_its_place_in_the_queue(it):
+    it.answer(ChangeQueue("pause", "default"))
+    run = it.submit("old", unique="key", debounce=10, max_wait=10)
+    it.advance(10)
+    later = it.submit()
+    it.submit("new", unique="key", debounce=10)
+    it.answer(ChangeQueue("resume", "default"))
+    assert it.advance() == [run, later]
+    it.fail_over()
+    assert it.jobs.all[run].input == "new"
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_one_run_waits_behind_the_running_one_and_takes_all_further_inputs(it, fails_over):
+    first = it.submit("1", unique="key", debounce=10)
+    it.advance(10)
+    second = it.submit("2", unique="key", debounce=10)
+    it.advance()
+    if fails_over:
+        it.fail_over()
+    assert it.submit("3", unique="key", debounce=10) == second
+    assert it.submit("4", unique="key") == first
+    assert it.advance(60) == []
+    it.finish(first)
+    assert it.submit("5", unique="key") == second
+    assert it.advance() == [second]
+    assert [job.input for job in it.jobs.all.values()] == ["1", "3"]
+
+
+def test_the_running_run_keeps_its_key_when_the_one_behind_it_is_cancelled(it):
+    first = it.submit(unique="key", debounce=10)
+    it.advance(10)
+    it.answer(Cancel(it.submit(unique="key", debounce=10)))
+    assert it.submit(unique="key") == first
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_chain_that_is_queued_between_two_steps_takes_no_new_input(it, is_retried, monkeypatch):
+    options = {"operators": ("a", "b"), "unique": "key", "debounce": 1}
+    first = it.submit("old", **options)
+    it.advance(1)
+    monkeypatch.setattr(it.jobs, "_must_queue", lambda job: True)
+    it.finish(first)
+    if is_retried:
+        it.answer(Cancel(first))
+        it.answer(Retry(first))
+    assert it.jobs.all[first].phase == QUEUED
+    assert it.submit("new", **options) != first
+
+
+@pytest.mark.parametrize(("retry", "updates"), [({"id": "once"}, 1), ({}, 1), ({"fresh": True}, 1), ({}, 0)])
+def test_a_retried_run_takes_no_new_input(it, retry, updates):
+    """The retry is meant for the old one, and may resume its journal."""
+    first = it.submit("old", unique="key", debounce=1)
+    it.advance(1)
+    it.jobs.on_failure(it.jobs.all[first], Failure("raised"), 0, updates)
+    it.answer(Retry(first, **retry))
+    assert it.submit("new", unique="key", debounce=1) != first
 
 
 @pytest.mark.parametrize("is_retried", [False, True])
@@ -100,3 +227,40 @@ def test_only_the_newest_ids_of_joined_tasks_are_kept(it, monkeypatch):
     monkeypatch.setattr(retention, "MAX_JOINED_TASKS", 2)
     (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "abcd"}
     assert [run_id_for(it.jobs, name) for name in "abcd"] == [run, "b", run, run]
+    it.advance()
+    assert len([key for key in it.records if key.startswith("Key/")]) == 2
+
+
+def test_a_task_id_means_the_run_that_it_has_joined_or_started_last(it):
+    own = it.submit(tags={TASK_ID: "t"})
+    joined = it.submit(unique="key")
+    assert run_id_for(it.jobs, "t") == own
+    it.submit(unique="key", tags={TASK_ID: "t"})
+    assert run_id_for(it.jobs, "t") == joined
+    again = it.submit(tags={TASK_ID: "t"})
+    assert run_id_for(it.jobs, "t") == again
+
+
+def test_the_id_of_a_task_that_has_joined_outlasts_a_run_that_is_dropped():
+    it = StoredLedger(keep=0)
+    (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "ab"}
+    it.answer(Cancel(run))
+    it.advance(retention.KEY_AGE - 1)
+    assert run_id_for(it.jobs, "b") == run
+    it.advance(1)
+    assert it.records == {}
+
+
+def test_a_run_is_listed_and_revoked_by_the_id_of_a_task_that_has_joined_it(it):
+    other = it.submit(tags={TASK_ID: "other"})
+    (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "ab"}
+    for ids in (("b",), ("a", "b")):
+        assert [task["run"] for task in it.answer(ListTasks("open", ids=ids)).object["tasks"]] == [run]
+    it.answer(Revoke(("b",)))
+    assert [it.jobs.all[each].phase for each in (run, other)] == [CANCELLED, QUEUED]
+
+
+def test_a_task_that_was_revoked_before_it_came_does_not_keep_its_key(it):
+    it.answer(Revoke(("a",)))
+    revoked, later = (it.submit(unique="key", tags={TASK_ID: name}) for name in "ab")
+    assert (it.jobs.all[revoked].phase, it.advance()) == (CANCELLED, [later])
