@@ -101,6 +101,14 @@ class Counter:
             number += 1
         return number
 """
+IN_ORDER = """
+from counter import *
+ran = []
+def test_first():
+    ran.append(1)
+def test_second():
+    assert Counter().last and ran
+"""
 RUN = """
 from pathlib import Path
 from tools import mutants
@@ -119,8 +127,10 @@ def test_survivors_are_listed_and_the_next_run_tries_only_them(tmp_path):
     (tmp_path / "counter.py").write_text(COUNTER)
     weak = "from counter import *\ndef test_weak():\n    open('ran', 'w').close()\n    assert Counter().last\n"
     (tmp_path / "test_weak.py").write_text(weak + "def test_broken():\n    assert not Counter().last\n")
+    (tmp_path / "test_order.py").write_text(IN_ORDER)
     assert "5 mutants, 1 killed, 4 survivors" in run(), "only the endless loop"
     (tmp_path / "ran").unlink()
+    (tmp_path / "test_order.py").unlink()
     (tmp_path / "test_exact.py").write_text(
         "from counter import *\ndef test_exact():\n    assert Counter().last == 3\n"
     )

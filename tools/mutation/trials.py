@@ -182,23 +182,34 @@ class Trials:
     def _try(self, mutant: Mutant, tests: Sequence[str]) -> None:
         if not tests:
             return
+        passed = self._count_passes(mutant, tests)
+        self.results.passed.setdefault(mutant.key, set()).update(tests[:passed])
+        if passed == len(tests):
+            return
+        name = self.tests[tests[passed]].nodeid
+        # A test that needs another one to run before it would seem to kill every mutant.
+        if name in self.results.killers.values() or self._count_passes(None, [tests[passed]]):
+            self.results.killers[mutant.key] = name
+            del self.results.passed[mutant.key]
+        else:
+            del self.tests[tests[passed]]
+            self.on_progress(f"left out, since it fails on its own without a mutant: {name}")
+
+    def _count_passes(self, mutant: Mutant | None, tests: Sequence[str]) -> int:
+        """Return how many of the tests pass before the first one fails."""
         lines = list(_forked(partial(self._try_in_child, mutant, tests)))
         if not lines:
             pytest.exit(f"this mutant could not be applied: {mutant}", pytest.ExitCode.INTERNAL_ERROR)
-        passed = len(lines) - 1
-        if passed < len(tests):
-            self.results.killers[mutant.key] = self.tests[tests[passed]].nodeid
-            self.results.passed.pop(mutant.key, None)
-        else:
-            self.results.passed.setdefault(mutant.key, set()).update(tests)
+        return len(lines) - 1
 
-    def _try_in_child(self, mutant: Mutant, tests: Sequence[str]) -> Iterator[bytes]:
+    def _try_in_child(self, mutant: Mutant | None, tests: Sequence[str]) -> Iterator[bytes]:
         """Yield a line once the mutant is in place, and one for each test that passes."""
         self._is_trial = True
-        for each in self._objects[mutant.function]:
+        if mutant is not None:
             code = mutant.code()
-            # A method whose only use of super() is gone must still have the cell that its closure provides.
-            each.__code__ = code.replace(co_freevars=each.__code__.co_freevars)
+            for each in self._objects[mutant.function]:
+                # A method whose only use of super() is gone must still have the cell that its closure provides.
+                each.__code__ = code.replace(co_freevars=each.__code__.co_freevars)
         yield b"applied"
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
         items = [self.tests[test] for test in tests]
