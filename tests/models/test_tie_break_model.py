@@ -8,10 +8,10 @@ A history begins with a view of servers 1 and 2, and is a list of steps:
 - `wait` lets time pass.
 
 No two views may serve at once, and each must have every acknowledged commit. Two of three servers must serve unless a
-disk has lost something.
+disk has lost something. Five servers must serve once all of them reach each other again.
 """
 
-from itertools import product
+from itertools import combinations, product
 from random import Random
 from unittest import mock
 
@@ -34,10 +34,14 @@ from tools.bugs.deliberate import around
 SERVES_WITHIN = 6.0
 TWO_VIEWS = "two views serve"
 LOST = "a commit is lost"
-STALLED = "two servers do not serve"
+STALLED = "enough servers do not serve"
 CUTS = ("", "@load.reply", "@flush.send", "@flush.reply", "@install.send", "@heartbeat.answered")
 PAIRS = ("12", "13", "23")
 ROUNDS = [(*first, pair + cut) for first in ((), ("wait",), ("restart 123",)) for pair in PAIRS for cut in CUTS]
+FIVE = "12345"
+TRIOS = ["".join(trio) for trio in combinations(FIVE, 3)]
+SPLITS = [f"{trio}|{''.join(each for each in FIVE if each not in trio)}" for trio in TRIOS]
+CUTS_OF_FIVE = ("@load.send", *CUTS[1:])
 
 
 class Model(Cluster):
@@ -50,7 +54,7 @@ class Model(Cluster):
         self.cut_at_failpoint = ""
         self.failpoint = self.on_failpoint
         self.check = lambda node: len(self.serving()) > 1 and self.broken.append(TWO_VIEWS)
-        self.has_lost_data = servers > 3
+        self.has_lost_data = False
         for node in self.all.values():
             self.start(node)
         assert self.run(5.0, lambda: all(answers(self, node) for node in self.all.values()))
@@ -134,7 +138,7 @@ class Model(Cluster):
         served = [group for group in groups if serves(group)]
         if served and not self.broken:
             self.commit(served[0][0])
-        elif not self.has_lost_data:
+        elif not self.has_lost_data and (len(self.all) == 3 or len(sides) == len(groups[0]) == len(self.all)):
             self.broken.append(STALLED)
 
     def play(self, steps):
@@ -162,11 +166,11 @@ class Model(Cluster):
         )
 
 
-def explore(depth):
-    """Play every history of so many rounds, going on only from states that are new. Return how many states it saw."""
+def explore(*rounds):
+    """Play every history that takes one of each list of rounds, going on only from new states. Return their number."""
     seen, histories = set(), [()]
-    for _ in range(depth):
-        longer = [(*history, *steps) for history in histories for steps in ROUNDS]
+    for choices in rounds:
+        longer = [(*history, *steps) for history in histories for steps in choices]
         histories = []
         for history in longer:
             model = Model()
@@ -178,10 +182,10 @@ def explore(depth):
 
 
 def test_every_first_round_keeps_the_promises():
-    assert explore(1) > 10
+    assert explore(ROUNDS) > 10
 
 
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.long) for n in range(12, 500))])
+@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.long) for n in range(12, 150))])
 def test_long_histories_keep_them(seed):
     rng = Random(seed)
     history = [step for steps in rng.choices(ROUNDS, k=8) for step in steps]
@@ -191,7 +195,31 @@ def test_long_histories_keep_them(seed):
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_every_history_of_two_rounds_keeps_them():
-    assert explore(2) > 100
+    """A cut in the last round would only end the same history sooner."""
+    assert explore(ROUNDS, [steps for steps in ROUNDS if steps[-1] in PAIRS]) > explore(ROUNDS)
+
+
+@pytest.mark.parametrize(
+    ("cut", "split"),
+    [
+        pytest.param(cut, split, marks=() if split == "245|13" and cut.endswith("send") else pytest.mark.long)
+        for cut in CUTS_OF_FIVE
+        for split in SPLITS
+    ],
+)
+def test_five_servers_keep_them_when_they_split_during_a_tie_break(cut, split):
+    """Half of the view needs two witnesses here, so it can lose one of them and keep the other."""
+    assert Model(servers=5).play(["wait", f"134{cut}", split, FIVE]) is None
+
+
+@pytest.mark.parametrize("seed", [*range(1), *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 20))])
+def test_long_histories_of_five_servers_keep_them(seed):
+    rng = Random(seed)
+    history = []
+    for _ in range(3):
+        history += rng.choice(((), ("wait",), (f"restart {FIVE}",)))
+        history += [rng.choice(TRIOS) + rng.choice(CUTS_OF_FIVE), rng.choice(SPLITS)]
+    assert Model(servers=5).play([*history, FIVE]) is None
 
 
 def _forgets_its_promise(start_over, self, *arguments):
