@@ -10,6 +10,9 @@ from dida.base.platforms import WINDOWS
 if not WINDOWS:
     import fcntl
 
+_CANNOT_SYNC = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL, errno.ENOTSUP)
+"""The errors of a directory that is unreadable or read-only, as opposed to those of a failing disk."""
+
 
 def sync_file(descriptor: int, data_only: bool = False) -> None:
     """Flush to the storage device; with `data_only`, timestamps may be skipped. Raises OSError.
@@ -38,3 +41,18 @@ def sync_folder(path: str | os.PathLike[str]) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
+
+
+def sync_parents(path: str | os.PathLike[str]) -> None:
+    """Make the path to a directory survive a power loss, whoever created its parts. Raises OSError.
+
+    Syncing a directory does not sync its own name, so this syncs each directory above it on the same file system.
+    """
+    path = os.path.realpath(path)
+    while not os.path.ismount(path) and path != (parent := os.path.dirname(path)):
+        try:
+            sync_folder(parent)
+        except OSError as problem:
+            if problem.errno not in _CANNOT_SYNC:
+                raise
+        path = parent

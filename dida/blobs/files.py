@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import BinaryIO, Protocol
 
 from dida.base.file_modes import private
-from dida.base.fsync import sync_file, sync_folder
+from dida.base.fsync import sync_file, sync_folder, sync_parents
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
 
@@ -85,6 +85,7 @@ def prepare_directory(path: str) -> str:
     with directory.errors():
         os.makedirs(path, exist_ok=True)
         if not os.path.exists(marker := os.path.join(path, MARKER)):
+            sync_parents(path)
             directory.write(name := PARTIAL + os.urandom(8).hex(), os.urandom(8).hex().encode())
             try:
                 os.link(os.path.join(path, name), marker)  # of several schedulers, the first one wins

@@ -1,4 +1,4 @@
-"""F_FULLFSYNC, imitated: only macOS has it."""
+"""Syncing files and paths. F_FULLFSYNC is imitated, since only macOS has it."""
 
 import errno
 import fcntl
@@ -7,7 +7,8 @@ from contextlib import nullcontext
 
 import pytest
 
-from dida.base.fsync import sync_file
+from dida.base import fsync
+from dida.base.fsync import sync_file, sync_parents
 
 
 @pytest.mark.parametrize(("error", "expected"), [(0, [51]), (errno.ENOTSUP, [51, "fsync"]), (errno.EIO, [51])])
@@ -26,3 +27,23 @@ def test_full_sync(error, expected, monkeypatch):
     with pytest.raises(OSError) if error == errno.EIO else nullcontext():
         sync_file(0)
     assert calls == expected
+
+
+@pytest.mark.parametrize("error", [errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL, errno.ENOTSUP, errno.EIO])
+def test_the_real_parents_are_synced_up_to_the_mount_point(error, tmp_path, monkeypatch):
+    """One that cannot be read or synced is skipped, but a disk error is not hidden."""
+    mount = tmp_path.resolve() / "mount"
+    (mount / "unreadable" / "data").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(mount / "unreadable" / "data")
+    synced = []
+
+    def sync_folder(path):
+        if path.endswith("unreadable"):
+            raise OSError(error, "")
+        synced.append(path)
+
+    monkeypatch.setattr(fsync, "sync_folder", sync_folder)
+    monkeypatch.setattr(os.path, "ismount", lambda path: path == str(mount))
+    with pytest.raises(OSError) if error == errno.EIO else nullcontext():
+        sync_parents(tmp_path / "link")
+    assert synced == ([] if error == errno.EIO else [str(mount)])

@@ -15,6 +15,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from dida.base.fsync import sync_parents
 from dida.errors import BadRequest, Forbidden, UserError, advised, shown
 from dida.machine.cluster.folder import KEY, Machine, MachineFolder
 from dida.machine.cluster.invitations import Invitation, has_signed, invite, sign
@@ -47,6 +48,7 @@ def make_key(folder: Path) -> Any:
     """Return the machine's private key, which is made if there is none yet."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (folder / KEY).exists():
+        sync_parents(folder)
         write(folder / KEY, authority.secret_of(ec.generate_private_key(ec.SECP256R1())), 0o600)
     return authority.load_key(folder / KEY)
 

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dida.base.fsync import sync_folder
+from dida.base.fsync import sync_parents
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.security.client import encrypted
 from dida.protocols.security.files import write
@@ -79,10 +79,8 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
     """Make an authority in a folder, with that key or a new one; UserError if there is one."""
     if (folder / f"{CA}.key").exists() or (folder / f"{CA}.pem").exists():
         raise UserError(f"{folder} has an authority already: dida ca show lists what it has issued")
-    missing = [each for each in (folder, *folder.parents) if not each.exists()]
     folder.mkdir(parents=True, exist_ok=True)
-    for each in missing:
-        sync_folder(each.parent)
+    sync_parents(folder)
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])
     lifetime = max(now, LONG_AGO + timedelta(AUTHORITY_DAYS)) - LONG_AGO + timedelta(AUTHORITY_DAYS)

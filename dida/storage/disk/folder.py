@@ -15,7 +15,7 @@ from threading import Event
 from typing import Any
 
 from dida.base.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, private
-from dida.base.fsync import sync_file
+from dida.base.fsync import sync_file, sync_parents
 from dida.base.fsync import sync_folder as sync_folder
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
@@ -93,6 +93,9 @@ class DataFolder:
             raise UserError(f"cannot use {path}: {os.strerror(problem.errno or 0).lower()}") from None
         try:
             self._take(path, role, id)
+            # Whoever made or renamed the folder and its files may not have synced them, or may have been killed first.
+            sync_folder(self.path)
+            sync_parents(self.path)
         except OSError as problem:
             self.close()
             raise UserError(f"cannot use {path}: {os.strerror(problem.errno or 0).lower()}") from None
@@ -101,13 +104,12 @@ class DataFolder:
             raise
 
     def _make_folder(self, path: Path) -> None:
-        """Make the folder and those above it that are missing; they survive a loss of power."""
+        """Make the folder and those above it that are missing."""
         if not path.is_dir():
             if path.exists():
                 raise NotADirectoryError(ENOTDIR, "")
             self._make_folder(path.parent)
             path.mkdir(mode=PRIVATE_DIRECTORY if path == self.path else 0o777, exist_ok=True)
-            sync_folder(path.parent)
 
     def _take(self, path: str, role: str, id: str) -> None:
         try:
@@ -202,6 +204,17 @@ def write_synced(path: Path, content: bytes) -> None:
         file.write(content)
         file.flush()
         sync_file(file.fileno())
+
+
+def sync_tree(path: Path) -> None:
+    """Make a file, or a directory with everything in it, survive a loss of power. Raises OSError."""
+    if path.is_dir():
+        for child in path.iterdir():
+            sync_tree(child)
+        sync_folder(path)
+    else:
+        with path.open("rb") as existing:
+            sync_file(existing.fileno())
 
 
 def wait_for_folder(*arguments: Any, **identity: Any) -> DataFolder:

@@ -154,6 +154,8 @@ def _resume(data: Path, report: Report) -> None:
     with archive.explained(data):
         if not (data / JOURNAL).exists():
             return
+        for folder in filter(Path.is_dir, {data, _staging(data).parent}):
+            sync_folder(folder)  # a process that was killed may not have synced its last rename
         try:
             journal = decoding.decode((data / JOURNAL).read_bytes(), type=_Journal)
         except DecodeError:

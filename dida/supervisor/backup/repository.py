@@ -30,6 +30,7 @@ from msgspec import Struct
 
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.fsync import sync_parents
 from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
 from dida.blobs.reader import CHUNK
@@ -130,6 +131,7 @@ class Repository:
             if isinstance(each, Directory):
                 with each.errors():
                     os.makedirs(each.where, PRIVATE_DIRECTORY, exist_ok=True)
+                    sync_parents(each.where)
 
     def names(self) -> list[str]:
         """Return the names of the complete backups, oldest first."""

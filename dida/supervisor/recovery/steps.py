@@ -29,7 +29,7 @@ from dida.protocols.security.files import write
 from dida.protocols.security.variables import secret_from
 from dida.protocols.wire.backups import Generation, Secrets, Setup
 from dida.storage.disk import archive
-from dida.storage.disk.folder import owner_id, put_aside, sync_folder, wait_for_folder
+from dida.storage.disk.folder import is_still_there, owner_id, put_aside, sync_folder, sync_tree, wait_for_folder
 from dida.storage.replication.recovery import Recovered
 from dida.supervisor import facts, founding
 from dida.supervisor.backup import former, history_backup, restoring
@@ -246,7 +246,10 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
             if path.exists():
                 aside.append(put_aside(path, "old"))
             if path in moves:
-                shutil.move(moves[path], path.resolve())  # a link may lead to another disk
+                staged = moves[path].stat()
+                shutil.move(moves[path], path.resolve())
+                if not is_still_there(path, staged):  # a link has led to another disk, so this is a copy
+                    sync_tree(path)
                 sync_folder(path.resolve().parent)
         StateFolder(folder).backup_state.unlink(missing_ok=True)
         StateFolder(folder).recovering.unlink()
