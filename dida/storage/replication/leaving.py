@@ -7,6 +7,9 @@ are shutting down. When all members leave, each ends when it has heard from all,
 
 Where the members that stay cannot change the view alone (half of a `majority`, or none but a node that is still
 joining), the leaving ones help to take in the joiner, and go after that.
+
+A node without a disk saves a backup if it ends with the only copy of its records while another node may be alive.
+A node that has crashed looks alive until its port refuses a connection, so the node waits briefly for that first.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from attrs import Factory, define
 from dida.base.timestamps import Timestamp, covers
 from dida.protocols.wire.messages import Ok, Reply
 from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.detection import FOREVER, Detection
+from dida.storage.replication.detection import FOREVER, STALL, Detection
 from dida.storage.replication.gossip import ReplicaState, with_found
 from dida.storage.replication.joining import Joining
 from dida.storage.replication.losses import beyond
@@ -27,6 +30,8 @@ TOGETHER = 1.0
 """Time in which nobody changes the view for a STOP, and the only member waits for another to join, in seconds."""
 SAY_AGAIN = 0.1
 """Time after which an unanswered STOP is sent again, in seconds."""
+REFUSAL_WAIT = 2.0
+"""Time for a crashed node's port to refuse a connection, in seconds. A connection is tried at least once a second."""
 
 
 @define
@@ -49,6 +54,9 @@ class Leaving:
     """True while requests of clients are unanswered."""
     _since: float = FOREVER
     _by: float = FOREVER
+    _waited: float = 0.0
+    """For how many seconds this node has been ready to end, but for a node that may have crashed."""
+    _ticked: float = FOREVER
     _view: str = ""
     """The view to which the following belongs."""
     _said: dict[str, float] = Factory(dict)
@@ -62,6 +70,7 @@ class Leaving:
         """Leave, within `drain` seconds."""
         if self._since == FOREVER:
             self._since, self._by = now, now + drain
+            self._ticked = now
             self.context.stops[self.context.incarnation] = now
             self.context.note("shutting down: waiting for another member to take over its state")
 
@@ -112,19 +121,31 @@ class Leaving:
             if peer not in self._understood and now - self._said.get(peer, -FOREVER) >= SAY_AGAIN:
                 self._said[peer] = now
                 self.context.send(member, Stop(**self.context.stamp(), have=self.state.told_have))
+        # A pause does not count, since this node cannot notice a refusal while it is not running.
+        passed = min(now - self._ticked, STALL)
+        self._ticked = now
         if self.context.view is None:
             self._end(False, "it was in no view")
         elif now >= self._by:
             self._end(False, f"timed out, no member has taken over its state in {self._by - self._since:g} s")
-        elif not self.joining.joiners and now - self.joining.asked_at >= TOGETHER:
-            self._end_with_all(now)
+        elif why := self._reason_to_end(now):
+            self._waited += passed
+            if self._waited >= REFUSAL_WAIT or not self._needs_rescue():
+                self._end(False, why)
+        else:
+            self._waited = 0.0
 
     def _push(self) -> None:
         """Send at once what only this node has."""
         self.state.hasten(self._have)
 
-    def _end_with_all(self, now: float) -> None:
-        """End, if no member stays or joins, as soon as all living ones know that."""
+    def _reason_to_end(self, now: float) -> str:
+        """Return why this node may end without a successor, or "" if it may not.
+
+        It may end if no member stays or joins, and all living members know that.
+        """
+        if self.joining.joiners or now - self.joining.asked_at < TOGETHER:
+            return ""
         if self.context.config.majority:  # a silent one may be alive, and is needed
             others = [m for m in self.context.others() if not self.detection.is_gone(m.component, now)]
         else:
@@ -132,16 +153,17 @@ class Leaving:
             others = [m for m in self.context.others() if m.component not in dead]
         if not others:
             if now - self._since >= TOGETHER or not self.joining.knows_others:
-                self._end(False, "the only member")
-            return
+                return "the only member"
+            return ""
         if self.busy and now - self._since < TOGETHER:
-            return
+            return ""
         told = [self.context.stops.get(m.component, now) for m in others] + [self._since]
         if max(told) - min(told) > TOGETHER / 2 and now - max(told) < TOGETHER:
-            return  # one after the other: one that was stopped earlier may be about to join again
+            return ""  # one after the other: one that was stopped earlier may be about to join again
         alike = all(covers(self.state.table[m.component], self._have) for m in others)
         if alike and all(m.component in self._heard and m.component in self._understood for m in others):
-            self._end(False, f"with all members ({', '.join(m.id for m in others)})")
+            return f"with all members ({', '.join(m.id for m in others)})"
+        return ""
 
     def succeeded(self, view: View, base: Timestamp) -> bool:
         """Return True, and end this node, if a view that began without it has all that is here."""
@@ -180,9 +202,13 @@ class Leaving:
             self.left = Left(kept, f"ends: {text}")
 
     def _end(self, kept: bool, why: str) -> None:
-        rescue = not kept and self._has_only_copy() and self.joining.expects_others
+        rescue = not kept and self._needs_rescue()
         ends = "" if kept else self._what_ends()
         self.left = Left(kept, f"ends: {why}{ends}", rescue)
+
+    def _needs_rescue(self) -> bool:
+        """Return True if records would end with this node, although another node may be alive."""
+        return self._has_only_copy() and self.joining.expects_others
 
     def _has_only_copy(self) -> bool:
         """Return True if some records are neither on a disk nor known to be at a running member that stays."""
