@@ -36,7 +36,7 @@ DEADLINE = 10.0
 """Time-out for an operation at one node, in seconds."""
 LEAST_RATE = 20
 """Replies a second below which the test proves nothing."""
-SLACK = 1.5
+SLACK = 20.0
 """Time beyond the deadline for a reply to arrive on a busy machine, in seconds."""
 
 

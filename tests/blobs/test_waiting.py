@@ -157,7 +157,7 @@ def test_decoding_does_not_count_as_a_flows_own_time(seconds, fatal):
     class Slow:
         def __post_init__(self):
             decoding.set()
-            decoded.wait(10)
+            decoded.wait(60)
 
     async def reads(flow, value) -> None:
         pass
@@ -168,7 +168,7 @@ def test_decoding_does_not_count_as_a_flows_own_time(seconds, fatal):
     turn = Turn("r1", "reads", "1.0", 0, (Event("start", 0.0, semantics=SEMANTICS),))
     results = []
     Deferred.fromCoroutine(turns._bounded(replay, lambda: replay.take(turn), 40.0)).addBoth(results.append)
-    assert decoding.wait(10)
+    assert decoding.wait(60)
     reactor.pump([0.25] * round(4 * seconds))
     decoded.set()
     reactor.until(lambda: results)

@@ -62,7 +62,7 @@ def test_map_is_interrupted(url: str, tmp_path: Path) -> None:
         before = len(d.runs()["runs"])
         until("its runs have begun", lambda: len(d.runs()["runs"]) == before + 2)
         command.send_signal(signal.SIGINT)
-        assert command.wait(10) == 130
+        assert command.wait(60) == 130
         assert d.runs()["runs"][0]["state"] == "going on"
 
 
@@ -116,7 +116,7 @@ def test_what_goes_on_until_ctrl_c(url: str, tmp_path: Path, words: tuple[str, .
             until("it is shown", lambda: run(url, "put", "seen", "new\x1b]0;") and shown in output.read_text())
         finally:
             process.send_signal(signal.SIGINT)
-        assert process.wait(10) == 130
+        assert process.wait(60) == 130
 
 
 def shell(url, script):

@@ -165,7 +165,7 @@ def test_a_call_keeps_its_own_timeout_behind_the_handshake_of_a_longer_one(monke
         longer = asyncio.create_task(connections.connected(address, 3600))
         await asyncio.sleep(0)
         with pytest.raises(Unreachable, match="handshake"):
-            await asyncio.wait_for(connections.connected(address, 0.01), 5)
+            await asyncio.wait_for(connections.connected(address, 0.01), 60)
         assert not longer.done()
 
     asyncio.run(main())

@@ -6,17 +6,19 @@ import pytest
 import pytest_twisted
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.task import deferLater
+from twisted.internet.testing import MemoryReactorClock
 from twisted.internet.threads import deferToThread
+from twisted.python.failure import Failure
 
 from dida.base.addresses import StorageAddress
 from dida.base.versions import Version
-from dida.client import connect
+from dida.client import connect, operations
 from dida.client.blocking import BlockingStorage
 from dida.client.storage_client import StorageClient
 from dida.errors import DidaError, Unavailable, UserError
 from dida.interfaces import IStorage, Record
 from dida.protocols.wire.journal import History
-from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Read, Write
+from dida.protocols.wire.messages import Error, Read, Write
 from dida.protocols.wire.records import Meta
 from dida.worker.server.run_storage import RunStorage
 from tests.support.fakes import FakeCluster, refused, the_reactor, until
@@ -39,6 +41,14 @@ def storage_client(cluster: FakeCluster) -> Iterator[StorageClient]:
     made = StorageClient(reactor, cluster.addresses)
     yield made
     made.stop()
+
+
+@pytest.fixture
+def patient(storage_client: StorageClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an attempt take an hour, so that a client which waits for its timeout never finishes."""
+    storage_client.deadline = 3600.0
+    for kind in (operations.ClientOperation, operations.WriteOperation):
+        monkeypatch.setattr(kind, "_patience", lambda self, left: left)
 
 
 def run_storage(storage_client: StorageClient, meta: Meta | None = None) -> RunStorage:
@@ -78,12 +88,12 @@ async def test_any_text(storage_client: StorageClient) -> None:
         await storage_client.read("key")
 
 
+@pytest.mark.usefixtures("patient")
 @pytest_twisted.ensureDeferred
 async def test_a_crash_is_survived(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """When the owner's process is killed, in the middle of an update too, the next replica serves, at once."""
     owner, second, *_ = storage_client.replicas.order("13", 0)
     cluster.node(owner).answer = lambda request: None
-    storage_client.deadline = 3.0  # one attempt's timeout: waiting for it would fail the write
     answer = storage_client.write("13", "1")
     await until(lambda: cluster.node(owner).requests)
     cluster.crash(owner)
@@ -110,6 +120,7 @@ async def test_a_silent_replica_costs_one_try(storage_client: StorageClient, clu
     assert only.deadline <= 2.0
 
 
+@pytest.mark.usefixtures("patient")
 @pytest_twisted.ensureDeferred
 async def test_a_view_change_ends_the_waiting(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """When a silent replica is declared dead, what waits for it goes to the next one at that moment."""
@@ -118,7 +129,6 @@ async def test_a_view_change_ends_the_waiting(storage_client: StorageClient, clu
     cluster.node(owner).answer = lambda request: None
     storage_client.start()
     await until(lambda: storage_client.replicas.views)
-    storage_client.deadline = 2.0  # one attempt's timeout: waiting for it would fail the read
     answer = storage_client.read("13")
     await until(lambda: cluster.node(owner).requests)
     cluster.group.kill(owner.id)
@@ -188,15 +198,18 @@ async def test_without_watch() -> None:
         cluster.close()
 
 
-@pytest_twisted.ensureDeferred
-async def test_nobody_there() -> None:
+def test_nobody_there() -> None:
     """With no node to reach an operation is unavailable at its deadline, with the reason."""
-    storage_client = StorageClient(reactor, [StorageAddress(1, "s1", refused())], deadline=0.3)
+    clock = MemoryReactorClock()
+    storage_client = StorageClient(clock, [StorageAddress(1, "s1", refused())], deadline=0.3)
+    failures: list[Failure] = []
     try:
-        began = reactor.seconds()
+        storage_client.write("13", "1").addErrback(failures.append)
+        clock.pump([0.01] * 25)
+        assert not failures
+        clock.pump([0.01] * 10)
         with pytest.raises(Unavailable, match="s1: no connection to"):
-            await storage_client.write("13", "1")
-        assert 0.2 < reactor.seconds() - began < DEFAULT_DEADLINE
+            failures[0].raiseException()
     finally:
         storage_client.stop()
 

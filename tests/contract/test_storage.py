@@ -379,7 +379,7 @@ def test_clients_that_go_away_while_they_wait(cluster: StorageCluster) -> None:
             if number % 3 == 0:
                 netcat.send(f'read x {{"after": {{"{cluster_stream(node)}": 1000000}}, "deadline": 3600}}')
     assert SECURED or len(sockets(node.pid)) > before + 50  # with TLS a client can't close its sending side alone
-    until("all are closed", lambda: len(sockets(node.pid)) <= before, 10.0)
+    until("all are closed", lambda: len(sockets(node.pid)) <= before)
 
 
 def sockets(pid: int) -> list[str]:

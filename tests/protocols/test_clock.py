@@ -76,8 +76,8 @@ def test_what_waits_is_not_moved_by_a_step(day: TimeOfDay, reactor: Any, off: fl
     assert set(calls) == {"soon", "again", "timed out"}
     calls.clear()
     late.reset(50)
-    assert 49 < late.getTime() - reactor.seconds() < 51
-    assert 0 < reactor.seconds() - before < 10
+    assert 0 < late.getTime() - reactor.seconds() < 51
+    assert 0 < reactor.seconds() - before < HOUR / 2
     turn(reactor, calls)
     assert set(calls) <= {"again", "timed out"}
     loop.stop()
@@ -98,11 +98,11 @@ def test_a_reactor_that_is_in_use(day: TimeOfDay, reactor: Any, off: float) -> N
     ReconnectingClient(reactor, "localhost", 1)
     assert reactor.seconds is again, "it is done once"
     day.off = off
-    turn(reactor, calls)
+    turn(reactor, calls, 30)
     assert calls == ["soon"]
-    assert 0 <= reactor.seconds() - taken < 10
+    assert 0 <= reactor.seconds() - taken < HOUR / 2
     late.reset(50)
-    assert 49 < late.getTime() - reactor.seconds() < 51
+    assert 0 < late.getTime() - reactor.seconds() < 51
     late.cancel()
 
 

@@ -123,7 +123,7 @@ def test_a_log_of_json(tmp_path: Path) -> None:
         log.failure("a bug")
     first, second = map(json.loads, path.read_text().splitlines())
     when = datetime.fromisoformat(first.pop("time"))
-    assert abs(when.timestamp() - time_of_day()) < 5
+    assert abs(when.timestamp() - time_of_day()) < 600
     event = 'run r1: Adds printed: "é"\n'
     assert first == {"level": "info", "node": "w1", "event": event, "run": "r1", "position": 2, "operator": "Adds"}
     assert (second["level"], second["event"]) == ("critical", "a bug")

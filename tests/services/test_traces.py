@@ -157,7 +157,7 @@ def test_the_standard_variables(monkeypatch):
 
 def test_a_silent_collector_does_not_delay_shutdown(tmp_path, monkeypatch, request):
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        silent.settimeout(10)
+        silent.settimeout(60)
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "3600")
         monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")

@@ -246,7 +246,7 @@ def test_a_member_waits_for_a_silent_server_only_if_its_answer_matters():
     answered = Event()
 
     def late_stranger():
-        answered.wait(10)
+        answered.wait(60)
         answered.set()
         return replace(MEMBER, name="c")
 

@@ -120,7 +120,7 @@ def shop(folder, version, more="", config=CONFIG):
 @pytest.fixture(scope="module")
 def system(tmp_path_factory):
     with System(shop(tmp_path_factory.mktemp("shop"), 0)) as made:
-        made.worker("--app", "dida.toml", "--operator-timeout", "4", more={"PYTHONDONTWRITEBYTECODE": ""})
+        made.worker("--app", "dida.toml", more={"PYTHONDONTWRITEBYTECODE": ""})
         yield made
 
 
@@ -243,7 +243,7 @@ def test_the_versions_that_run_at_a_time_are_bounded(system, d, tmp_path):
     for flow in flows:
         system.scheduler.ask(f"signal {flow.id} go 1")
     assert [flow.value() for flow in flows] == [[100 + version] * 4 for version in range(len(flows))]
-    until("the others have ended", lambda: len(runners(system.workers[0])) <= MAX_LIVE + 2, 10)
+    until("the others have ended", lambda: len(runners(system.workers[0])) <= MAX_LIVE + 2)
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_modules_by_hand_and_runners_end_with_their_worker(tmp_path):
             (pid,) = runners(worker)
             getattr(worker, stop)()
             worker.wait_end()
-            until("the runner has ended", lambda pid=pid: not is_alive(pid), 5)
+            until("the runner has ended", lambda pid=pid: not is_alive(pid))
             if stop == "ask_to_end":  # after a kill, the end of its socket and its own SIGKILL race
                 assert (tmp_path / "closed1").exists()
 

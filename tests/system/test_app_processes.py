@@ -87,7 +87,7 @@ def d(system):
 
 def assert_ended(pids):
     try:
-        until("the processes have ended", lambda: not any(map(is_alive, pids)), 20)
+        until("the processes have ended", lambda: not any(map(is_alive, pids)))
     finally:
         for pid in filter(is_alive, pids):
             os.kill(pid, signal.SIGKILL)
@@ -188,4 +188,4 @@ def test_the_log_names_the_file_that_has_caused_a_reload(system, d):
     d.call("prints")
     write(system.folder, {"src/shop/generated.py": ""})
     d.call("prints")
-    until("it is logged", lambda: "src/shop/generated.py has changed" in system.workers[0].output, 10)
+    until("it is logged", lambda: "src/shop/generated.py has changed" in system.workers[0].output)

@@ -42,6 +42,6 @@ def test_kept_and_taken_up(tmp_path: Path) -> None:
         with Netcat(console.ports["5001"]) as storage:
             assert storage.ask("read 13").startswith("ok 4 ")
         os.kill(int(kept[1]), signal.SIGTERM)
-        until("all have ended", console.nobody_listens, 20)
+        until("all have ended", console.nobody_listens)
     finally:
         console.end()

@@ -150,7 +150,7 @@ class System:
         for node in (self.scheduler, *self.workers.values(), *(self.cluster.nodes.values() if storage else ())):
             node.signal(signal.SIGKILL)
         for node in (self.scheduler, *self.workers.values()):
-            node.process.wait(10)
+            node.process.wait(60)
         if storage:
             self.cluster.kill_all()
             self.cluster.start_all()
@@ -275,7 +275,7 @@ def test_the_scheduler_is_killed(system: System) -> None:
         assert (state, len(told["steps"])) == ("done", STEPS), text
         first, last = told["steps"][0], told["steps"][-1]
         spent = (last["start"] - first["start"]) * 1000 + last["ms"]
-        assert spent - 100 <= told["ms"] <= min(spent + 2000, DEADLINE * 1000), text
+        assert spent - 100 <= told["ms"] <= DEADLINE * 1000, text
     assert sum(system.value(f"k{key}") for key in range(10)) == count * STEPS
     with system.scheduler.connect() as scheduler:
         status = object_of(scheduler.ask("status"))

@@ -110,7 +110,7 @@ def test_a_waiting_flow_is_found_and_signalled(system, visit):
     page.get_by_text(MARKUP, exact=True).first.wait_for()
     check_accessibility(page)
     button(page, "Send signal").click()
-    assert run.result(10).output == "false"
+    assert run.result(60).output == "false"
     expect(button(page, "Send signal")).to_have_count(0)
 
 
@@ -187,7 +187,7 @@ def test_viewers_read_runners_ask_and_admins_upgrade(system, visit):
 
 def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     runs = [system.client.submit("upload", f"{tmp_path}/file") for _ in range(3)]
-    assert {run.outcome(10).state for run in runs} == {"failed"}
+    assert {run.outcome(60).state for run in runs} == {"failed"}
     (tmp_path / "file").write_text("uploaded")
     page = visit(f"/runs/{runs[0].id}")
     button(page, "Retry").click()
@@ -208,7 +208,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
 @pytest.mark.release
 def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_path):
     run = system.client.submit("publish", f"{tmp_path}/late")
-    assert run.outcome(10).reason
+    assert run.outcome(60).reason
     (tmp_path / "late").write_text("published")
     page = visit(f"/runs/{run.id}")
     page.get_by_text("calls the operator quote directly").wait_for()
@@ -217,7 +217,7 @@ def test_a_flow_that_has_cleaned_up_is_retried_with_a_choice(system, visit, tmp_
     page.get_by_label("How to retry").select_option("continue")
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
     expect(page.get_by_role("row", name="reserve")).to_contain_text("before the retry")
-    assert system.client.find(run.id).value(10) == "published"
+    assert system.client.find(run.id).value(60) == "published"
 
 
 @pytest.mark.release
@@ -230,7 +230,7 @@ def test_queues_and_schedules_are_paused(system, visit):
     page.get_by_role("link", name="Live").click()
     page.get_by_text("is paused with 1 run.").get_by_role("link").click()
     button(page, "Resume mail").click()
-    assert run.result(10).output == "tea"
+    assert run.result(60).output == "tea"
     page.get_by_role("link", name="Schedules").click()
     button(page, "Pause nightly").click()
     expect(page.get_by_role("row", name="nightly")).to_contain_text("paused")

@@ -373,4 +373,4 @@ def test_deleting_frees_memory_without_regular_syncs(start_node, port):
     while node.ask(f"write k{count} {'x' * 200_000}").startswith("ok"):
         count += 1
     assert count and all(node.ask(f"delete k{number}").startswith("ok") for number in range(count))
-    until("there is room", lambda: node.ask("write new value").startswith("ok"), 10)
+    until("there is room", lambda: node.ask("write new value").startswith("ok"))

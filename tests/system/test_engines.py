@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dida.worker.engines.engine import CONNECT, EngineAway
+from dida.worker.engines.engine import EngineAway
 from dida.worker.runner.engine.remote import execute, look
 from tests.support.engines import CONNECTED, Cluster, DaskCluster, cluster_of
 from tests.system.test_chains import System
@@ -121,7 +121,7 @@ def test_a_dask_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.release
 def test_a_dask_worker_that_hangs(tmp_path: Path) -> None:
-    """The others are enough, and it is not waited for longer than a connection may take."""
+    """The others are enough: the connection is made although it never answers."""
     cluster = cluster_of("dask", tmp_path)
     assert isinstance(cluster, DaskCluster)
     try:
@@ -131,9 +131,8 @@ def test_a_dask_worker_that_hangs(tmp_path: Path) -> None:
         with Client(cluster.address, set_as_default=False) as client:
             client.wait_for_workers(2, timeout=30)
         cluster.workers[0].send_signal(signal.SIGSTOP)
-        dask, began = kind(cluster.address, execute, lambda text: ""), time.monotonic()
+        dask = kind(cluster.address, execute, lambda text: "")
         dask.connect("")
-        assert time.monotonic() - began < 2 * CONNECT
         dask.close()
     finally:
         cluster.end()

@@ -115,7 +115,7 @@ def test_a_silent_node_is_removed_after_the_timeout(start: Callable[..., Storage
     with cluster.nodes[1].connect(timeout=30) as survivor, cluster.nodes[2].connect(timeout=30) as paused:
         survivor.ask("write key before")
         cluster.nodes[2].pause()
-        until("s2 is out of the view", lambda: "s2" not in survivor.ask_object("status")["alive"], 10)
+        until("s2 is out of the view", lambda: "s2" not in survivor.ask_object("status")["alive"])
         assert survivor.ask('updateif key before "after removal"').startswith("ok ")
         # these lie in the paused node's socket when it goes on
         paused.send("#1 read key")
@@ -263,7 +263,7 @@ def test_a_node_joins_where_many_records_are(start: Callable[..., StorageCluster
         for first in range(0, 600_000, 1000):
             writer.send_raw("".join(f"write key{n} {n}\n" for n in range(first, first + 1000)).encode())
             assert all(writer.line().startswith("ok") for _ in range(1000))
-    until("the other node has all", lambda: cluster.nodes[2].status()["records"] == 600_000, 20)
+    until("the other node has all", lambda: cluster.nodes[2].status()["records"] == 600_000)
     joiner, slowest = cluster.start(3, ready=False), 0.0
     with cluster.nodes[1].connect() as giver, cluster.nodes[2].connect() as other:
         while (status := giver.ask_object("status"))["alive"] != ["s1", "s2", "s3"]:

@@ -206,4 +206,4 @@ def test_deploys_and_rollbacks_under_load_fail_no_run_and_mix_no_versions(exampl
         deploy(rounds + 1)
         flow.signal("go")
         assert flow.value() == [0] * 4
-        until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE + 2, 10)
+        until("idle versions are closed", lambda: len(runners(system.workers[0])) <= MAX_IDLE + 2)

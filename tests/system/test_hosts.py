@@ -66,7 +66,7 @@ class ThreeHosts:
 
     def kill_pcs(self, number: int) -> None:
         self.pcs[number].kill()
-        self.pcs[number].wait(10)
+        self.pcs[number].wait(60)
 
     def play(self, script: str, *options: str) -> None:
         """Begin to play a script on host 1."""
@@ -106,7 +106,7 @@ class ThreeHosts:
     def end(self) -> None:
         if self.puppetmaster is not None and self.puppetmaster.poll() is None:
             self.puppetmaster.kill()
-            self.puppetmaster.wait(10)
+            self.puppetmaster.wait(60)
         for number, process in self.pcs.items():
             if process.poll() is not None and self.listening():
                 self.start_pcs(number)  # it takes up what is left, to end it
@@ -153,7 +153,7 @@ def test_two_machines(tmp_path: Path) -> None:
     try:
         until("a run was as expected", lambda: "expected r1" in output.read_text(), 60)
         two.kill()
-        two.wait(10)
+        two.wait(60)
         until("it is told", lambda: f"the PCS at {addresses[1]} does not answer" in output.read_text())
         two = pcs(1)
         until("it is told", lambda: f"{addresses[1]} is back; running there: w1" in output.read_text())
@@ -270,7 +270,7 @@ def test_a_pcs_stays_away(three: ThreeHosts) -> None:
     assert three.output[-1].startswith("left     s3 w3: the PCS there does not answer")
     assert three.listening() == ["s3", "w3"]
     three.start_pcs(3)
-    until("they are ended", lambda: three.listening() == [], 10)
+    until("they are ended", lambda: three.listening() == [])
 
 
 @pytest.mark.long
@@ -281,7 +281,7 @@ def test_the_puppetmaster_is_killed(three: ThreeHosts, options: tuple[str, ...],
     three.said("populate")
     assert three.puppetmaster is not None
     three.puppetmaster.kill()
-    three.puppetmaster.wait(10)
+    three.puppetmaster.wait(60)
     watch_for(10, lambda: three.listening() == left and not options)
     assert three.listening() == left
     for number in three.hosts.numbers:

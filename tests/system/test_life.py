@@ -215,12 +215,12 @@ def test_a_second_term_ends_at_once(daemon: Daemon) -> None:
     """A worker with an operator in hand waits for it, and ends at once when it is told twice."""
     port, scheduler = chain_nodes(daemon)
     pid = daemon.pid("w1")
-    ask(scheduler, "run 30 SlowOperator")
+    ask(scheduler, "run 3600 SlowOperator")
     until("it is executed", lambda: object_of(ask(port, "status"))["active"])
     os.kill(pid, signal.SIGINT)
     until("it is leaving", lambda: object_of(ask(port, "status"))["draining"])
     os.kill(pid, signal.SIGTERM)
-    until("it has ended", lambda: not lives(pid), 5)
+    until("it has ended", lambda: not lives(pid), 25)  # less than --drain
     assert not (daemon.folder / "w1.pid").exists()
 
 
@@ -282,7 +282,7 @@ def test_children_of_operators_keep_nothing_of_the_node(daemon: Daemon) -> None:
             foreign = ("socket:", "eventpoll") if name == "multiprocessing" else ("socket:", "eventpoll", "pipe:")
             assert [link for link in links if any(each in link for each in foreign)] == [], name
         os.kill(daemon.pid("w1"), signal.SIGKILL)
-        until("the scheduler knows", lambda: not object_of(netcat.ask("workers"))["workers"][0]["reachable"], 1)
+        until("the scheduler knows", lambda: not object_of(netcat.ask("workers"))["workers"][0]["reachable"])
     for pid, *_ in texts.values():
         os.kill(int(pid), signal.SIGTERM)
         until("a child ends by the signals that the node ends by", lambda: not lives(int(pid)))  # noqa: B023

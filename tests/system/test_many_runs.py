@@ -27,7 +27,7 @@ def test_runs_leave_nothing_behind(many: ManyRuns) -> None:
     the scheduler keeps as many outcomes as it was told to."""
     count = KEPT + 100
     many.run(count)
-    until("the ids of updates are forgotten", lambda: many.remembered() == 0, 10)
+    until("the ids of updates are forgotten", lambda: many.remembered() == 0)
     assert many.loads() == 0
     status = object_of(many.scheduler.ask("status"))
     assert (status["done"], status["dropped"]) == (count, 100)

@@ -69,7 +69,7 @@ def test_nodes_come_back_after_the_logs_were_removed(here):
     pid = here.nodes()["w1"]["pid"]
     shutil.rmtree(here.folder / ".dida/logs")
     os.kill(pid, signal.SIGKILL)
-    until("w1 is back", lambda: here.nodes()["w1"].get("pid", pid) != pid, 15)
+    until("w1 is back", lambda: here.nodes()["w1"].get("pid", pid) != pid)
     shutil.rmtree(here.folder / ".dida/logs")
     here("restart w1")
 

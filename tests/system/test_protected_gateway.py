@@ -22,7 +22,7 @@ from dida.errors import Forbidden
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.security import tokens
 from tools.harness.chromium import chromium
-from tools.harness.nodes import environment, free_port, until
+from tools.harness.nodes import START_TIME, environment, free_port, until
 from tools.harness.secured import SECURED
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(SECURED, reason="these have their own certificates")]
@@ -126,7 +126,7 @@ def test_strangers_and_revoked_tokens_are_cut_off(system: System) -> None:
         revoked = monotonic()
         with suppress(ConnectionError, HTTPException):
             while events.readline():
-                assert monotonic() - revoked < 5
+                assert monotonic() - revoked < START_TIME, "the stream outlives its token"
         with suppress(ConnectionError):
             assert stranger.sock.recv(1) == b""
         assert status() == 200

@@ -242,8 +242,8 @@ def test_killed(console: Console) -> None:
     process = console.start(STORAGE + "wait 60000\n")
     until("the node is ready", lambda: any(line.startswith("ready") for line in console.output), 60)
     process.kill()
-    process.wait(10)
-    until("all are gone", console.nobody_listens, 10)
+    process.wait(60)
+    until("all are gone", console.nobody_listens)
 
 
 def test_keep(console: Console) -> None:

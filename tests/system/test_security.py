@@ -199,7 +199,7 @@ def test_a_revoked_token_is_refused_on_open_connections(protected: Protected) ->
         assert connection.ask(f"auth {tokens.new(protected.tokens, Permission.VIEWER, 'guest')}") == "ok"
         assert connection.ask("status").startswith("ok")
         tokens.revoke(protected.tokens, "guest")
-        until("it is refused", lambda: connection.ask("status").startswith("error forbidden"), 5.0)
+        until("it is refused", lambda: connection.ask("status").startswith("error forbidden"))
 
 
 def test_strangers_are_refused_in_the_handshake(protected: Protected, tmp_path: Path) -> None:
@@ -269,7 +269,7 @@ def test_no_clear_text_leaves_a_connection(protected: Protected) -> None:
             assert connection.ask("write clear-key clear-value").startswith("ok")
             assert "clear-value" in connection.ask("read clear-key")
             assert "clear-value" in connection.ask('#1 read clear-key {"latest": true}')
-        relaying.join(10)
+        relaying.join(60)
     assert len(seen) > 1000
     assert b"clear" not in seen
 

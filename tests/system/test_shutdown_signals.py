@@ -81,7 +81,7 @@ def test_a_task_that_waits_for_worker_shutting_down_ends(system, fork, pool):
     until("it has begun", lambda: events(system))
     os.kill(worker.pid, signal.SIGTERM)
     try:
-        until("the worker has shut down", lambda: "worker_shutdown" in events(system), 15)
+        until("the worker has shut down", lambda: "worker_shutdown" in events(system))
     finally:
         os.kill(worker.pid, signal.SIGKILL)
     assert result.state == "SUCCESS"

@@ -107,7 +107,7 @@ def test_the_first_is_killed(two: list[Console]) -> None:
     assert "address already in use: choose another port, or stop what listens there" in said(second, line)
     pid = status(second.ports["4001"])["pid"]
     process.send_signal(signal.SIGKILL)
-    until("the first one's are gone", lambda: not _listens(first.pcs) and not _listens(taken), 10)
+    until("the first one's are gone", lambda: not _listens(first.pcs) and not _listens(taken))
     assert status(second.ports["4001"])["pid"] == pid
     assert status(pcs_of(second))["alive"] == ["w1"]
     assert second.process is not None

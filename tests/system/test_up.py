@@ -43,7 +43,7 @@ def test_one_system_in_a_folder(tmp_path: Path) -> None:
         refusal = "dida: a system is already running here: stop it with dida down\n"
         assert dida(tmp_path, "up", "--detach") == (2, refusal)
         assert dida(tmp_path, "down") == (0, "stopped\n")
-        first.wait(10)
+        first.wait(60)
     assert dida(tmp_path, "down") == (2, "dida: no system is running in this directory: start one with dida up\n")
 
 

@@ -139,7 +139,7 @@ def test_a_power_cut_interrupts_a_join_and_a_leave(site):
         with background(site.host4, [*DIDA, *line.split()[1:]], site.host4.root / "interrupted.log") as command:
             until("the list changes", lambda: ("host4" in membership(site.host1).settings.servers) == is_listed, 60)
             site.cut_power(site.host4, *site.servers, site.gpu1)
-            assert command.wait(10) < 0, "the command had ended before the power cut"
+            assert command.wait(60) < 0, "the command had ended before the power cut"
         site.boot(site.gpu1, *site.servers)
         site.load.goes_on()
         site.plug_in(site.host4)

@@ -99,7 +99,7 @@ async def test_an_engine_that_starts_a_step_twice(stage: Stage) -> None:
     ended = await stage.outcome(stage.request("Op@w1"))
     assert isinstance(ended, Ended), ended
     ((first, second),) = engine.running.values()
-    await until(lambda: None not in (first.poll(), second.poll()), 20.0)
+    await until(lambda: None not in (first.poll(), second.poll()))
     assert len([key for key in stage.storage.group.records if key.startswith("by ")]) == 1
 
 
@@ -128,7 +128,7 @@ async def test_a_process_that_dies(stage: Stage, engine: LocalEngine) -> None:
     put(stage, "self.storage.write('begun', ''); time.sleep(60)", "timeout = 50")
     request = stage.request("Op@w1", left=55.0)
     await stage.send(request)
-    await until(lambda: "begun" in stage.storage.group.records, 20.0)
+    await until(lambda: "begun" in stage.storage.group.records)
     (((process,),)) = engine.running.values()
     process.kill()
     await until(lambda: bool(stage.told.failed))
@@ -156,9 +156,9 @@ async def test_what_the_engine_says_of_a_step_that_has_begun(stage: Stage, engin
     """It does not count: the connection tells how the step ends."""
     put(stage, "self.storage.write('begun', ''); time.sleep(0.5); return 'out'")
     await stage.send(stage.request("Op@w1"))
-    await until(lambda: "begun" in stage.storage.group.records, 20.0)
+    await until(lambda: "begun" in stage.storage.group.records)
     engine.on_over(next(iter(engine.running)), "another worker is broken")
-    await until(lambda: bool(stage.told.outcomes), 20.0)
+    await until(lambda: bool(stage.told.outcomes))
     assert isinstance(stage.told.outcomes[0], Ended)
 
 
@@ -209,7 +209,7 @@ async def test_an_engine_that_is_away(stage: Stage, engine: LocalEngine) -> None
     put(stage, "return 'out'", "timeout = 20.0")
     await stage.send(stage.request("Op@w1"))
     engine.away = ""
-    await until(lambda: bool(stage.told.ended[1:]), 20.0)
+    await until(lambda: bool(stage.told.ended[1:]))
     assert stage.told.ended[1].chain[0].output == "out"
 
 
@@ -323,7 +323,7 @@ async def test_a_step_waits_while_the_engine_is_busy_with_others(stage, engine, 
     """Longer than its own timeout."""
     put(stage, "self.storage.write('begun', ''); time.sleep(30)", "timeout = 30")
     await stage.send(stage.request("Op@w1"))
-    await until(lambda: "begun" in stage.storage.group.records, 20.0)
+    await until(lambda: "begun" in stage.storage.group.records)
     monkeypatch.setattr(engine, "submit", lambda *task: None)
     put(stage, "return ''", "timeout = 0.05")
     waiting = stage.request("Op@w1", left=1.0)

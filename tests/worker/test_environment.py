@@ -32,4 +32,4 @@ async def test_pass_env(forks, monkeypatch, listed, expected):  # noqa: F811
     body = "import os; return 'got %s.' % ' '.join(sorted(n for n, v in os.environ.items() if v == 'marked'))"
     forks.operator(body, ISOLATED.replace("    isolation", f"    pass_env = {listed!r}\n    isolation"))
     assert expected in str(await forks.outcome(forks.request("Op@w1", left=60.0)))
-    await until(no_pipes, 5.0)
+    await until(no_pipes)

@@ -44,7 +44,7 @@ async def test_many_processes(forks: Stage) -> None:
     assert len(first.chain[0].output.split()) < 9, first.chain[0].output
     parent = int(first.chain[0].output.split()[0])
     assert os.getpgid(parent) == parent, "Ctrl-C at the worker's terminal would end it, and all steps"
-    await until(no_pipes, 5.0)
+    await until(no_pipes)
 
 
 @pytest_twisted.ensureDeferred
@@ -53,14 +53,14 @@ async def test_their_parent_is_killed(forks: Stage) -> None:
     forks.operator("import os; open(input, 'a').write(f'{os.getppid()} '); time.sleep(0.5); return 'out'", ISOLATED)
     told = forks.folder / "told"
     ending = Deferred.fromCoroutine(forks.outcome(forks.request("Op@w1", "Op@w1", input=str(told), left=60.0)))
-    await until(lambda: told.exists() and told.read_text() != "", 20.0)
+    await until(lambda: told.exists() and told.read_text() != "")
     os.kill(int(told.read_text()), signal.SIGKILL)
     ended = await ending
     assert isinstance(ended, Ended), ended
     first, second, third = told.read_text().split()
     assert first != second == third, "w1 takes no steps for a while"
     assert forks.workers["w1"].counts["passed_on"] == 1
-    await until(no_pipes, 5.0)
+    await until(no_pipes)
 
 
 @pytest_twisted.ensureDeferred
@@ -75,7 +75,7 @@ async def test_no_thread_is_left(forks: Stage, monkeypatch: pytest.MonkeyPatch) 
     forks.operator("time.sleep(float(input)); return 'out'", ISOLATED)
     for seconds in ("1", "0"):
         await forks.send(forks.request("Op@w1", input=seconds, left=60.0))
-    await until(lambda: len(forks.told.outcomes) == 2, 20.0)
+    await until(lambda: len(forks.told.outcomes) == 2)
     assert all(isinstance(each, Ended) for each in forks.told.outcomes)
     assert forks.workers["w1"].counts["passed_on"] == 0
 

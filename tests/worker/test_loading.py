@@ -453,7 +453,7 @@ def test_two_threads_that_find_a_change(tmp_path: Path, monkeypatch: pytest.Monk
 
     def in_the_second() -> None:
         importing.set()
-        goes_on.wait(10)
+        goes_on.wait(60)
 
     original = Loader.is_fresh
 
@@ -462,13 +462,13 @@ def test_two_threads_that_find_a_change(tmp_path: Path, monkeypatch: pytest.Monk
         if not fresh and second.ident is None:
             before_reading(monkeypatch, "one.py", in_the_second)
             second.start()
-            assert importing.wait(10)
+            assert importing.wait(60)
         return fresh
 
     monkeypatch.setattr(Loader, "is_fresh", is_fresh)
     folders[0].operators()
     goes_on.set()
-    second.join(10)
+    second.join(60)
     assert outputs == ["HELLO"]
 
 

@@ -30,7 +30,7 @@ async def test_asyncio_and_the_storage(stage: Stage) -> None:
         Groups="async with asyncio.TaskGroup() as tasks: read = tasks.create_task(self.shout(input))\n"
         "        return read.result()\n\n"
         "    async def shout(self, key): return (await self.storage.read('k1')).value + '!'",
-        Waits="return (await asyncio.wait_for(self.storage.read('k2'), 5)).value",
+        Waits="return (await asyncio.wait_for(self.storage.read('k2'), 60)).value",
         Catches="\n        try: await self.storage.read('nowhere')\n"
         "        except Exception as problem: return str(problem)",
         Updates="v = await self.storage.update_if_value_is('k3', '3', 'three'); return f'{v} '"
@@ -87,8 +87,9 @@ async def test_an_operator_on_a_loop_is_cancelled(stage: Stage) -> None:
         Behind="Late.log = []; task = asyncio.create_task(Late.other(self)); await asyncio.sleep(0.01); return 'out'",
         Log="await asyncio.sleep(0.01); return str(Late.log)",
     )
-    stage.start("w1", timeout=0.3)
-    assert (await stage.reason("Late@w1")).endswith("did not return within 0.3 s, the limit is --operator-timeout")
+    file = stage.folder / "ops.py"
+    file.write_text(file.read_text().replace("class Late:\n", "class Late:\n    timeout = 1.0\n"))
+    assert (await stage.reason("Late@w1")).endswith("did not return within 1.0 s, the limit is its class's timeout")
     ended = await stage.outcome(stage.request("Log@w1", "Behind@w1", "Log@w1"))
     assert isinstance(ended, Ended), ended
     assert [step.output for step in ended.chain] == ["['cancelled', 'cancelled']", "out", "['cancelled']"]
@@ -97,7 +98,6 @@ async def test_an_operator_on_a_loop_is_cancelled(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_blocked_loop_is_replaced(stage: Stage) -> None:
     """An operator that blocks its loop holds up those that are on it, not those that come when that is known."""
-    stage.start("w1", timeout=2.0)
     put(
         stage,
         Blocks="\n        while not Blocks.free: time.sleep(0.01)\n        return ''",

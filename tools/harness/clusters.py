@@ -8,6 +8,9 @@ from pathlib import Path
 
 from tools.harness.nodes import NodeProcess, free_port, until
 
+SETTLE_TIME = 45.0
+"""Seconds after which nodes that should agree count as stuck. It is less than the minute that tests use for "never"."""
+
 
 class StorageCluster:
     """`count` storage nodes that name each other; nodes by replica number."""
@@ -67,7 +70,7 @@ class StorageCluster:
         for node in self.nodes.values():
             node.signal(signal.SIGKILL)
         for node in self.nodes.values():
-            node.process.wait(10)
+            node.process.wait(60)
 
     def start_all(self) -> None:
         """Start all nodes again, and wait until all are ready."""
@@ -76,7 +79,7 @@ class StorageCluster:
         for node in self.nodes.values():
             node.wait_ready()
 
-    def wait_members(self, *numbers: int, seconds: float = 10.0) -> None:
+    def wait_members(self, *numbers: int, seconds: float = SETTLE_TIME) -> None:
         """Until each of these nodes has exactly these nodes in its view, and serves."""
         ids = [f"s{n}" for n in numbers]
 
@@ -89,7 +92,7 @@ class StorageCluster:
 
         until(f"the view is {ids}", agreed, seconds)
 
-    def wait_equal(self, *numbers: int, seconds: float = 10.0) -> str:
+    def wait_equal(self, *numbers: int, seconds: float = SETTLE_TIME) -> str:
         """Until these nodes list the same; the list."""
         until("all list the same", lambda: len({self.nodes[n].ask("list") for n in numbers}) == 1, seconds)
         return self.nodes[numbers[0]].ask("list")

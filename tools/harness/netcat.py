@@ -13,7 +13,7 @@ from tools.harness.secured import secured
 class Netcat:
     """One connection to a node; EOFError when the node closes it, TimeoutError when it is silent."""
 
-    def __init__(self, port: int, host: str = "127.0.0.1", timeout: float = 10.0) -> None:
+    def __init__(self, port: int, host: str = "127.0.0.1", timeout: float = 60.0) -> None:
         self.socket = secured(socket.create_connection((host, port), timeout=timeout), host)
         self._lines = self.socket.makefile("rb")
 

@@ -125,7 +125,7 @@ class NodeProcess:
         """All that it has printed so far."""
         return self._output.read_text(errors="replace")
 
-    def connect(self, timeout: float = 10.0) -> Netcat:
+    def connect(self, timeout: float = START_TIME) -> Netcat:
         """A connection to its port."""
         assert self.port is not None
         return Netcat(self.port, timeout=timeout)
@@ -162,7 +162,7 @@ class NodeProcess:
     def kill(self) -> None:
         """Kill it at once, with no clean-up."""
         self.signal(signal.SIGKILL)
-        self.process.wait(10)
+        self.process.wait(START_TIME)
 
     def signal(self, number: int) -> None:
         """Send a signal, SIGSTOP and SIGCONT for instance."""

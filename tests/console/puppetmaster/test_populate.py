@@ -30,7 +30,7 @@ def cluster() -> Iterator[FakeCluster]:
 
 @pytest.fixture
 def storage_client(cluster: FakeCluster) -> Iterator[StorageClient]:
-    made = StorageClient(reactor, cluster.addresses, deadline=0.3)
+    made = StorageClient(reactor, cluster.addresses, deadline=60.0)
     yield made
     made.stop()
 
@@ -50,7 +50,6 @@ async def problem_of(storage_client: StorageClient, given: list[Row]) -> list[st
 async def test_every_record_is_to_be_at_all(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """Each is written so that all living replicas have it when it is answered; those of one key in their order."""
     given = rows(*[(f"k{n % 300}", str(n)) for n in range(1000)])
-    storage_client.deadline = 60.0
     await populate(storage_client, "data", given)
     writes = [request for request in cluster.requests() if isinstance(request, Write)]
     assert len(writes) == 1000
@@ -82,6 +81,7 @@ async def test_a_record_that_is_refused_holds_up_no_other(storage_client: Storag
 @pytest_twisted.ensureDeferred
 async def test_without_storage_it_ends_after_one_deadline(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """When writes end at their deadline no more are begun: the lines are named, and nobody waits for each."""
+    storage_client.deadline = 1.0
     for node in cluster.nodes:
         node.answer = lambda request: Error("unavailable", ("no quorum",))
     told = await problem_of(storage_client, rows(*[(f"k{n}", "v") for n in range(2000)]))
@@ -94,6 +94,7 @@ async def test_without_storage_it_ends_after_one_deadline(storage_client: Storag
 @pytest_twisted.ensureDeferred
 async def test_an_unknown_outcome_is_no_success(storage_client: StorageClient, cluster: FakeCluster) -> None:
     """A record that may be at some replicas only counts as missing, and is said."""
+    storage_client.deadline = 1.0
     for node in cluster.nodes:
         node.answer = lambda request: Error("unknown-outcome", ("too few members confirmed the write in time",))
     told = await problem_of(storage_client, rows(("a", "1")))
@@ -121,7 +122,7 @@ async def test_a_crash_right_behind_it_loses_nothing(tmp_path: Path, factor: int
         await populate(storage_client, "data", given[-5:])
         for number in {1, 2, 3, 4}.difference(left):
             nodes.nodes[number].kill()
-        await until(lambda: tuple(member.replica for member in storage_client.replicas.living) == left, 20.0)
+        await until(lambda: tuple(member.replica for member in storage_client.replicas.living) == left)
         found = (await storage_client.records(limit=1000)).records
         assert {key: versions[0][1] for key, versions in found.items()} == {row.key: row.value for row in given}
     finally:

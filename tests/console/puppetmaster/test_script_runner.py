@@ -19,6 +19,7 @@ from dida.base.addresses import Address
 from dida.console.puppetmaster import script
 from dida.console.puppetmaster.checking import check
 from dida.console.puppetmaster.cluster import Cluster
+from dida.console.puppetmaster.commands import expectations
 from dida.console.puppetmaster.commands.expectations import difference
 from dida.console.puppetmaster.debug_port import DebugCommands
 from dida.console.puppetmaster.pcs_directory import PcsDirectory
@@ -44,7 +45,7 @@ NODES = "storage s1 {s1} 5\nstorage s2 {s2} 5\nworker w1 localhost:4001 0\nsched
 class Scene:
     """A player, and all that it plays with."""
 
-    def __init__(self, folder: Path, deadline: float = 5.0) -> None:
+    def __init__(self, folder: Path, deadline: float = 60.0) -> None:
         self.reactor = the_reactor()
         self.table = FakeTable()
         self.pcs_commands = PcsNode("pcs", self.table)
@@ -89,6 +90,19 @@ class Scene:
         lines = self.lines(text)
         self.player.plan(lines)
         for line in lines:
+            await self.player.play(line)
+        await self.player.finish()
+
+    async def play_after_nodes(self, text: str, deadline: float) -> None:
+        """Play `NODES` and then a text, to which alone the short deadline applies."""
+        lines = self.lines(NODES + text)
+        self.player.plan(lines)
+        for line in lines[: NODES.count("\n")]:
+            await self.player.play(line)
+        for node in self.player.cluster.nodes.named():
+            await node.settled.wait()
+        self.player.cluster.deadline = deadline
+        for line in lines[NODES.count("\n") :]:
             await self.player.play(line)
         await self.player.finish()
 
@@ -182,13 +196,13 @@ async def test_nodes_fail(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_never_ready(tmp_path: Path) -> None:
     """A node that is not ready within the deadline has failed; what needs it says so, and nothing hangs."""
-    scene = Scene(tmp_path, deadline=0.2)
+    scene = Scene(tmp_path, deadline=1.0)
     scene.table.ready_at_once = False
     await scene.play("storage s1 {s1} 5\npopulate data\n")
     assert scene.said == [
         f"script line 1: storage s1 {scene.storage.addresses[0].address} 5: "
-        "not ready within 0.2 s, so it was killed: its output is in logs/s1.log",
-        "script line 2: populate data: missing storage node: s1 not ready within 0.2 s, so it was killed",
+        "not ready within 1 s, so it was killed: its output is in logs/s1.log",
+        "script line 2: populate data: missing storage node: s1 not ready within 1 s, so it was killed",
     ]
     await scene.close()
 
@@ -314,6 +328,7 @@ async def test_a_pcs_that_says_nothing(tmp_path: Path) -> None:
     assert told == ["not started within 0.2 s: no PCS has answered for localhost"] * 9
     assert scene.failed == [*range(1, 10)]
     assert scene.player.work.summary() == "10 commands, 0 runs: 0 done; failed: lines 1-9"
+    await until(lambda: silent.met)
     assert silent.met == 1
     await scene.close()
     await port.stopListening()
@@ -347,7 +362,7 @@ async def test_a_node_whose_id_runs_elsewhere(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_pcs_that_is_slow(tmp_path: Path) -> None:
     """A node that the PCS starts when nobody waits for it any more is killed: it is no orphan."""
-    scene = Scene(tmp_path, deadline=0.2)
+    scene = Scene(tmp_path, deadline=1.0)
     slow: Deferred[None] = Deferred()
 
     def start(request: Start) -> Deferred[Ok]:
@@ -356,7 +371,7 @@ async def test_a_pcs_that_is_slow(tmp_path: Path) -> None:
     scene.pcs_commands.cmd_start = start  # type: ignore[method-assign, assignment]
     playing = Deferred.fromCoroutine(scene.play("worker w1 localhost:4001 0\nwait 400\n"))
     await until(lambda: bool(scene.said))
-    assert "w1 localhost:4001 0: not started within 0.2 s: no PCS has answered for localhost" in scene.said[0]
+    assert "w1 localhost:4001 0: not started within 1 s: no PCS has answered for localhost" in scene.said[0]
     slow.callback(None)
     await until(lambda: scene.table.crashed == ["w1"])
     await playing
@@ -643,9 +658,13 @@ async def test_expect(scene: Scene) -> None:
     ],
 )
 @pytest_twisted.ensureDeferred
-async def test_failed_expectations(tmp_path: Path, line: str, shown: list[str]) -> None:
+async def test_failed_expectations(
+    tmp_path: Path, line: str, shown: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A failed expectation is its line's failure, and shows the difference; the script goes on."""
-    scene = Scene(tmp_path, deadline=0.4)
+    monkeypatch.setattr(expectations, "EXPECT_TIME", 0.4)
+    monkeypatch.setattr(expectations, "POLL_INTERVAL", 60.0)  # this is also the least time that a read may take
+    scene = Scene(tmp_path)
     await scene.play(NODES + f"populate data\nclient 13 app\n{line}\nclient 14 app\n")
     (said,) = [text for text in scene.said if text.startswith("script line")]
     assert said.split("\n") == [f"script line 7: {line}: {shown[0]}", *shown[1:]]
@@ -680,9 +699,9 @@ async def test_expect_run(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_endless_run_is_expected(tmp_path: Path) -> None:
     """A run that does not end in time is a failed expectation."""
-    scene = Scene(tmp_path, deadline=0.3)
+    scene = Scene(tmp_path)
     scene.scheduler.end_at_once = False
-    await scene.play(NODES + "client 13 app\nexpect-run LAST done 1\n")
+    await scene.play_after_nodes("client 13 app\nexpect-run LAST done 1\n", deadline=0.5)
     assert "script line 6: expect-run LAST done 1: the run of script line 5: client 13 app has not ended" in " ".join(
         scene.said
     )
@@ -772,9 +791,9 @@ async def test_an_answer_that_was_lost(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_an_answer_that_never_comes(tmp_path: Path) -> None:
     """When the scheduler has gone for good the client's line has failed, once, and what stands behind it is played."""
-    scene = Scene(tmp_path, deadline=0.5)
+    scene = Scene(tmp_path)
     scene.scheduler.lost = [scene.kill_scheduler]
-    await scene.play(NODES + "client 13 app\ncrash w1\n")
+    await scene.play_after_nodes("client 13 app\ncrash w1\n", deadline=0.5)
     assert scene.failed == [5]
     assert scene.table.crashed == ["w1"]
     assert scene.player.work.counts.runs == 1
@@ -927,9 +946,9 @@ async def test_failed_run(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_endless_run(tmp_path: Path) -> None:
     """A run that does not end within the deadline after the script's end has failed."""
-    scene = Scene(tmp_path, deadline=0.3)
+    scene = Scene(tmp_path)
     scene.scheduler.end_at_once = False
-    await scene.play(NODES + "client 13 app\n")
+    await scene.play_after_nodes("client 13 app\n", deadline=0.3)
     assert scene.said[-1] == "script line 5: client 13 app: still running 0.3 s after the script ended"
     assert scene.failed == [5]
     await scene.close()

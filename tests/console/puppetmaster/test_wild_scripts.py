@@ -81,12 +81,12 @@ async def test_crash_of_a_node_that_is_starting(scene: Scene) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_node_that_never_starts_is_killed(tmp_path: Path) -> None:
     """A node that is not ready at the deadline is killed: it is no orphan; a crash of it says that it is gone."""
-    scene = Scene(tmp_path, deadline=0.2)
+    scene = Scene(tmp_path, deadline=1.0)
     scene.table.ready_at_once = False
     await scene.play("worker w1 localhost:4001 0\ncrash w1\n")
     await until(lambda: scene.table.crashed == ["w1"])
     assert scene.failed == [1, 2]
-    assert scene.said[-1].endswith("crash w1: w1 has ended: not ready within 0.2 s, so it was killed")
+    assert scene.said[-1].endswith("crash w1: w1 has ended: not ready within 1 s, so it was killed")
     await scene.close()
 
 

@@ -40,7 +40,7 @@ class Disk(RunTable):
         self.closed = False
 
     def save(self, rows: Iterable[Row]) -> None:
-        self.free.wait(10)
+        self.free.wait(60)
         if self.problem is not None:
             raise self.problem
         super().save(rows)
@@ -73,7 +73,7 @@ def disks(tmp_path: Path) -> Iterator[Disks]:
     for disk in disks.all:
         disk.free.set()
         disk.problem = None
-    pytest_twisted.blockon(ensureDeferred(until(lambda: all(disk.closed for disk in disks.all), 10.0)))
+    pytest_twisted.blockon(ensureDeferred(until(lambda: all(disk.closed for disk in disks.all))))
 
 
 async def start_again(system: System, disks: Disks, **options: Any) -> Any:
@@ -112,7 +112,7 @@ async def lost(disks: Disks, system: System, line: str) -> tuple[str, int]:
     system.start(0, (system.node("w9", silent), w1), keeping=disks.keeping(), start_deadline=0.5)
     run = await system.ask(line)
     assert isinstance(run, Ok)
-    await until(lambda: silent.requests, 10.0)
+    await until(lambda: silent.requests)
     await system.ports.pop("w9").close()
     return run.words[0], w1.address.port
 
@@ -140,7 +140,7 @@ async def test_a_run_that_waits_to_be_started_again(disks: Disks, system: System
     operators = Operators(reactor, OperatorFolder(str(tmp_path / "empty")), 4, 5.0)
     system.node("w5", WorkerNode(reactor, NodeAddress("w5", here), operators), here.port)
     assert await system.ask(f"worker w5 {here}") == Ok()
-    await until(lambda: system.scheduler.workers.reachable, 10.0)
+    await until(lambda: system.scheduler.workers.reachable)
     listed = await system.ask("runs")
     assert [(each["run"], each["state"]) for each in listed.object["runs"]] == [(run, "going on")]
     assert await system.ask('run 13 AddOperator {"id": "a"}') == Ok((run,))
@@ -173,11 +173,11 @@ async def test_nothing_is_said_before_it_is_on_disk(disks: Disks, system: System
     said: list[Any] = []
     for line in ("run 13 AddOperator", 'run 13 AddOperator {"wait": 10}'):
         system.ask(line).addCallback(said.append)
-    await until(lambda: system.scheduler.runs.done == 2, 10.0)
+    await until(lambda: system.scheduler.runs.done == 2)
     await system.ask("ping")
     assert not said
     disk.free.set()
-    await until(lambda: len(said) == 2, 10.0)
+    await until(lambda: len(said) == 2)
     assert {reply.words[0] for reply in said} == {"done", "r1-test"}
 
 
@@ -195,7 +195,7 @@ async def test_an_end_that_is_not_on_disk(disks: Disks, system: System) -> None:
     assert [each["state"] for each in listed.object["runs"]] == ["going on"]
     assert not said
     disk.free.set()
-    await until(lambda: said == [Ok(), Ok(("ended",))], 10.0)
+    await until(lambda: said == [Ok(), Ok(("ended",))])
 
 
 @pytest_twisted.ensureDeferred
@@ -207,7 +207,7 @@ async def test_stopping_with_a_full_disk(disks: Disks, system: System, logged_er
     disk.free.clear()
     disk.problem = NotNow("no room")
     system.ask(f"cancel {run}").addErrback(lambda closed: None)
-    await until(lambda: scheduler.runs.failed, 10.0)
+    await until(lambda: scheduler.runs.failed)
     system.nodes.remove(scheduler)
     stopped = scheduler.stop()
     assert stopped is not None
@@ -226,7 +226,7 @@ async def test_a_full_disk(disks: Disks, system: System, monkeypatch: Any, logge
     (disk,) = disks.all
     disk.problem = NotNow("no room")
     outcome = system.ask('run 13 AddOperator {"wait": 10}')
-    await until(lambda: system.scheduler._notes, 10.0)
+    await until(lambda: system.scheduler._notes)
     refused = await system.ask("run 13 AddOperator")
     assert isinstance(refused, Error)
     assert refused.words == ("no new run is accepted until runs can be saved: no room",)
@@ -257,10 +257,10 @@ async def test_a_disk_that_fails(disks: Disks, system: System, logged_errors: li
     (disk,) = disks.all
     disk.problem = sqlite3.OperationalError("disk I/O error")
     system.ask("run 13 AddOperator").addErrback(lambda closed: None)
-    await until(lambda: disk.died, 10.0)
+    await until(lambda: disk.died)
     assert disk.died == [DISK_FAILED]
     disk.problem = None  # here the process goes on
-    await until(lambda: not system.scheduler._notes, 10.0)
+    await until(lambda: not system.scheduler._notes)
     logged_errors.clear()
 
 

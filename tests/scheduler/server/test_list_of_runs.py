@@ -107,13 +107,14 @@ async def test_a_run_that_was_taken_over_has_a_beginning(system: System) -> None
     """The next scheduler lists a run with the time of its beginning, as far as it can know, and its names."""
     first = system.start(1)
     await until(lambda: first.ready)
+    before = time_of_day()
     run = (await system.ask('run 13 NapOperator {"application":"shop","id":"a"}')).words[0]
     await until(lambda: system.workers[0].steps.in_hand)
     second = await system.start_again()
     await until(lambda: second.workers.all_reported)
     (listed,) = (await system.ask("runs")).object["runs"]
     assert (listed["run"], listed["application"], listed["id"]) == (run, "shop", "a")
-    assert abs(listed["start"] - first.runs[run].start) < 2.0
+    assert before - 0.1 <= listed["start"] <= time_of_day()
 
 
 @pytest_twisted.ensureDeferred

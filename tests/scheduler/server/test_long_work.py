@@ -16,7 +16,7 @@ from tests.support.fakes import refused, the_reactor, until
 
 reactor = the_reactor()
 OPERATOR = """
-import time
+import os, time
 
 class {name}:
     {options}
@@ -41,6 +41,12 @@ def define(system, name, body, options=""):
     return lambda: calls.read_text().split()
 
 
+def gate(system):
+    """Return a statement that blocks an operator, and a function that releases it."""
+    file = Path(system.folder, "go")
+    return f"while not os.path.exists({str(file)!r}): time.sleep(0.01)", file.touch
+
+
 async def submit(system, line):
     return (await system.ask(f"run {line}")).words[0]
 
@@ -54,7 +60,7 @@ async def test_waiting_for_a_thread_does_not_use_up_the_default_deadline(system)
     assert len(calls()) == 32
 
 
-@pytest.mark.parametrize("options", ["timeout = 10", "retries = 1"])
+@pytest.mark.parametrize("options", ["timeout = 60", "retries = 1"])
 @pytest_twisted.ensureDeferred
 async def test_the_default_deadline_allows_for_declared_limits(system, options):
     define(system, "Long", "time.sleep(1.3)", options)
@@ -65,27 +71,31 @@ async def test_the_default_deadline_allows_for_declared_limits(system, options):
 @pytest_twisted.ensureDeferred
 async def test_a_runs_own_deadline_overrides_the_default(system):
     """In both directions, and whatever the operator declares."""
-    define(system, "Long", "time.sleep(3)", "timeout = 10")
+    block, release = gate(system)
+    define(system, "Long", block, "timeout = 60")
     system.start(deadline=0.1)
-    assert (await system.run('13 NapOperator {"run_deadline": 10}')).words[0] == "done"
+    assert (await system.run('13 NapOperator {"run_deadline": 60}')).words[0] == "done"
     state, reason = (await system.run('13 Long {"run_deadline": 0.3}')).words
+    release()
     assert state == "failed"
     assert "the run's" in reason
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_failed_run_does_not_start_later(system):
-    calls = define(system, "Job", "time.sleep(float(input))")
+    block, release = gate(system)
+    calls = define(system, "Job", block)
     system.start(1)
-    busy = [await submit(system, "1.5 Job") for _ in range(4)]
+    busy = [await submit(system, "busy Job") for _ in range(4)]
     await until(lambda: len(calls()) == 4)  # steps that wait for the first import can be overtaken
-    state, reason = (await system.run('0 Job {"run_deadline": 0.7}')).words
+    state, reason = (await system.run('late Job {"run_deadline": 1.5}')).words
+    release()
     assert state == "failed"
     assert "free thread" in reason
     for run in busy:
         await system.ask(f"result {run}")
     await until(lambda: not system.workers[0].steps.in_hand)
-    assert calls() == ["1.5"] * 4
+    assert calls() == ["busy"] * 4
 
 
 def test_a_step_that_was_only_queued_is_not_blamed_for_dead_workers():
@@ -111,12 +121,14 @@ async def test_an_orderly_restart_resumes_at_the_unfinished_step(system, tmp_pat
     def keeping(runs=None):
         return open_folder(str(tmp_path / "data"), "sc1", runs or Runs(LeastActive(), "unused"), reactor)
 
-    charges, waits = define(system, "Charge", "pass"), define(system, "Wait", "time.sleep(1)")
+    block, release = gate(system)
+    charges, waits = define(system, "Charge", "pass"), define(system, "Wait", block)
     scheduler = system.start(1, keeping=keeping())
     run = await submit(system, "13 Charge Charge Wait")
     await until(lambda: waits() and len(scheduler.runs[run].confirmed) == 2)
     system.workers[0].stop()
     await scheduler.stop()
+    release()
     system.nodes.clear()
     for name in ("w1", "sc1"):
         await system.ports.pop(name).close()

@@ -330,7 +330,7 @@ async def test_a_step_that_reaches_no_worker(system: System) -> None:
     assert await system.ask(f"worker w1 {system.worker('w1').address}") == Ok()
     await until(lambda: len(scheduler.workers.reachable) == 2)
     for _ in range(3):
-        assert (await system.run("13 ReaderOperator ReaderOperator")).words == ("done", "1")
+        assert (await system.run('13 ReaderOperator ReaderOperator {"run_deadline": 60}')).words == ("done", "1")
 
 
 class Forgetful(Silent):
@@ -347,7 +347,7 @@ async def test_a_step_that_has_ended_and_is_not_reported(system: System) -> None
     worker = Forgetful()
     system.start(0, (system.node("x", worker),), deadline=30.0)
     await system.ask("run 13 ReaderOperator")
-    await until(lambda: len(worker.requests) > 1, 10.0)
+    await until(lambda: len(worker.requests) > 1)
     assert worker.requests[1].epoch > worker.requests[0].epoch
 
 
@@ -469,7 +469,7 @@ async def test_a_scheduler_in_the_place_of_another(system: System) -> None:
     system.ports["sc1"] = Port(reactor, second, first.me.address.port)
     second.start()
     system.nodes.append(second)
-    await until(lambda: table.adopted == 4, 5.0)
+    await until(lambda: table.adopted == 4)
     results = [await system.ask(f"result {run}") for run in runs]
     assert sorted(result.words for result in results) == [("done", str(count)) for count in range(2, 6)]
     assert all(load.active == 0 for load in table.policy.loads.values())
@@ -508,11 +508,11 @@ async def test_a_worker_leaves_politely(system: System) -> None:
     assert isinstance(first, Ok)
     await until(lambda: w1.steps.in_hand)
     link = system.link_to("w1")
-    reply = await link.ask(Drain(deadline=0.01), 5.0)
+    reply = await link.ask(Drain(deadline=0.01), 60.0)
     assert (reply.words, reply.object["active"]) == (("draining",), 1)
     await until(lambda: not scheduler.workers["w1"].reachable)
     assert (await system.run("13 ReaderOperator ReaderOperator")).words == ("done", "1")
-    last = link.ask(Drain(), 10.0)
+    last = link.ask(Drain(), 60.0)
     result = await system.ask(f"result {first.words[0]}")
     assert isinstance(result, Ok)
     assert [step["worker"] for step in result.object["steps"]] == ["w1", "w2", "w2"]
@@ -520,7 +520,7 @@ async def test_a_worker_leaves_politely(system: System) -> None:
     await until(lambda: ended)
     workers = (await system.ask("workers")).object["workers"]
     assert [(each["id"], each["active"], each["leaving"]) for each in workers] == [("w1", 0, True), ("w2", 0, False)]
-    refusal = await link.ask(grammar.decode(EXECUTE.encode(), w1.vocabulary)[1], 5.0)
+    refusal = await link.ask(grammar.decode(EXECUTE.encode(), w1.vocabulary)[1], 60.0)
     assert refusal == Error("unavailable", ("w1 is leaving: try another worker",))
     assert await system.ask(f"worker w1 {scheduler.workers['w1'].address}") == Ok()
     assert scheduler.workers["w1"].reachable

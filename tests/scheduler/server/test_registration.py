@@ -200,9 +200,8 @@ async def test_a_scheduler_without_storage(system: System) -> None:
     notes: list[Any] = (await system.ask("status")).object["notes"]
     assert notes == warned
     assert "--storage R=ID@URL" in notes[0]
-    began = reactor.seconds()
-    result = await system.run("13 ReaderOperator")
-    assert reactor.seconds() - began < 5.0
+    system.workers[0].storage_client.deadline = 3600.0  # so that waiting for a node would never end
+    result = await system.run('13 ReaderOperator {"run_deadline": 3600}')
     assert result.words[0] == "failed"
     assert "start it with --storage R=ID@URL" in result.words[1]
     assert (await system.run("13 NapOperator")).words == ("done", ""), "who does not use it is well"

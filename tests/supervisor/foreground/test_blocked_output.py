@@ -19,7 +19,7 @@ def test_a_stalled_reader_blocks_nothing_and_learns_what_it_has_missed(monkeypat
 
     with ThreadPoolExecutor() as threads, open(reading) as pipe:
         with open(writing, "wb"):
-            threads.submit(write_all).result(10)
+            threads.submit(write_all).result(60)
             content = threads.submit(pipe.read)
             log.flush()
         *lines, notice = content.result().splitlines()
