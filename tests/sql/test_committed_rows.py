@@ -1,6 +1,7 @@
 """A row that is committed already may be awaited, even while its session is open."""
 
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import sqlalchemy
@@ -8,6 +9,7 @@ from django.db import connection, transaction
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from dida.sql.sqlalchemy.sending import SentRow
 from tests.sql.test_sending import length, unsent
 
 with_sessions = pytest.mark.parametrize("orm", ["sqlalchemy"])
@@ -42,6 +44,19 @@ def test_a_row_is_held_until_its_connection_commits(site, db):
         assert (db.holds(first), db.holds(second)) == (False, True)
         own.connection.commit()
         assert not db.holds(second)
+
+
+@pytest.mark.parametrize(
+    ("status", "is_held"),
+    [({"server_status": 0}, False), ({"server_status": 1}, True), ({"server_status": 2}, False), ({}, True)],
+    ids=["committed", "in a transaction", "autocommit", "a driver without the status"],
+)
+def test_the_status_of_a_mysql_server_tells_whether_a_row_is_held(status, is_held):
+    driver = SimpleNamespace(get_autocommit=lambda: False, **status)
+    own = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
+    row = SentRow()
+    row.transaction = SimpleNamespace(is_active=True, connection=own)
+    assert row.is_uncommitted == is_held
 
 
 @pytest.mark.parametrize("orm", ["async"])

@@ -23,6 +23,8 @@ _TABLE, _ = tables(MetaData())
 _TABLE._use_schema_map = False
 WRITE = _TABLE.update()
 """A statement for which a routing session chooses the engine that it writes to."""
+_MYSQL_IN_TRANSACTION = 1
+"""The flag SERVER_STATUS_IN_TRANS of MySQL's protocol."""
 
 
 class SentRow:
@@ -51,7 +53,9 @@ def _is_in_transaction(connection: Connection) -> bool:
         return bool(driver.in_transaction)
     if hasattr(getattr(driver, "info", None), "transaction_status"):  # psycopg and psycopg2, where 0 means idle
         return bool(driver.info.transaction_status)
-    if hasattr(driver, "get_autocommit"):  # most drivers for MySQL
+    if (status := getattr(driver, "server_status", None)) is not None:  # PyMySQL and aiomysql
+        return bool(status & _MYSQL_IN_TRANSACTION)
+    if hasattr(driver, "get_autocommit"):  # mysqlclient
         return not driver.get_autocommit()
     return not (connection._is_autocommit_isolation() or getattr(driver, "autocommit", None) is True)
 
