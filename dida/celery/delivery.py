@@ -334,6 +334,7 @@ class Delivery:
         expected = self._is_expected(problem)
         replacements.report_failure(self._task.app, self._message, described.kind, described.text, expected)
         failed = StepFailed(described.reason, kind=described.failure_kind)
+        failed.error_start = described.error_start
         failed.final = True
         failed.expected = expected
         failed.skipped_body = self._ending.is_inherited or not self._ending.has_entered

@@ -112,6 +112,7 @@ def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, time
 
     started: list[Run] = []
     results: dict[str, dict[str, str]] = {}
+    reason_parts = {}
     try:
         for run in runs:
             try:
@@ -123,13 +124,14 @@ def _retry_all(runs: list[Run], fresh: bool, continue_: bool, detach: bool, time
         for run in () if detach else started:
             shown = wait_for(run, timeout and round(max(0.0, ends - monotonic()), 1)).shown
             results[run.id] = {name: shown[name] for name in ("state", "phase", "output", "reason") if name in shown}
+            reason_parts[run.id] = shown.get("reason_parts")
     finally:  # an interrupted command still reports what it has done
         rows = [{"run": id, **result} for id, result in results.items()]
         lines = [f"{row['run']}  {row['phase']}" for row in rows]
         emit(form, {"runs": rows}, lambda page: lines, [run.id for run in started], "runs")
         failures = [row for row in rows if "reason" in row]
         for row in failures:
-            warn(f"{row['run']}: {exception_first(row['reason'])}")
+            warn(f"{row['run']}: {exception_first(row['reason'], reason_parts.get(row['run']))}")
         warn(f"retried {len(started)} of {counted(len(runs), 'run')}, {len(failures) or 'none'} failed", "")
     if failures:
         sys.exit(FAILED)

@@ -308,7 +308,7 @@ def map_(
                 outcomes = d.map([input for _, input in lines], chain, at_once, application)
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
                 if outcome.reason:
-                    failed.append((number, input, outcome.reason))
+                    failed.append((number, input, exception_first(outcome.reason, outcome.members.get("reason_parts"))))
                 text = displayed(outcome.output) if not outcome.reason else f"failed: {printable(outcome.reason)}"
                 members = {"line": number, "input": input, **outcome.shown}
                 emit(form if form != "json" else "ndjson", members, lambda page: [text], [outcome.output])  # noqa: B023
@@ -325,7 +325,7 @@ def map_(
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)
     for number, input, reason in failed[:MAX_SHOWN]:
-        warn(f"{inputs} line {number} ({input[:40]}): {exception_first(reason)}", "  ")
+        warn(f"{inputs} line {number} ({input[:40]}): {reason}", "  ")
     if len(failed) > MAX_SHOWN:
         click.echo(f"  {len(failed) - MAX_SHOWN} more failed", err=True)
     if failed:

@@ -18,6 +18,7 @@ from dida.client.disagreements import (
     split_storage,
     stalled_storage,
 )
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.defaults import OLD_WORKERS
 from dida.protocols.wire.loading import LOADING, describe
 
@@ -34,8 +35,6 @@ _ESSENTIAL = {
 }
 _UNTIMELY = ("not yet valid", "not valid yet", "has expired", "certificate expired")
 """What TLS says about a certificate that one side's clock rules out."""
-_LACKS_WORKER = (": start one, or cancel them", ": start one without --queues")
-"""A leader's advice about runs that only wait for a worker. It does not know that one is restarting."""
 _FAULTS = {"runs": "cannot save runs", "history": "cannot write its history", "blobs": "cannot sweep the blob store"}
 
 
@@ -48,7 +47,7 @@ class Health(Struct, frozen=True):
     """What is worth knowing, but does not change the verdict."""
 
     def members(self) -> dict[str, object]:
-        """Return its members in JSON, which has `notes` only if there are any."""
+        """Return the verdict as a JSON object. It has `notes` only if there are any."""
         return {"verdict": self.verdict, "reasons": self.reasons, **({"notes": self.notes} if self.notes else {})}
 
     def __str__(self) -> str:
@@ -108,9 +107,9 @@ def _cause(entry: Node) -> str:
 def health_of(nodes: Sequence[Node]) -> Health:
     """Return the verdict on nodes that `with_the_dead` has completed."""
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
-    reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
     if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
-        reasons = [text for text in reasons if not any(advice in text for advice in _LACKS_WORKER)]
+        nodes = [_without_worker_waits(node) for node in nodes]
+    reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
@@ -119,6 +118,15 @@ def health_of(nodes: Sequence[Node]) -> Health:
         notes.append("the cluster has no workers, and no work is waiting for one")
     notes += _ignored_defaults(nodes)
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
+
+
+def _without_worker_waits(node: Node) -> Node:
+    """Leave out a leader's advice to start a worker. The leader does not know that one is restarting."""
+    problems = node.get("problems", ())
+    waits = node.get("worker_waits")
+    if waits is None:
+        waits = [text for text in problems if older_texts.is_worker_wait(text)]
+    return {**node, "problems": [text for text in problems if text not in waits]}
 
 
 def _ignored_defaults(nodes: Sequence[Node]) -> list[str]:
@@ -137,7 +145,7 @@ def _is_scaled_to_zero(nodes: Sequence[Node]) -> bool:
 
 
 def _outages(nodes: Sequence[Node]) -> Iterator[str]:
-    """A system that has never had nodes of some role, such as a storage alone, does not lack them."""
+    """Yield the reasons why the system is down. A role that it has never had, as in a storage alone, is not one."""
     for role, text in _ESSENTIAL.items():
         if role == "worker" and _is_scaled_to_zero(nodes):
             continue
@@ -196,7 +204,7 @@ def _loading(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def _problems_of(node: Node, is_presumed_dead: bool, places: Mapping[str, str]) -> Iterator[str]:
-    """`places` has the storage nodes of a cluster by their ids, each with its machine."""
+    """Yield one node's problems. `places` describes each storage node of a cluster and its machine, by id."""
     id, state, problem = node["id"] or node["url"], node["state"], node.get("problem", "")
     if node["role"] == "worker" and node.get("restarting"):
         yield f"{id} is restarting"

@@ -12,8 +12,10 @@ from dida.client.outcomes import advice_for, in_doubt
 from dida.client.results import UpgradeInfo
 from dida.errors import BadRequest, DidaError, TimedOut, Unavailable, UnknownVerb
 from dida.functions.encoding import codec, encode
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.live import (
+    HAS_OLDER_SCHEDULER,
     NEEDS_UPGRADE,
     PARENT_STAYS,
     AskFlow,
@@ -69,7 +71,7 @@ def _ask(talk: Conversation, request: Request, slow: bool = False) -> Call[Ok]:
     try:
         return (yield from talk.ask_leader(request, slow))
     except UnknownVerb:
-        raise BadRequest(NEEDS_UPGRADE.format(verb_of(type(request)))) from None
+        raise BadRequest(NEEDS_UPGRADE.format(verb_of(type(request))), object={HAS_OLDER_SCHEDULER: True}) from None
 
 
 def _ends(talk: Conversation, timeout: Duration | None) -> float:
@@ -178,7 +180,7 @@ def upgrade_one(talk: Conversation, run: str, dry_run: bool, named: bool = True)
     try:
         reply = yield from _ask(talk, Upgrade(run, dry_run, deadline=UPGRADE_TIMEOUT), slow=True)
     except BadRequest as problem:
-        if named or problem.words[0] == NEEDS_UPGRADE.format("upgrade"):
+        if named or HAS_OLDER_SCHEDULER in problem.object or older_texts.needs_upgrade(problem.words[0]):
             raise
         return UpgradeInfo(run=run, upgraded=False, reason="it has ended meanwhile")
     return UpgradeInfo((name, value) for name, value in reply.object.items() if name != "leader")

@@ -86,6 +86,8 @@ class Started(Struct, eq=False, weakref=True):
     """Decodes its output, if the type of that is known."""
     warning: str = ""
     """What a durable run will not survive."""
+    is_queue_undeclared: bool = False
+    """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

@@ -31,6 +31,7 @@ from dida.errors import (
 )
 from dida.functions.origin import awaiting_run, sending, sql_body, with_origin
 from dida.protocols.tracing import current_traceparent
+from dida.protocols.wire.declarations import UNDECLARED_QUEUE
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import (
@@ -234,7 +235,9 @@ class RunCalls(BlobCalls):
                 self.seen.on_lost(reply.object)
             again = None if reply.object.get("durable") else request
             repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
-            return Started(reply.words[0], again, repeated, warning=warning)
+            return Started(
+                reply.words[0], again, repeated, warning=warning, is_queue_undeclared=UNDECLARED_QUEUE in reply.object
+            )
 
     def _pcs_of_leader(self) -> list[Address]:
         return [pcs for leader in self.nodes.schedulers[:1] for pcs in pcs_beside(self.nodes, leader)]

@@ -23,10 +23,11 @@ from dida.client.connecting import find_system
 from dida.client.conversation import Conversation
 from dida.client.effects import Ask, Call
 from dida.client.lowlevel import ask_leader
-from dida.client.outcomes import may_have_begun
+from dida.client.outcomes import Started, may_have_begun
 from dida.client.project_system import StopWatcher, locate_running
 from dida.client.relocation import following
 from dida.client.restarts import RestartWatch, pcs_beside
+from dida.client.sockets import SILENT_NODE
 from dida.client.sync_driver import Driver
 from dida.errors import (
     TIMED_OUT,
@@ -44,8 +45,7 @@ from dida.machine.project.files import FOLDER
 from dida.machine.project.locate import Location, locate, project_near, recorded_system
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.security.client import Access
-from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
-from dida.protocols.wire.durable import NO_QUEUE, ChangeQueue
+from dida.protocols.wire.durable import MISSING_QUEUE, ChangeQueue
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Status
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.runs import Run
@@ -59,7 +59,7 @@ T = TypeVar("T")
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
 TIMEOUT_IN_TASK = 600.0
-"""The least for a call from a task. If that failed, the task's result or the rest of its canvas would be lost."""
+"""The minimum timeout of a call from a task, in seconds. A failure would lose the task's result or its canvas."""
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -88,7 +88,7 @@ class _Call(msgspec.Struct):
     has_met_restart: bool = False
     watch: RestartWatch | None = None
     problem: DidaError | None = None
-    """Why a node could not serve it, or else the first error of a connection."""
+    """The latest `unavailable` reply of a node. If there was none, it is the first error of a connection."""
     uncertain: bool = False
     """True if a run may have been stored although no reply said so."""
     is_refused_in_doubt: bool = False
@@ -183,7 +183,7 @@ class _LazyClient:
 
 @atexit.register
 def close_all() -> None:
-    """Forget the systems that this process has connected to."""
+    """Close every shared connection of this process. The next call connects again."""
     while _systems:
         _, (_, driver) = _systems.popitem()
         driver.connections.close()
@@ -222,7 +222,7 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
 
 
 def follow_system(talk: Conversation, driver: Driver, call: Call[T]) -> Call[T]:
-    """Return the same call for use after `shared_client` has ended. It finds a system that has changed its ports."""
+    """Wrap a call that is made after `shared_client` has ended, so that it finds a system whose ports have changed."""
     if isinstance(driver, _TimedDriver) and driver.search is not None:
         return following(call, talk.nodes, driver.search)
     return call
@@ -238,16 +238,28 @@ def submit(client: Client, request: Run) -> str:
     try:
         started = client._drive(client._talk.start(request, keep_id=True))
     except BadRequest as problem:
-        if problem.words != (NO_QUEUE.format(queue),):
+        if not _lacks_queue(problem, queue):
             raise
     if started is None:  # in a test the task runs at once, and the refusal must not become part of its traceback
         create_queue(client, queue)
         started = client._drive(client._talk.start(request, keep_id=True))
-    if started.warning == QUEUE_IS_UNDECLARED.format(queue):
+    if started.warning and _has_undeclared_queue(started, queue):
         # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
         with suppress(DidaError, TimeoutError):
             _set_queue(client, queue)
     return started.id
+
+
+def _lacks_queue(refusal: BadRequest, queue: str) -> bool:
+    from dida.protocols.wire import older_texts  # most senders never need it
+
+    return MISSING_QUEUE in refusal.object or older_texts.is_missing_queue(" ".join(refusal.words), queue)
+
+
+def _has_undeclared_queue(started: Started, queue: str) -> bool:
+    from dida.protocols.wire import older_texts  # most senders never need it
+
+    return started.is_queue_undeclared or older_texts.is_undeclared_queue(started.warning, queue)
 
 
 def create_queue(client: Client, queue: str) -> None:
@@ -266,7 +278,8 @@ def _set_queue(client: Client, queue: str) -> None:
 def _failure(call: _Call, problem: Exception, destination: Destination, action: str) -> DidaError:
     cause = call.problem or problem
     why = " ".join(cause.words) if isinstance(cause, DidaError) else "no reply"
-    why = why.partition(" within ")[0] if isinstance(cause, TimedOut) else why  # that was only the rest of the time
+    if isinstance(cause, TimedOut) and SILENT_NODE in cause.object:
+        why = f"no reply from {cause.object[SILENT_NODE]}"  # its own text gives only the time that the call had left
     text = f"cannot {action}: DIDA is not available ({why}; the timeout is {destination.timeout:g} s)"
     if call.uncertain:
         return UnknownOutcome(f"{text}: {MAY_STILL_RUN}")

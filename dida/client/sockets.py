@@ -24,6 +24,8 @@ CONNECT = 3.0
 """Seconds for a host to accept a connection. Its kernel does that even while the node gets no CPU time."""
 SPARE = 8
 """Connections to one node that are kept for the next requests."""
+SILENT_NODE = "silent_node"
+"""The member of a `timed-out` error that has the address of the node which did not reply."""
 
 
 def refused(address: Address, problem: OSError, connecting: bool = False) -> Unreachable:
@@ -55,7 +57,8 @@ def connection_errors(address: Address, timeout: float) -> Iterator[None]:
     try:
         yield
     except TimeoutError:
-        raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
+        text = f"no reply from {address} within {timeout:g} s"
+        raise DidaError(TIMED_OUT, text, object={SILENT_NODE: str(address)}) from None
     except OSError as problem:
         raise Unavailable(f"lost the connection to {address}: {problem.strerror or problem}") from None
 

@@ -23,7 +23,8 @@ def failures_table(groups: Rows, page: Page) -> list[str]:
         place = f" in {group['function']}" if group["function"] else ""
         mark = f" ({group['expected']} expected)" if "expected" in group else ""
         description = printable(f"    {group['operator']}: {group['type']}{place}{mark}")
-        message = cut(printable(f"    {exception_first(group['reason'])}"), page.width)
+        reason = exception_first(group["reason"], group.get("reason_parts"))
+        message = cut(printable(f"    {reason}"), page.width)
         lines += [row, description, page.paint(FAINT, message)]
     return lines
 

@@ -65,6 +65,9 @@ def _described(child: Mapping[str, Any]) -> str:
         parts.append(f"until {calendar.shown(child['until'])}")
     if "waiting_for" in child:
         parts.append(f"(waiting for {child['waiting_for']})")
-    parts.append(f"-> {masked(child['output'])}" if "output" in child else exception_first(child.get("reason", "")))
+    if "output" in child:
+        parts.append(f"-> {masked(child['output'])}")
+    else:
+        parts.append(exception_first(child.get("reason", ""), child.get("reason_parts")))
     parts.append("(before the retry)" if child.get("before_retry") else "")
     return "  ".join(filter(None, parts))

@@ -274,7 +274,9 @@ def _reason(run: Mapping[str, Any]) -> str:
         return f"a compensation failed: {' '.join(run['failed_compensations'])}"
     if run.get("phase") != "failed":
         return ""
-    return ("expected: " if run.get("expected") else "") + exception_first(run.get("reason", ""))
+    return ("expected: " if run.get("expected") else "") + exception_first(
+        run.get("reason", ""), run.get("reason_parts")
+    )
 
 
 def _detail_cells(runs: Sequence[Mapping[str, Any]], with_task_ids: bool) -> dict[str, list[str]]:
@@ -381,7 +383,7 @@ _SHOWN_ELSEWHERE = (
     *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
     *("time", "clock", "release", "problems", "leader_silent", "gateways", "unrevoked", "format", "app_warnings"),
     *("ephemeral", "needs_workers", "worker_tokens", "defaults", "leader_term", "replication_factor"),
-    *("format_in_use", "format_held_by", "loading"),
+    *("format_in_use", "format_held_by", "loading", "worker_waits"),
 )
 _HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
 """By role, what says nothing to a person."""

@@ -29,7 +29,6 @@ from dida.functions.output import output_of
 from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
 from dida.protocols.wire.defaults import Defaults
-from dida.protocols.wire.live import UNSETTLED
 
 
 class TaskDefinition(Definition):
@@ -179,9 +178,9 @@ class _Signals:
 
     def on_abort(self, context: BaseContext, error: Exception) -> None:
         """The hook for an attempt that hangs or has lost its process."""
-        if UNSETTLED in str(error):  # the attempt that settles the step reports its ending
-            return
         link = link_of_context(context)
+        if link.is_unsettled:  # the attempt that settles the step reports its ending
+            return
         text = loaded(link.blobs, link.previous_output) if context.position else context.input
         call = self._signature.bind(text, link.form).values["call"]
         try:

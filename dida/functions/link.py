@@ -82,6 +82,8 @@ class StepLink:
         """True once the attempt's outcome no longer counts."""
         self.aborted = False
         """True once the worker has stopped waiting for the attempt, and has had the abort hooks called."""
+        self.is_unsettled = False
+        """True in the abort hooks of an SQL step whose transaction may have committed. A later attempt finds out."""
         self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
         """Passes on the progress that the step reports, and returns at once."""
         self.on_begin: Callable[[float | None, bool], object] = lambda timeout, is_repeatable: None

@@ -19,7 +19,9 @@ from dida.functions.exception_groups import leaves
 from dida.functions.output import NotAnOutput, output_of  # noqa: F401 - they were here up to 0.4.0
 
 RETRY_REQUESTED = "raised dida.Retry to wait"
-"""How the reason begins when an attempt has raised `dida.Retry`. Stored waits are recognized by it."""
+"""How the reason begins when an attempt has raised `dida.Retry`."""
+FAILED_WITH = "failed: "
+"""What comes before the code and the text of a DidaError in a reason."""
 
 MAX_TEXT = 500
 """The most characters of an exception's text."""
@@ -65,11 +67,24 @@ class Raised:
     @property
     def reason(self) -> str:
         """The exception in one line, to be read after the operator's name."""
+        return self._verb + self._error
+
+    @property
+    def error_start(self) -> int:
+        """The number of characters in `reason` before the exception's type or code."""
+        return len(self._verb)
+
+    @property
+    def _verb(self) -> str:
+        return FAILED_WITH if self.coded else "raised "
+
+    @property
+    def _error(self) -> str:
         if self.kind == "BdbQuit":
-            return "raised BdbQuit: a worker has no terminal for breakpoint(): use dida debug RUN"
+            return "BdbQuit: a worker has no terminal for breakpoint(): use dida debug RUN"
         if self.coded:
-            return f"failed: {self.text}"
-        return f"raised {self.kind}: {self.text}" if self.text else f"raised {self.kind}"
+            return self.text
+        return f"{self.kind}: {self.text}" if self.text else self.kind
 
 
 def _from_operator(problem: BaseException) -> TracebackType | None:

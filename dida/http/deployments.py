@@ -11,7 +11,7 @@ from dida.client.conversation import Call
 from dida.errors import Forbidden
 from dida.http.exchange import Exchange, Response, Route
 from dida.http.idempotency import KEY_HEADER, key_of
-from dida.http.relay import NEEDS_TOKEN
+from dida.http.relay import NEEDS_TOKEN, needs_private_connection
 from dida.protocols.wire.deployments import LOOPBACK_ONLY, CodeVersion, Deploy
 from dida.protocols.wire.settings import build
 
@@ -38,7 +38,7 @@ def _change(action: str, request: Exchange) -> Call[Response]:
     try:
         return Response(200, (yield from deployments.change(request.talk, verb)))
     except Forbidden as problem:
-        raise Forbidden(LOOPBACK_ONLY if LOOPBACK_ONLY in problem.words else NEEDS_TOKEN) from None
+        raise Forbidden(LOOPBACK_ONLY if needs_private_connection(problem) else NEEDS_TOKEN) from None
 
 
 _post = partial(Route, "POST", statuses={200: "the current version"}, headers=KEY_HEADER, admin=True)

@@ -18,14 +18,13 @@ from dida.errors import BadRequest, DidaError, Unreachable, plain
 from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking
 from dida.machine.pcs.messages import Output
-from dida.protocols.wire import durable, grammar, messages, runs
+from dida.protocols.wire import durable, grammar, messages, older_texts, runs
 from dida.protocols.wire.control import REMOTE_CONTROL
-from dida.protocols.wire.deployments import LOOPBACK_ONLY, Deploy, Install, ListDeployments, Upload
+from dida.protocols.wire.deployments import LOOPBACK_ONLY, NOT_PRIVATE, Deploy, Install, ListDeployments, Upload
 from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes
 from dida.protocols.wire.live import LIVE
 from dida.protocols.wire.logs import ReadLogs, ReadWorkLog
 from dida.protocols.wire.messages import Error, Reply, System, vocabulary
-from dida.protocols.wire.sensitive import NEEDS_RUNNER
 from dida.protocols.wire.whole import whole
 
 VERBS = vocabulary(
@@ -40,8 +39,6 @@ VERBS = vocabulary(
     *(Upload, Install, Deploy, ListDeployments),
 )
 NEEDS_TOKEN = "the gateway may not do that: show an admin's token that the node knows, or ask the node (dida shell)"  # noqa: S105
-_PASSED_ON = frozenset({LOOPBACK_ONLY, NEEDS_RUNNER})
-"""The refusals that concern the client, and not the gateway."""
 
 
 class NodeLine(Struct, forbid_unknown_fields=True):
@@ -49,6 +46,16 @@ class NodeLine(Struct, forbid_unknown_fields=True):
 
     node: Annotated[str, Meta(max_length=300)]
     line: Annotated[str, Meta(max_length=2**20)]
+
+
+def needs_private_connection(refusal: Error | DidaError) -> bool:
+    """Return True if a node has refused a deployment because the connection is neither local nor encrypted."""
+    return NOT_PRIVATE in refusal.object or older_texts.is_loopback_only(" ".join(refusal.words))
+
+
+def _concerns_gateway(refusal: Error) -> bool:
+    """Return True unless a node's `forbidden` is about the connection or about a sensitive result."""
+    return not (needs_private_connection(refusal) or refusal.object.get("sensitive"))
 
 
 def pass_line(request: Exchange) -> Call[Response]:
@@ -75,7 +82,7 @@ def pass_line(request: Exchange) -> Call[Response]:
         reply = _system(request.talk)
     else:
         raise BadRequest("missing node: write its HOST:PORT, or ask for system")
-    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and _PASSED_ON.isdisjoint(reply.words):
+    if isinstance(reply, Error) and reply.code == errors.FORBIDDEN and _concerns_gateway(reply):
         return problem_response(403, errors.FORBIDDEN, NEEDS_TOKEN)
     return Response(200, {"line": grammar.encode_reply(reply).decode()})
 

@@ -24,6 +24,7 @@ from dida.client.results import (
 )
 from dida.http.durable import QueueSettings, ScheduleSettings
 from dida.protocols.wire.logs import LogLine
+from dida.protocols.wire.reasons import ReasonParts
 
 
 class Problem:
@@ -76,6 +77,7 @@ class _RunLabels:
     parent: str | None
     signals: list[AwaitedSignal] | None
     last_error: str | None
+    reason_parts: ReasonParts | None
     failed_compensations: list[str] | None
     compensated: bool | None
     in_backoff: bool | None
@@ -215,6 +217,7 @@ class Child:
     input: str | None
     output: str | None
     reason: str | None
+    reason_parts: ReasonParts | None
     start: float | None
     began: float | None
     until: float | None
@@ -391,6 +394,7 @@ class FailureGroup:
     last: float
     example: str
     reason: str
+    reason_parts: ReasonParts | None
 
 
 class FailureList(_Warned):

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dida.client.lowlevel import ask_leader, store_input
 from dida.client.sync import Client
 from dida.errors import BadRequest, DidaError, LineTooLong, plain
-from dida.protocols.wire.durable import NO_QUEUE
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.relay import Relayed, RelayRuns, check_relayable
@@ -106,16 +106,18 @@ class Batch:
                 self._outcomes.deleted.append(item.row)
             elif item.key not in reply.refused:
                 self._outcomes.sent.append(item.row)
-            elif error := self._remedy(item, reply.refused[item.key]):
+            elif error := self._remedy(item, reply):
                 self._outcomes.refused.append((item.row, error))
             else:
                 again.append(item._replace(creates_queue=False))
         self._send(again)
 
-    def _remedy(self, item: _Item, error: str) -> str:
+    def _remedy(self, item: _Item, reply: Relayed) -> str:
         """Create the queue that a framework's task lacks. Return the error that remains, if any."""
         queue = options_of(item.run)["queue"]
-        if not item.creates_queue or error != NO_QUEUE.format(queue):
+        error = reply.refused[item.key]
+        lacks_queue = item.key in reply.missing_queue or older_texts.is_missing_queue(error, queue)
+        if not (item.creates_queue and lacks_queue):
             return error
         if queue not in self._queue_errors:
             self._queue_errors[queue] = ""

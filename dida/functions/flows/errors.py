@@ -92,10 +92,26 @@ def failure(problem: BaseException, file: str, **retry: Any) -> Command:
     described = raised(problem)
     reason, error, text = described.reason, (described.kind, described.text), described.text
     kind = "" if isinstance(problem, StepFailed) else described.failure_kind  # a failed call has its own
+    error_start, failed_operator = described.error_start, ""
     if isinstance(problem, StepFailed):
         text = bounded(str(problem), MAX_REASON)
-        reason, error = f"failed{place(frames, file)}: {text}", (problem.type_name, problem.message)
+        verb = f"failed{place(frames, file)}: "
+        reason, error = verb + text, (problem.type_name, problem.message)
+        error_start = len(verb)
+        if str(problem).endswith(original := f"{problem.type_name}: {problem.message}"):  # unless the flow changed it
+            error_start += len(str(problem)) - len(original)
+            failed_operator = str(problem.operator)
     own = traceback.StackSummary.extract(each for each in frames if each[0].f_globals.get("__package__") not in _HIDDEN)
     trace = f"Traceback (most recent call last):\n{''.join(own.format()[-20:])}{type(problem).__name__}: {text}"
     call = next((each.run for each in causes(problem) if isinstance(each, StepFailed)), "")
-    return Command("raise", call, reason, error=error, trace=trace, failure_kind=str(kind), **retry)
+    return Command(
+        "raise",
+        call,
+        reason,
+        error=error,
+        trace=trace,
+        failure_kind=str(kind),
+        error_start=error_start,
+        failed_operator=failed_operator,
+        **retry,
+    )

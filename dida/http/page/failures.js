@@ -28,7 +28,7 @@ const row = (group, seconds, expected, signal) => [
   runsLink({ cause: group.cause, since: seconds, expected }, count(group.count)),
   time(group.first),
   time(group.last),
-  [runLink(group.example), note(h("bdi", {}, exceptionFirst(group.reason)))],
+  [runLink(group.example), note(h("bdi", {}, exceptionFirst(group.reason, group.reason_parts)))],
   action("Retry all", "runner", () => retryAll(group, seconds, expected, signal), { "data-key": `retry ${seconds} ${expected}` }),
 ];
 

@@ -37,17 +37,21 @@ export const phaseOf = (run) => run.stage ?? run.phase ?? (run.state === "going 
 /** What a run is waiting for, with deadlines in local time. */
 export const awaited = (run) => run.waiting_for.replace(/until (\S+\+00:00)/g, (all, iso) => (Date.parse(iso) ? `until ${time(Date.parse(iso) / 1000)}` : all));
 
-const REASONS = [ // the same forms as in console/reasons.py
+const OLDER_REASONS = [ // those of releases up to 0.6, as in protocols/wire/older_texts.py
   [/^(\S+) at position \d+ on (\S+?),? (?:raised |failed: )?(.+)$/s, "$3 ($1, on $2)"],
   [/^(\S+) failed(?: at .+? line \d+)?: (\S+) raised (.+)$/s, "$3 ($2, in $1)"],
   [/^(\S+) (?:raised|failed:) (.+)$/s, "$2 ($1)"],
 ];
 
-/** A failure's reason for lists, which cut long texts at the end. */
-export function exceptionFirst(reason = "") {
-  const form = REASONS.find(([pattern]) => pattern.test(reason));
+/** A failure's reason for lists, which cut long texts at the end. `parts` is the reply's `reason_parts`. */
+export function exceptionFirst(reason = "", parts = {}) {
+  if (parts.origin) {
+    const error = [...reason].slice(parts.error_start).join(""); // the offset counts code points
+    return withoutColours(error ? `${error} (${parts.origin})` : reason);
+  }
+  const form = OLDER_REASONS.find(([pattern]) => pattern.test(reason));
   return withoutColours(form ? reason.replace(...form) : reason);
 }
 
 /** Why a run has failed or is not moving; empty if all is well. */
-export const cause = (run) => (run.ignored && "ignored") || (run.expected ? "expected: " : "") + exceptionFirst(run.reason) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";
+export const cause = (run) => (run.ignored && "ignored") || (run.expected ? "expected: " : "") + exceptionFirst(run.reason, run.reason_parts) || (run.last_error && `retrying: ${withoutColours(run.last_error)}`) || (run.waiting_for && `waiting for ${awaited(run)}`) || "";

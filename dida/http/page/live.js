@@ -91,7 +91,7 @@ function lastActive(run) {
 }
 
 const failureTable = (runs) => [
-  table(["run", "queue", "call:text code call", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.queue, callOf(run), exceptionFirst(run.reason), time(run.start)]), "None."),
+  table(["run", "queue", "call:text code call", "reason:text", "submitted:number"], runs.map((run) => [runLink(run.run), run.queue, callOf(run), exceptionFirst(run.reason, run.reason_parts), time(run.start)]), "None."),
   runs.length > 0 && h("p", { className: "small" }, runsLink({ state: "failed" }, "All failures"), " · ", link("failures", "By cause")),
 ];
 

@@ -78,5 +78,5 @@ function cells(item, axis) {
   const stall = item.phase === "running" && stalled(item.worker, item.waiting_for);
   const phase = stall ? "waiting" : item.phase;
   return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
-    exceptionFirst(item.reason) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
+    exceptionFirst(item.reason, item.reason_parts) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
 }

@@ -34,6 +34,7 @@ from dida.protocols.wire.messages import (
 )
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.outbox import OUTBOX
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import NO_MARK, Assignment, KnownValue, Mark, Meta, Position, StepMeta
 from dida.protocols.wire.relay import RELAY
 from dida.protocols.wire.results import PutResult
@@ -126,6 +127,8 @@ class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The number of attempts that count against the step's retries."""
     runners_lost: Counter = 0
     continuation: Continuation | None = None
+    kind: str = ""
+    """A `WaitKind`. Releases up to 0.6 send none."""
 
 
 class Execute(Request, frozen=True, kw_only=True):
@@ -411,6 +414,8 @@ class Failed(Request, frozen=True, kw_only=True):
     """The versions that an atomic step had read when it raised `Wait`. It has then not failed."""
     postponement: Postponement | None = None
     """If this is given, only the attempt has ended, and the step is to get another one later."""
+    reason_parts: ReasonParts | None = None
+    """Releases up to 0.6 send none."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

@@ -26,6 +26,8 @@ MAX_INSTALL_TIMEOUT = 14_400.0
 INSTALL_POLL = 0.5
 """Seconds between two requests for the progress of that."""
 LOOPBACK_ONLY = "without TLS, code can be deployed over loopback only: connect to localhost, or set up TLS (dida ca)"
+NOT_PRIVATE = "not_private"
+"""The member of the error with that text."""
 
 CodeVersion = Annotated[str, Meta(pattern=r"^[0-9a-f]{16}$(?!\n)", description="16 hex digits")]
 PartIndex = Annotated[int, Meta(ge=0, lt=MAX_PARTS)]

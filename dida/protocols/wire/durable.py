@@ -22,6 +22,8 @@ Rate = Annotated[float, Meta(ge=0, le=1_000_000)]
 EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 """Values of `etag` in the listings of queues and schedules, or `*` for any."""
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
+MISSING_QUEUE = "missing_queue"
+"""The member of that error which has the queue's name."""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 Stage = Literal["active", "reserved", "scheduled"]
 """Whether a task is executing, waits for its turn, or waits for its time."""

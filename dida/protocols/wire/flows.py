@@ -114,6 +114,10 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """For `raise`, what similar failures are grouped by. Release 0.5 sends none."""
     request: bool = False
     """True if a wait is that of `flow.request`. This is only shown: a replay does not compare it."""
+    error_start: int = 0
+    """For `raise`, the number of characters in `value` before the exception. Releases up to 0.6 send none."""
+    failed_operator: str = ""
+    """For `raise`, the operator of the failed call whose error the flow has not caught."""
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):

@@ -34,6 +34,8 @@ MAX_UNSTORED = 4 * 2**20
 ITEM_BYTES = 32
 """What each item counts towards the limits, besides its value."""
 NEEDS_UPGRADE = "{0} needs a newer release on every scheduler: upgrade them"
+HAS_OLDER_SCHEDULER = "has_older_scheduler"
+"""The member of the error with that text from a leader that has been asked for a live feature, such as `upgrade`."""
 NEEDS_FORMAT = "needs a newer release on every scheduler and worker: upgrade them"
 LEDGER_FORMAT = 7
 """The newest format of the ledger that this release knows. From release 0.2 on, release 0.N has format N."""

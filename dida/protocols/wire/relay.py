@@ -37,6 +37,8 @@ class Relayed(Struct, frozen=True, omit_defaults=True):
     """The errors of a system that takes no runs at the moment."""
     deleted: list[str] = []
     """The runs that a user has erased."""
+    missing_queue: list[str] = []
+    """The refused runs whose queue does not exist. Releases up to 0.6 leave this out."""
 
 
 class KeptRuns(Request, frozen=True):

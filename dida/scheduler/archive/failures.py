@@ -89,10 +89,14 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
     """  # noqa: S608
     rows = db.execute(query, (*parameters, msgspec.json.encode(open_runs).decode())).fetchall()
     described = """
-    SELECT json_extract(expand(detail), '$.cause'), json_extract(summary, '$.reason') FROM runs WHERE id = ?
+    SELECT json_extract(expand(detail), '$.cause'), json_extract(summary, '$.reason'),
+    json_extract(summary, '$.reason_parts') FROM runs WHERE id = ?
     """
     groups = []
     for count, first, last, example, expected in rows[:MAX_CAUSES]:
-        cause, reason = db.execute(described, (example,)).fetchone()
-        groups.append(failure_group(decoding.decode(cause, type=Cause), count, expected, first, last, example, reason))
+        cause, reason, parts = db.execute(described, (example,)).fetchone()
+        parts = parts and msgspec.json.decode(parts)
+        groups.append(
+            failure_group(decoding.decode(cause, type=Cause), count, expected, first, last, example, reason, parts)
+        )
     return {"failures": groups, "total": len(rows)}

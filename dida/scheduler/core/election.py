@@ -14,6 +14,7 @@ from dida import errors
 from dida.base.addresses import NodeAddress
 from dida.errors import BadRequest, DidaError, Unavailable, plain
 from dida.protocols.wire.live import (
+    HAS_OLDER_SCHEDULER,
     LEDGER_FORMAT,
     NEEDS_FORMAT,
     NEEDS_UPGRADE,
@@ -31,7 +32,7 @@ from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
 from dida.scheduler.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.problems import status_members
 
 T = TypeVar("T")
 
@@ -149,8 +150,8 @@ class Election:
         if self.state.loading is not None:
             members[LOADING] = asdict(self.state.loading)
         steps = self._context.runs.children.values()
-        if self.state.ledger is not None and (problems := problems_of(self.state.ledger, steps)):
-            members["problems"] = problems
+        if self.state.ledger is not None:
+            members |= status_members(self.state.ledger, steps)
         return members | {"format": LEDGER_FORMAT} | self._format_status()
 
     def _format_status(self) -> dict[str, Any]:
@@ -269,7 +270,7 @@ class Election:
     def check_upgraded(self, feature: str) -> None:
         """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
         if self.has_older:
-            raise BadRequest(NEEDS_UPGRADE.format(feature))
+            raise BadRequest(NEEDS_UPGRADE.format(feature), object={HAS_OLDER_SCHEDULER: True})
         if not self.environment.upgraded:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 

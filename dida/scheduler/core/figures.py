@@ -20,14 +20,14 @@ from dida.scheduler.runs.archived import MAX_CAUSES, failure_group
 from dida.scheduler.runs.causes import Cause, whole_cause
 from dida.scheduler.runs.run_index import matches
 from dida.scheduler.runs.run_record import cut
-from dida.scheduler.runs.run_view import MAX_REASON
+from dida.scheduler.runs.run_view import MAX_REASON, RunFailure
 
 Scan = Generator[None, None, dict[str, Any]]
 
 
 def failures(ended: Ended, request: ListRuns) -> Scan:
     """Group the failed runs that match by their causes. Raises BadRequest if the request's cause is ambiguous."""
-    found: dict[Cause, list[tuple[int, str, str]]] = {}
+    found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}
     expected: Counter[Cause] = Counter()
     for kept in ended.all():
         yield
@@ -37,17 +37,17 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
         if run.is_part_of_flow and not request.lists_calls:
             continue
         if request.key in (None, run.client_id) and matches(run, request) and run.cause and (it := run.shown_failure):
-            found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, it.reason))
+            found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, it))
             expected[run.cause] += run.is_expected
     if request.cause:
         whole_cause(request.cause, [cause.id for cause in found])
     groups = []
     for cause in sorted(found, key=lambda cause: (-len(found[cause]), cause.id))[:MAX_CAUSES]:
         runs = found[cause]
-        last, example, reason = max(runs)
-        groups.append(
-            failure_group(cause, len(runs), expected[cause], min(runs)[0], last, example, cut(reason, MAX_REASON))
-        )
+        last, example, failure = max(runs, key=lambda run: run[:2])
+        first = min(run[0] for run in runs)
+        reason, parts = cut(failure.reason, MAX_REASON), to_builtins(failure.reason_parts)
+        groups.append(failure_group(cause, len(runs), expected[cause], first, last, example, reason, parts))
     return {"failures": groups, "total": len(found)}
 
 

@@ -350,6 +350,7 @@ class Children:
                 run.failed_attempt,
                 run.failure_kind,
                 run.expected,
+                reason_parts=run.reason_parts,
             )
             ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
 
@@ -367,7 +368,7 @@ class Children:
         until = since + (run.next_attempt_at - ledger.environment.now())
         job.attempts = run.failed_attempt + 1, asked.failures
         ledger.depend(run.after)
-        wait = Postponed(job.id, until, asked.error, asked.runners_lost, since)
+        wait = Postponed(job.id, until, asked.error, asked.runners_lost, since, kind=asked.kind)
         earlier = ledger.jobs.postponed.latest(job)
         wait.input = earlier.input if earlier else None
         if asked.continuation and ledger.environment.may_postpone:

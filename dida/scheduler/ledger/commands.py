@@ -7,6 +7,7 @@ from dida.functions.texts import MAX_TRACE, bounded
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.flows import CallOptions, Command, Event
 from dida.protocols.wire.options import options_of
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import call_id
 from dida.scheduler.ledger.flows import TOO_LONG
@@ -24,7 +25,7 @@ from dida.scheduler.ledger.rows import (
     PendingCompensation,
     RecordedCommand,
 )
-from dida.scheduler.runs.causes import CAUSED
+from dida.scheduler.runs.causes import CAUSED, MAX_NAME
 
 MAX_DEPTH = 100
 MAX_CHILDREN = 1_000_000
@@ -76,7 +77,15 @@ class Commands:
         sensitivity, events = self._jobs.sensitivity, self._flows.histories[job.id].events
         is_hidden = (call is not None and sensitivity.hides_error(call)) or sensitivity.quotes_error(end.trace, events)
         return Failure(
-            reason, worker, "", trace, end.error, kind=end.failure_kind, expected=expected, sensitive=is_hidden
+            reason,
+            worker,
+            "",
+            trace,
+            end.error,
+            kind=end.failure_kind,
+            expected=expected,
+            sensitive=is_hidden,
+            reason_parts=_reason_parts(job.operator, end),
         )
 
     def _progress(self, job: Job) -> None:
@@ -155,6 +164,14 @@ class Commands:
         else:
             self._retries.requeue(child, job.fresh)
             child.code = job.code
+
+
+def _reason_parts(flow: str, end: Command) -> ReasonParts | None:
+    """Return the parts of a reason that consists of the flow's name, a space and the command's `value`."""
+    if end.error_start <= 0:
+        return None
+    origin = f"{end.failed_operator[:MAX_NAME]}, in {flow}" if end.failed_operator else flow
+    return ReasonParts(len(flow) + 1 + end.error_start, origin)
 
 
 def _passes_on(end: Command, call: Job) -> bool:

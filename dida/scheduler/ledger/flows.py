@@ -253,12 +253,12 @@ class Flows:
         job.failure = Failure(f"{job.operator} {why}")
         self._jobs.end(job, FAILED)
 
-    def park(self, job: Job, why: str) -> None:
+    def park(self, job: Job, why: str, kind: str = "") -> None:
         """Give a flow no turns until it is retried or woken. Its children, timers and signals go on."""
         if job.cancelling:
             self.force_cancellation(job)
             return
-        job.failure = Failure(f"{job.operator} {why}")
+        job.failure = Failure(f"{job.operator} {why}", kind=kind)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
         self._jobs.backlogs[job.queue].running.discard(job)

@@ -15,7 +15,8 @@ from dida.functions.signature import Input
 from dida.functions.state import MAX_CONFLICTS
 from dida.functions.transactions import describe_conflicts
 from dida.functions.warnings import MAX_WARNINGS
-from dida.protocols.wire.durable import NO_QUEUE
+from dida.protocols.wire.durable import MISSING_QUEUE, NO_QUEUE
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import BY_CONTENT
 from dida.protocols.wire.sensitive import HIDDEN
@@ -214,7 +215,7 @@ class Jobs:
     def backlog(self, name: str) -> Backlog:
         """Return a queue. Raises BadRequest."""
         if name not in self.backlogs:
-            raise BadRequest(NO_QUEUE.format(name))
+            raise BadRequest(NO_QUEUE.format(name), object={MISSING_QUEUE: name})
         return self.backlogs[name]
 
     def has_expected_error(self, job: Job) -> bool:
@@ -492,7 +493,7 @@ class Jobs:
         if not settlement.is_needed(job, failure, has_decided):
             self.end(job, settlement.fail(job, failure, has_decided))
         elif job.settling:
-            self.postponed.reschedule(job, *settlement.next_try(job, failure.reason))
+            self.postponed.reschedule(job, WaitKind.DATABASE, *settlement.next_try(job, failure.reason))
         else:
             settlement.begin(job, failure)
             self.table.put(job)
@@ -504,7 +505,7 @@ class Jobs:
             self.end(job, CANCELLED)
             return
         if not job.settling:
-            self.postponed.reschedule(job, 0.0, "was cancelled")
+            self.postponed.reschedule(job, WaitKind.CANCELLATION, 0.0, "was cancelled")
         job.cancelling = True
         settlement.begin(job, job.pending_failure)
         self.table.put(job)

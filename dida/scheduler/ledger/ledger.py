@@ -13,7 +13,7 @@ from dida.base.timestamps import Timestamp, merge_into
 from dida.errors import BadRequest, DidaError
 from dida.protocols.wire import calendar
 from dida.protocols.wire.chains import Permit
-from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED
+from dida.protocols.wire.declarations import QUEUE_IS_UNDECLARED, UNDECLARED_QUEUE
 from dida.protocols.wire.durable import (
     UNMET,
     ChangeQueue,
@@ -265,7 +265,7 @@ class Ledger:
         is_from_outbox = name.startswith(OUTBOX_KEY)
         id = outbox_run_id(name) if is_from_outbox else computed(name, it.input, it.operator, it.application)
         known = self.jobs.retention.run_of(it.id)
-        warning = self._warning()
+        warning: dict[str, object] = {**self._warning()}
         if known is None:
             self.jobs.check_room()
             if it.id and it.retry and not is_from_outbox:
@@ -279,7 +279,7 @@ class Ledger:
             job.serial = bool(job.option("unique"))
             if (other := self.jobs.unique.absorb(job)) is None:
                 if self.declarations.create_undeclared(job.queue):
-                    warning = {"warning": QUEUE_IS_UNDECLARED.format(job.queue)}
+                    warning = {"warning": QUEUE_IS_UNDECLARED.format(job.queue), UNDECLARED_QUEUE: True}
                 self.jobs.add(job)
                 self.jobs.tasks.cancel_if_revoked(job)
             else:

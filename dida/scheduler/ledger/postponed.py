@@ -7,12 +7,17 @@ leader finds the time in the step's `Postponed` row. The row stays until the ste
 
 from __future__ import annotations
 
-from dida.functions.texts import RETRY_REQUESTED
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.hidden_errors import hide_reason
-from dida.protocols.wire.live import UNSETTLED
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.runs import Continuation
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import RUNNING, WAITING, Job, Postponed
+
+
+def _kind_of(wait: Postponed) -> str:
+    """Return why a step waits. The row has no `kind` if a worker or a leader of an older release was involved."""
+    return wait.kind or older_texts.wait_kind(wait.error)
 
 
 class PostponedSteps:
@@ -22,14 +27,14 @@ class PostponedSteps:
         self._jobs = jobs
         self._rows = jobs.table[Postponed]
         self.unsettled: dict[Job, str] = {}
-        """The runs whose latest wait was for their database, with its error as anybody may read it."""
+        """The runs whose latest wait was for their database. Each has its error, with sensitive messages hidden."""
 
     def latest(self, job: Job) -> Postponed | None:
         """Return the latest wait of a run's current step, even if it is over."""
         return self._rows.get(job.id)
 
     def pending(self, job: Job) -> Postponed | None:
-        """Return the same, but only until the next attempt is launched."""
+        """Return the latest wait of a run's current step, or None once the next attempt has been launched."""
         return self._rows.get(job.id) if self._rows and job.phase != RUNNING else None
 
     def is_waiting(self, job: Job) -> bool:
@@ -41,7 +46,7 @@ class PostponedSteps:
         if not self.is_waiting(job):
             return False
         wait = self._rows[job.id]
-        return wait.input is None and not wait.error.startswith((RETRY_REQUESTED, UNSETTLED))
+        return wait.input is None and _kind_of(wait) == WaitKind.BACKOFF
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""
@@ -50,10 +55,10 @@ class PostponedSteps:
         self._jobs.enter(job, WAITING)
         self.wait(job)
 
-    def reschedule(self, job: Job, seconds: float, error: str) -> None:
+    def reschedule(self, job: Job, kind: WaitKind, seconds: float, error: str) -> None:
         """Begin a wait that the step has not asked for, in place of any that it has."""
         now = self._jobs.environment.wall()
-        row = Postponed(job.id, now + seconds, error, since=now)
+        row = Postponed(job.id, now + seconds, error, since=now, kind=kind)
         earlier = self.latest(job)
         if earlier is not None:
             self._jobs.timers.discard((earlier.until, job.id))
@@ -87,11 +92,11 @@ class PostponedSteps:
         row = self._rows[job.id]
         self._jobs.timers.add((row.until, job.id))
         self.unsettled.pop(job, None)
-        if row.error.startswith(UNSETTLED):
+        if _kind_of(row) == WaitKind.DATABASE:
             self.unsettled[job] = hide_reason(row.error) if self._jobs.sensitivity.covers(job) else row.error
 
     def forget(self, job: Job) -> None:
-        """Note that a run's step has ended, whether or not it was ever postponed."""
+        """Remove the wait of a step that has ended. Nothing happens if the step was never postponed."""
         if job.id in self._rows:
             row = self._rows[job.id]
             self._jobs.timers.discard((row.until, job.id))

@@ -19,6 +19,24 @@ MANY_LOST_TURNS = 20
 """An atomic step that has met a conflict in so many of its turns is a problem."""
 
 
+class _WorkerWait(str):
+    """A problem that is only that runs are waiting for a worker. No run fails because of it."""
+
+    __slots__ = ()
+
+
+def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
+    """Return the members `problems` and `worker_waits` of the leader's status, or nothing if all is well.
+
+    `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
+    """
+    problems = problems_of(ledger, steps)
+    if not problems:
+        return {}
+    waits = [str(each) for each in problems if isinstance(each, _WorkerWait)]
+    return {"problems": [str(each) for each in problems], "worker_waits": waits}
+
+
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
     problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
@@ -75,8 +93,11 @@ def _unserved_queues(ledger: Ledger) -> list[str]:
     if not ledger.environment.catalog.reservations.queues:
         return []
     load = QueueLoad(ledger.jobs, ledger.turns)
-    problems = [
-        f"no worker serves the queue {name}, which has due runs: start one without --queues, or with --queues {name}"
+    problems: list[str] = [
+        _WorkerWait(
+            f"no worker serves the queue {name}, which has due runs:"
+            f" start one without --queues, or with --queues {name}"
+        )
         for name, backlog in sorted(ledger.jobs.backlogs.items())
         if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog, backlog.exempt)
     ]
@@ -97,6 +118,6 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
         is_reported = job not in jobs.backlogs[job.queue].exempt and _is_unserved(ledger, job.queue)
         if not is_reported and (worker := jobs.labels.missing_worker(job)):
             will_fail = not job.flow and not jobs.labels.awaited_operator(job) and jobs.labels.stranded(job)
-            otherwise = "they will fail" if will_fail else "cancel them"
-            problems.add(f"runs in queue {job.queue} are waiting for {worker}: start one, or {otherwise}")
+            text = f"runs in queue {job.queue} are waiting for {worker}: start one"
+            problems.add(f"{text}, or they will fail" if will_fail else _WorkerWait(f"{text}, or cancel them"))
     return sorted(problems)[:MAX_MISSING_WORKERS]

@@ -13,6 +13,7 @@ from dida.protocols.wire.flows import CallOptions, Event
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.messages import Epoch
 from dida.protocols.wire.options import OPTIONS, options_of
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.results import Finality
 from dida.protocols.wire.runs import CallInfo
@@ -50,6 +51,8 @@ class Failure(Struct, frozen=True, omit_defaults=True, gc=False):
     """True for an error that its operator has declared as expected."""
     sensitive: bool = False
     """True if it may quote the error of a sensitive call."""
+    reason_parts: ReasonParts | None = None
+    """Releases up to 0.6 store none, and ignore it."""
 
 
 class Doubt(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -306,6 +309,8 @@ class Postponed(Row, eq=False):
     """When the wait began."""
     input: str | None = None
     """What the step has chosen as the input of its later attempts (`Continuation`)."""
+    kind: str = ""
+    """A `WaitKind`. Releases up to 0.6 store none, and ignore it."""
 
 
 class Revocation(Row, eq=False):

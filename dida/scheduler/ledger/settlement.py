@@ -64,7 +64,7 @@ def next_try(job: Job, error: str) -> tuple[float, str]:
     assert job.doubt is not None
     job.doubt = replace(job.doubt, tries=job.doubt.tries + 1)
     job.cancelling = False
-    shown = error if error.startswith(UNSETTLED) else f"{UNSETTLED}: {error}"
+    shown = f"{UNSETTLED}: {error}"
     return min(float(job.doubt.tries), MAX_PAUSE), shown[:MAX_ERROR]
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any
 
+from msgspec import to_builtins
+
 from dida.base.conflicts import is_conflict
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import Tree
@@ -181,4 +183,5 @@ def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase
         shown["waiting_for"] = awaited_attempt(jobs, child)
         if child.failure and "reason" not in shown:
             shown["reason"] = jobs.sensitivity.shown_reason(child)[:200]
+            shown["reason_parts"] = to_builtins(child.failure.reason_parts)
     return {name: value for name, value in shown.items() if value or name == "name"}

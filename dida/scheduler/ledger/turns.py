@@ -15,7 +15,9 @@ from itertools import count
 
 from msgspec.structs import replace
 
+from dida.base.failure_kinds import FailureKind
 from dida.base.timestamps import Timestamp
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.flows import Command, Event, RunAhead, Turn, Turned, page
 from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.records import Step
@@ -220,7 +222,7 @@ class Turns:
                 self._losses[job.id] = self._losses.get(job.id, 0) + 1
             if self._losses.get(job.id) == MAX_LOSSES:
                 del self._losses[job.id]
-                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}")
+                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}", FailureKind.LOST_WORKER)
 
     def on_reply(self, turn: Turn, reply: Turned | None) -> None:
         """Take a worker's reply; None if it no longer has the session."""
@@ -312,4 +314,8 @@ class Turns:
 
 def _awaits_build(job: Job) -> bool:
     """Return True if a build may wake a parked flow. One that kills workers would be woken by their restarts."""
-    return not (job.code or (job.failure and job.failure.reason.startswith(f"{job.operator} {KILLS_WORKERS}")))
+    if job.code:
+        return False
+    if job.failure is None:
+        return True
+    return not (job.failure.kind == FailureKind.LOST_WORKER or older_texts.has_killed_workers(job.failure.reason))

@@ -153,6 +153,7 @@ class Views:
                 failed_compensations=[each.id for each in unpaid],
                 signals=list(awaited_signals(history)) if history is not None and job.phase in ACTIVE else [],
                 reason=failure.reason if failure is not None and job.phase in (PARKED, COMPENSATING) else "",
+                reason_parts=failure.reason_parts if failure is not None and job.phase == COMPENSATING else None,
                 warnings=job.warnings,
                 unique=job.option("unique"),
                 compensated=phase in ENDED and job.compensated and not unpaid,
@@ -184,6 +185,7 @@ class Views:
                 failure.attempt,
                 failure.kind,
                 jobs.has_expected_error(job),
+                failure.reason_parts,
             ),
         )
 

@@ -175,13 +175,21 @@ def with_cause(summary: str, detail: str) -> tuple[str, str, str]:
 
 
 def failure_group(
-    cause: Cause, count: int, expected: int, first_ms: int, last_ms: int, example: str, reason: str
+    cause: Cause,
+    count: int,
+    expected: int,
+    first_ms: int,
+    last_ms: int,
+    example: str,
+    reason: str,
+    reason_parts: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return a cause as `failures` lists it. `expected` says how many of its runs had an expected error."""
     figures = {"count": count, "first": first_ms / 1000, "last": last_ms / 1000}
     if expected:
         figures["expected"] = expected
-    return {"cause": cause.id, **msgspec.structs.asdict(cause), **figures, "example": example, "reason": reason}
+    group = {"cause": cause.id, **msgspec.structs.asdict(cause), **figures, "example": example, "reason": reason}
+    return group | {"reason_parts": reason_parts} if reason_parts else group
 
 
 def listed(entry: Entry, record: str | None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from dida.base.failure_kinds import FailureKind
 from dida.base.timestamps import Timestamp, merge_into
 from dida.protocols.wire.messages import FIRST, Epoch
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, steps
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON
 from dida.scheduler.runs import epochs
@@ -56,6 +57,7 @@ def on_failed(
     final: bool = True,
     kind: str = "",
     expected: bool = False,
+    parts: ReasonParts | None = None,
 ) -> RunRecord | None:
     """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports.
 
@@ -74,6 +76,7 @@ def on_failed(
         return None
     run.steps = steps(chain, run.why, run.printed) if chain else run.executed
     run.reason, run.failure_kind, run.expected = reason, kind, expected
+    run.reason_parts = parts
     run.failed_at = position
     run.lost_updates = {s: n for s, n in (lost or {}).items() if s in run.since}
     if after is not None:
@@ -99,6 +102,8 @@ def amend(
 
     `outputs`: of the steps that have committed after all, by position; the run got no further than the last one.
     """
+    if not reason.startswith(run.reason):  # the parts stay valid if something is only appended
+        run.reason_parts = None
     if reason != run.reason:
         run.reason, run.failure_kind, run.expected = reason, "", False
     if outputs:
@@ -128,12 +133,21 @@ def expire(runs: Runs, now: float, final: bool = True) -> list[RunRecord]:
         limit = run.limit
         cause = run.redispatch_reason or ("it was waiting for a free thread" if run.queued is step else "")
         rest = f": {cause}" if cause else ""
-        why = f"{run.describe(step)} was not confirmed within the run's {limit:g} s{rest}"
+        why, parts = run.reason_at(step, f"was not confirmed within the run's {limit:g} s{rest}")
         if run.unassigned:
             why = f"no worker that has all its operators came within {limit:g} s after the scheduler started again"
         if run.unassigned and run.parent:
             why = f"no worker that has {step.operator} came within the run's {limit:g} s"
         kind = FailureKind.NO_WORKER if run.unassigned else FailureKind.TIMEOUT
-        ended = on_failed(runs, run.id, why, run.ends, step.position, final=final or bool(run.parent), kind=kind)
+        ended = on_failed(
+            runs,
+            run.id,
+            why,
+            run.ends,
+            step.position,
+            final=final or bool(run.parent),
+            kind=kind,
+            parts=None if run.unassigned else parts,
+        )
         late += [ended] if ended else []
     return late

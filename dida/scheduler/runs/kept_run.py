@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from dida.errors import BadRequest
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import FIRST, Epoch, Timestamp
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, KnownValue, Step
 from dida.protocols.wire.runs import GOING_ON, CallInfo, final_phase
 from dida.scheduler.runs.run_record import FOREVER, Carried, RunRecord
@@ -55,6 +56,7 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     retried: tuple[int, int, str] | None = None
     failures: int = 0
     tags: dict[str, str] = {}
+    reason_parts: ReasonParts | None = None
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
@@ -92,6 +94,7 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         state=run.state,
         ms=run.ms,
         reason=run.reason,
+        reason_parts=run.reason_parts,
         failed_at=run.failed_at,
         printed=run.printed.get(run.failed_at, "") if run.failed_at is not None else "",
         traceback=run.traceback,
@@ -128,6 +131,7 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         state=kept.state,
         ms=kept.ms,
         reason=kept.reason,
+        reason_parts=kept.reason_parts,
         failed_at=kept.failed_at,
         traceback=kept.traceback,
         failure_kind=kept.failure_kind,

@@ -66,8 +66,10 @@ def on_lost(runs: Runs, run: RunRecord, workers: Places, now: float, others: int
     )
     run.queued = None
     if blamed >= MAX_ATTEMPTS or lost >= MAX_LOSSES:
-        why = f"{run.describe(step)} was lost: {lost} workers died, or broke their connection, while they had it"
-        return endings.on_failed(runs, run.id, why, now, step.position, round=run.round, kind=FailureKind.LOST_WORKER)
+        why, parts = run.reason_at(step, f"was lost: {lost} workers died, or broke their connection, while they had it")
+        return endings.on_failed(
+            runs, run.id, why, now, step.position, round=run.round, kind=FailureKind.LOST_WORKER, parts=parts
+        )
     if lost > 1 or others < SUSPECTS:
         run.isolate_at = step.position
     if workers:

@@ -107,6 +107,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
         epoch,
         kind=it.kind,
         expected=it.expected,
+        parts=it.reason_parts,
     )
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0

@@ -11,6 +11,7 @@ from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.protocols.wire.chains import LATE_REPORT_WINDOW, RECOVERY_DELAY, Completed, Execute, Parent, Postponement
 from dida.protocols.wire.messages import FIRST, Epoch
+from dida.protocols.wire.reasons import ReasonParts, step_parts
 from dida.protocols.wire.records import Assignment, KnownValue, Step, steps
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
@@ -119,6 +120,7 @@ class RunRecord:
     """For each step, the reason why its worker was chosen."""
     printed: dict[int, str] = field(factory=dict)
     """For each step, what its operator has printed."""
+    reason_parts: ReasonParts | None = None
     failure_kind: str = ""
     """What similar failures are grouped by; empty if only the reason can tell."""
     expected: bool = False
@@ -219,9 +221,11 @@ class RunRecord:
             self._first_open += 1
         return self.chain[self._first_open] if self._first_open < len(self.chain) else None
 
-    def describe(self, step: Assignment) -> str:
-        """Return the operator, position and worker of a step, for a message."""
-        return f"{step.operator} at position {self.parent.position if self.parent else step.position} on {step.worker}"
+    def reason_at(self, step: Assignment, error: str) -> tuple[str, ReasonParts]:
+        """Return a reason that names a step and its worker before the error, and the parts of that reason."""
+        position = self.parent.position if self.parent else step.position
+        subject = f"{step.operator} at position {position} on {step.worker} "
+        return subject + error, step_parts(len(subject), step.operator, step.worker)
 
     def retry_at(self, position: int) -> tuple[int, int]:
         """Return the number of the attempt that was last announced for a step, and how many have failed."""

@@ -15,6 +15,7 @@ from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, Step
 from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
 from dida.protocols.wire.sensitive import HIDDEN, without_messages
@@ -57,6 +58,7 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     signals: list[object] = []
     reason: str = ""
     """Why it is parked or compensating."""
+    reason_parts: ReasonParts | None = None
     warnings: tuple[str, ...] = ()
     unique: str = ""
     compensated: bool = False
@@ -92,6 +94,7 @@ class RunFailure(NamedTuple):
     attempt: int
     kind: str = ""
     expected: bool = False
+    reason_parts: ReasonParts | None = None
 
 
 class RunView(Struct, frozen=True):
@@ -151,6 +154,7 @@ class RunView(Struct, frozen=True):
                 run.failed_attempt,
                 run.failure_kind,
                 run.expected,
+                run.reason_parts,
             )
         return cls(
             run.id,
@@ -246,6 +250,7 @@ def _optional(run: RunView) -> Mapping[str, object]:
         ("traceparent", run.traceparent),
         ("code", run.code),
         ("last_error", last_error),
+        ("reason_parts", run.failure and to_builtins(run.failure.reason_parts)),
         ("sent_by", run.call.sent_by),
         ("cause", cause and cause.id),
         ("tags", run.tags),

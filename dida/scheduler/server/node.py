@@ -37,7 +37,7 @@ from dida.protocols.wire.chains import (
     ReportTo,
 )
 from dida.protocols.wire.cluster import ClusterSettings
-from dida.protocols.wire.declarations import CODE_IS_DEPLOYED
+from dida.protocols.wire.declarations import CODE_IS_DEPLOYED, HAS_DEPLOYMENT
 from dida.protocols.wire.deployments import ListDeployments
 from dida.protocols.wire.messages import NODE, Debug, Ok, Reply, Request, Status, System, vocabulary
 from dida.protocols.wire.runs import Run
@@ -216,12 +216,12 @@ class SchedulerNode(ClientVerbs):
         except DidaError:
             return self._register(request)
         if isinstance(reply, Ok) and reply.object.get("current"):
-            raise BadRequest(CODE_IS_DEPLOYED)
+            raise BadRequest(CODE_IS_DEPLOYED, object={HAS_DEPLOYMENT: True})
         return self._register(request)
 
     def _register(self, request: Register) -> Ok:
         if request.ephemeral and self.election.state.certain and self.runs.catalog.current:
-            raise BadRequest(CODE_IS_DEPLOYED)
+            raise BadRequest(CODE_IS_DEPLOYED, object={HAS_DEPLOYMENT: True})
         self.workers.register(node_id(request.id), Address.parse(request.url), request.ephemeral)
         return Ok()
 

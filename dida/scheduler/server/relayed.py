@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import DeferredList, maybeDeferred
 
 from dida.errors import DidaError, Unavailable, plain
+from dida.protocols.wire.durable import MISSING_QUEUE
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.history import DELETED
 from dida.protocols.wire.messages import Ok
@@ -44,6 +45,8 @@ async def accept_batch(request: RelayRuns, admit: Callable[[Run], Any], archiver
             outcome.raiseException()
         errors = reply.postponed if outcome.check(Unavailable) else reply.refused
         errors[run.id or ""] = plain(outcome.value)[:MAX_ERROR]
+        if MISSING_QUEUE in outcome.value.object:
+            reply.missing_queue.append(run.id or "")
     return Ok((), unstructure(reply))
 
 

@@ -16,7 +16,7 @@ from dida.errors import DidaError, NoSuchRun, Unavailable
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.tls import is_private
 from dida.protocols.wire.control import Broadcast, CollectReplies, WorkerStats
-from dida.protocols.wire.deployments import LOOPBACK_ONLY
+from dida.protocols.wire.deployments import LOOPBACK_ONLY, NOT_PRIVATE
 from dida.protocols.wire.durable import Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes, PullHistory, PushHistory
 from dida.protocols.wire.live import AboutLiveRun, ListOutdated
@@ -217,7 +217,7 @@ class ClientVerbs(NodeCommands, ABC):
     def peer_request(self, request: Request, connection: LineServer) -> Answer:
         """Answer the verbs that deploy. A standby checks its own caller, since the leader only sees the standby."""
         if not is_private(connection.transport):
-            raise errors.Forbidden(LOOPBACK_ONLY)
+            raise errors.Forbidden(LOOPBACK_ONLY, object={NOT_PRIVATE: True})
         return self.cmd_deployments(request)
 
     def cmd_runs(self, request: ListRuns) -> Answer:

@@ -21,6 +21,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.grammar import epoch_in
 from dida.protocols.wire.journal import MAX_CALLS, Call, History
 from dida.protocols.wire.messages import Error, Fence, Fenced, No, Ok, Read, Reply, Request, UpdateIf, Write
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.results import PutResult
 from dida.testing.simulator.channel import Channel
 from dida.testing.simulator.operators import (
@@ -219,6 +220,7 @@ class Execution:
             return False
         asked = StepFailed("raised dida.Retry")
         asked.retry_after = WAITS[draw % len(WAITS)]
+        asked.wait_kind = WaitKind.REQUESTED
         self.channel.flush(partial(self._fail, asked))
         return True
 

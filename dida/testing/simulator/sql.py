@@ -14,6 +14,7 @@ from dida.functions.retry import Unsettled
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.results import AttemptId
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
@@ -89,6 +90,7 @@ class SqlSteps:
         except Unsettled as problem:
             failed = StepFailed(problem.why)
             failed.retry_after = problem.after
+            failed.wait_kind = WaitKind.DATABASE
         except _TimedOut:
             failed = StepFailed("did not return in time")
             failed.error = "TimeoutError", str(failed)

@@ -144,7 +144,12 @@ class Attempts:
             and (failed.retry_after is not None or seconds > LONG_PAUSE or parent.paced or is_leaving)
         ):
             failed.postponement = Postponement(
-                min(seconds, MAX_DELAY), error, budget.failures, budget.runners_lost, failed.continuation
+                min(seconds, MAX_DELAY),
+                error,
+                budget.failures,
+                budget.runners_lost,
+                failed.continuation,
+                failed.wait_kind,
             )
             raise failed
         budget.retry = self.request.assignment.attempt + 1, error

@@ -15,6 +15,7 @@ from dida.protocols.wire.chains import Execute, Postponement
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import Epoch, Request
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import NO_MARK, Assignment, KnownValue, Mark
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import Continuation
@@ -130,6 +131,8 @@ class StepFailed(Exception):
     """The traceback of the operator's exception, for the log."""
     error: tuple[str, str] | None = None
     """The name of that exception's type, and its message."""
+    error_start: int = 0
+    """The number of characters in the text before the error itself."""
     unsure: bool = False
     """True if a call had no reply: another try is a new execution."""
     mark: Mark = NO_MARK
@@ -151,6 +154,8 @@ class StepFailed(Exception):
     """What an atomic step had read when it raised `Wait`."""
     retry_after: float | None = None
     """The seconds that the step has asked to wait, if it has raised `Retry`."""
+    wait_kind: str = WaitKind.BACKOFF
+    """Why the step waits, if it gets another attempt. It is empty if a runner of an older release did not say."""
     continuation: Continuation | None = None
     postponement: Postponement | None = None
     """This is set if the ledger is to arrange the next attempt."""

@@ -14,6 +14,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Completed, Ended, Execute, Failed, Postponement
 from dida.protocols.wire.journal import mark_before
 from dida.protocols.wire.messages import Request
+from dida.protocols.wire.reasons import step_parts
 from dida.protocols.wire.records import NO_MARK, Assignment, Mark
 from dida.protocols.wire.results import PutResult
 from dida.worker.core.deltas import LONG_CHAIN
@@ -94,16 +95,24 @@ class Outcomes:
         unresumable: bool = False,
         awaited: Mapping[str, Version | None] | None = None,
         postponement: Postponement | None = None,
+        error_start: int | None = None,
     ) -> Failed:
-        """Return the report of the run's failure. `bare`: without the steps before, which the scheduler knows."""
+        """Return the report of the run's failure, shortened to fit into one line.
+
+        A `bare` report leaves out the earlier steps, which the scheduler knows. If the step has failed on its worker,
+        `error_start` is the number of characters in `why` before the error.
+        """
         at = request.assignment
-        reason = bounded(f"{at.operator} at position {request.place[1]} {why}", MAX_REASON)
+        subject = f"{at.operator} at position {request.place[1]} "
+        reason = bounded(subject + why, MAX_REASON)
+        parts = None if error_start is None else step_parts(len(subject) + error_start, at.operator, at.worker)
         failed = Failed(
             run=request.meta.run,
             position=at.position,
             operator=at.operator,
             worker=at.worker,
             reason=reason,
+            reason_parts=parts,
             chain=() if bare else request.chain[: request.next],
             after={} if bare else request.meta.after,
             lost=lost or {},
@@ -127,7 +136,7 @@ class Outcomes:
             failed = replace(
                 failed, reason=f"{failed.reason[: len(failed.reason) * 3 // 4]}…", printed="", traceback="", error=None
             )
-        return failed
+        return failed if self._fits(failed) else replace(failed, reason_parts=None)
 
     def _fits(self, report: Ended | Failed) -> bool:
         return len(grammar.encode(report)) + SPARE <= self.max_line

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from dida.base.timestamps import merged
 from dida.blobs.references import PREFIX
 from dida.errors import DidaError, Unreachable
+from dida.functions.texts import FAILED_WITH
 from dida.protocols.wire.chains import Adopt, Completed, Ended, Execute, Returned
 from dida.protocols.wire.flows import TURN_WAIT, Turn, turn_after
 from dida.protocols.wire.messages import Ok
@@ -82,6 +83,11 @@ class StepMachine:
         self._worker.counts["failed"] += not (details.get("awaited") or details.get("postponement"))
         return Report(self._worker.outcomes.failed(request, why, **details), self._now(request))
 
+    def _failure_here(self, request: Execute, what: str, error_start: int, pause: str = "", **details: Any) -> Report:
+        """Return the report that the step has failed on this worker. The error begins at `error_start` in `what`."""
+        place = f"on {self._worker.id}{pause} "
+        return self.failure(request, place + what, error_start=len(place) + error_start, **details)
+
     def _now(self, request: Execute) -> Execute:
         return self._budget.stamp(request, self._worker.now())
 
@@ -105,10 +111,11 @@ class StepMachine:
                 worker.counts["passed_on"] += 1
                 self._elsewhere = True
                 return worker.anew(redo.rewound(self._now(request), request.next))
-            why = f"on {worker.id}{',' if isinstance(problem, NotDeterministic) else ''} {problem}"
-            yield self.failure(
+            yield self._failure_here(
                 request,
-                why,
+                str(problem),
+                problem.error_start,
+                pause="," if isinstance(problem, NotDeterministic) else "",
                 printed=self._printed(),
                 mark=problem.mark,
                 trace=problem.trace,
@@ -247,8 +254,8 @@ class StepMachine:
             named = redo.lost_records(request.chain, lost.lost)
             which = f"that were lost with a storage node{f' ({named})' if named else ''}"
             which = f"from before the run {which}" if position is None else f"{which}, the {request.round + 1}th time"
-            why = f"on {self._worker.id} failed: lost-update: depends on updates {which}"
-            yield self.failure(redo.without(request, lost.lost), why, lost=lost.lost)
+            why = f"{FAILED_WITH}lost-update: depends on updates {which}"
+            yield self._failure_here(redo.without(request, lost.lost), why, len(FAILED_WITH), lost=lost.lost)
             return None
         self._worker.counts["went_back"] += 1
         back = redo.rewound(request, position, lost.lost)
@@ -272,8 +279,8 @@ class StepMachine:
         if moved.next > request.next:
             return moved
         if request.round >= redo.MAX_ROUNDS:
-            why = f"failed: lost-update: depends on updates that were lost, the {request.round + 1}th time"
-            yield self.failure(request, f"on {self._worker.id} {why}")
+            why = f"{FAILED_WITH}lost-update: depends on updates that were lost, the {request.round + 1}th time"
+            yield self._failure_here(request, why, len(FAILED_WITH))
             return None
         reason = f"an update of {moved.assignment.operator} at position {moved.next} is lost"
         return (yield from self._return(moved, reason))

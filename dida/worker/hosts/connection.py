@@ -347,7 +347,10 @@ class Connection:
         failed.skipped_body = outcome.skipped_body
         failed.error = outcome.error
         failed.trace = outcome.trace
+        failed.error_start = outcome.error_start
         failed.retry_after = outcome.retry_after
+        if outcome.retry_after is not None:
+            failed.wait_kind = outcome.wait_kind
         failed.continuation = outcome.continuation
         raise failed
 

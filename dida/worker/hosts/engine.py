@@ -22,6 +22,7 @@ from dida.base import decoding
 from dida.base.addresses import NodeAddress
 from dida.base.failure_kinds import FailureKind
 from dida.errors import BAD_REQUEST, UNAVAILABLE
+from dida.functions.texts import FAILED_WITH
 from dida.protocols import tls
 from dida.protocols.lines import LineServer, ok
 from dida.protocols.wire.chains import StepCall
@@ -63,9 +64,9 @@ class _Step:
         self.start = connection.open(1, self._send, "bounded lines")
         connection.done.addBoth(self._end)
 
-    def fail(self, why: str) -> None:
+    def fail(self, why: str, error_start: int = 0) -> None:
         """End an attempt that no process has begun."""
-        self.connection.receive(m.Done(1, m.Failed(why)))
+        self.connection.receive(m.Done(1, m.Failed(why, error_start=error_start)))
 
     def _end(self, ending: m.Done | Failure) -> None:
         self._answer()
@@ -81,7 +82,8 @@ class _Step:
         elif (left := self.connection.budget.left(now)) and (self.link.running or now < self.link.busy_until):
             self.timer = self._reactor.callLater(min(finite(self.connection.limit), left), self._late)
         else:
-            self.fail(f"failed: {UNAVAILABLE}: {self.link.name} did not start it in time ({self.link.state})")
+            error = f"{UNAVAILABLE}: {self.link.name} did not start it in time ({self.link.state})"
+            self.fail(FAILED_WITH + error, len(FAILED_WITH))
 
     def exchange(self, messages: list[m.FromAttempt]) -> Deferred[Reply]:
         """Take the attempt's messages, and reply with the worker's. The reply waits for the result of a call."""

@@ -258,6 +258,7 @@ class Attempt:
         if has_committed:
             return self._done("")
         if has_committed is None:
+            self._link.is_unsettled = True
             text += f" ({UNSETTLED})"
         for hook in operator.hooks.on_abort:
             try:

@@ -16,6 +16,7 @@ from dida.functions.output import NotAnOutput
 from dida.functions.retry import Continue, Unsettled, requested_wait
 from dida.functions.texts import RETRY_REQUESTED, raised
 from dida.protocols.shortage import Lacking
+from dida.protocols.wire.reasons import WaitKind
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.messages import Failed
 from dida.worker.runner.policy import ExecutionPolicy, Operator
@@ -53,12 +54,14 @@ def lacking(what: str) -> StepFailed:
 def failure_of(problem: BaseException, operator: Operator) -> Failed:
     """Return the failure of an attempt that has ended with an exception."""
     if isinstance(problem, Continue):
-        return Failed(problem.why, retry_after=problem.after, continuation=problem.continuation)
+        return Failed(
+            problem.why, retry_after=problem.after, continuation=problem.continuation, wait_kind=WaitKind.REQUESTED
+        )
     if isinstance(problem, Unsettled):
-        return Failed(problem.why, retry_after=problem.after)
+        return Failed(problem.why, retry_after=problem.after, wait_kind=WaitKind.DATABASE)
     wait = requested_wait(problem)
     if wait is not None:
-        return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait)
+        return Failed(f"{RETRY_REQUESTED} {wait:.10g} s", retry_after=wait, wait_kind=WaitKind.REQUESTED)
     if isinstance(problem, NotAnOutput | UnawaitedCalls):
         return Failed(str(problem), kind=FailureKind.INVALID_OUTPUT)
     if isinstance(problem, Lacking):
@@ -73,6 +76,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
             kind=problem.kind,
             expected=problem.expected,
             skipped_body=problem.skipped_body,
+            error_start=problem.error_start,
         )
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)
@@ -90,6 +94,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
         trace="" if described.coded else described.trace,
         kind=described.failure_kind,
         expected=expected,
+        error_start=described.error_start,
     )
 
 

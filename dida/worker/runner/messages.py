@@ -243,6 +243,8 @@ class Failed(Struct, array_like=True, gc=False):
     kind: str = ""
     expected: bool = False
     skipped_body: bool = False
+    error_start: int = 0
+    wait_kind: str = ""
 
 
 class Done(Message):

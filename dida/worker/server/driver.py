@@ -139,8 +139,9 @@ class StepTask:
             self.cancel()
         except BaseException:  # noqa: BLE001 - a bug must not end the run in silence
             _log.failure("a step ended in a bug")
-            why = f"on {driver.state.id}: a bug at this worker; its log has the details"
-            driver.report(self._machine.failure(self._machine.request, why, bare=True))
+            place = f"on {driver.state.id}: "
+            why = f"{place}a bug at this worker; its log has the details"
+            driver.report(self._machine.failure(self._machine.request, why, bare=True, error_start=len(place)))
             self.cancel()
         else:
             if waiting is not None:

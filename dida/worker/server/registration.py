@@ -14,8 +14,9 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.protocols.wire import older_texts
 from dida.protocols.wire.chains import HOP_TIMEOUT, Register
-from dida.protocols.wire.declarations import CODE_IS_DEPLOYED
+from dida.protocols.wire.declarations import HAS_DEPLOYMENT
 from dida.protocols.wire.messages import Error, Reply
 
 NOT_REACHED = "not reached"
@@ -45,9 +46,13 @@ class _Scheduler(LinkListener):
         self._become(NOT_REACHED)
 
     def _answered(self, reply: Reply) -> None:
-        self._become(f"refused: {' '.join(reply.words)}" if isinstance(reply, Error) else REGISTERED)
-        if isinstance(reply, Error) and reply.words == (CODE_IS_DEPLOYED,):
-            self._on_fatal(CODE_IS_DEPLOYED)
+        if not isinstance(reply, Error):
+            self._become(REGISTERED)
+            return
+        refusal = " ".join(reply.words)
+        self._become(f"refused: {refusal}")
+        if HAS_DEPLOYMENT in reply.object or older_texts.is_code_deployed(refusal):
+            self._on_fatal(refusal)
 
     def _become(self, state: str) -> None:
         if state != self.state:

@@ -49,6 +49,13 @@ def test_the_commonest_cause_comes_first_and_finds_its_runs(archive):
     assert counts(archive, queue="other") == counts(archive, state="done") == []
 
 
+def test_a_cause_has_the_parts_of_its_examples_reason(archive):
+    parts = {"error_start": 7, "origin": "pay, on w1"}
+    summary = json.dumps(json.loads(FAILURES[0].summary) | {"reason_parts": parts})
+    archive.put([replace(FAILURES[0], summary=summary), *FAILURES[1:]])
+    assert [group.get("reason_parts") for group in archive.causes(search(), [])["failures"]] == [None, parts]
+
+
 def test_expected_errors_are_left_out_of_causes_unless_asked_for(archive):
     refused = failure(7, NOW + 7, expected=True)
     archive.put([FAILURES[1], refused])

@@ -1,0 +1,38 @@
+"""The fields that go with the text of a failure or a wait, so that no code has to parse that text."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+
+class ReasonParts(Struct, frozen=True, gc=False):
+    """Says where the error begins in a failure's reason, and where it happened.
+
+    For `pay at position 0 on w1 raised KeyError: 'id'`, the error is `KeyError: 'id'` and the origin is `pay, on w1`.
+    It has an offset and no copy of the error, so it stays valid when the reason is extended, and it reveals nothing
+    when the message of a sensitive error is hidden.
+    """
+
+    error_start: int
+    """The number of characters before the error."""
+    origin: str
+
+
+def step_parts(error_start: int, operator: str, worker: str) -> ReasonParts:
+    """Return the parts of the reason of a step that has failed on a worker."""
+    return ReasonParts(error_start, f"{operator}, on {worker}")
+
+
+class WaitKind(StrEnum):
+    """Why a step waits for its next attempt. The values are stored, so they never change."""
+
+    BACKOFF = "backoff"
+    """The attempt has failed, and the step has a retry left."""
+    REQUESTED = "requested"
+    """The step has chosen the time, as with `dida.Retry`."""
+    DATABASE = "database"
+    """An SQL step cannot tell whether it has committed until its database answers."""
+    CANCELLATION = "cancellation"
+    """An SQL step was cancelled between two attempts, and one more must find out whether it has committed."""
