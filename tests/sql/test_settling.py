@@ -11,6 +11,7 @@ import dida
 from dida.functions.fences import SqlAttempt, is_below
 from dida.scheduler.ledger import settlement
 from dida.scheduler.ledger.problems import problems_of
+from dida.sql.errors import Failure
 from dida.sql.receipts import Receipt
 from dida.sql.step import StepTransaction
 from dida.testing import local_client
@@ -214,3 +215,16 @@ def test_the_status_quotes_the_error_of_a_step_in_doubt_unless_it_is_sensitive(b
     bank.d.advance(3)
     assert "is waiting for its database" in bank.problems
     assert ("the database is down" in bank.problems) != sensitive
+
+
+@once
+def test_the_status_quotes_the_latest_error_of_a_database(bank, monkeypatch):
+    """In a long queue, a run may wait for minutes with the error from the beginning of an outage."""
+    credit = dida.operator(bank.function())
+    monkeypatch.setattr(bank.db, "failure", lambda error: Failure.DISCONNECTED)
+    for text in ("it is shutting down", "it is read-only"):
+        monkeypatch.setattr(Receipt, "claim", lambda *args, text=text: raising(ConnectionError(text))())
+        run = bank.d.options(durable=True).submit(credit, 5)
+        bank.d.advance(0)
+    assert f"run {run.id} (and 1 more) is waiting for its database" in bank.problems
+    assert "it is read-only" in bank.problems

@@ -58,7 +58,7 @@ def _unsettled(ledger: Ledger) -> list[str]:
     waiting = ledger.jobs.postponed.unsettled
     if not waiting:
         return []
-    job, error = next(iter(waiting.items()))
+    job, error = next(reversed(waiting.items()))  # an earlier error may be out of date
     others = f" (and {len(waiting) - 1} more)" if len(waiting) > 1 else ""
     return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
 
