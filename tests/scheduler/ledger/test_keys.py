@@ -3,7 +3,7 @@
 import pytest
 
 from dida.errors import DidaError, Unavailable
-from dida.protocols.wire.run_ids import handle_for, outbox_run_id
+from dida.protocols.wire.run_ids import computed, handle_for, outbox_run_id
 from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY, Run
 from dida.scheduler.ledger import retention
 from dida.scheduler.ledger.aliases import run_id_for
@@ -76,7 +76,7 @@ def test_an_expired_key_starts_a_run_with_another_id(it):
 
 
 def test_the_id_of_a_first_attempt_goes_with_its_run(it):
-    succeed(it, id="k", retry=False)
+    assert succeed(it, id="k", retry=False) == computed("k", "in", ("a",), "")
     assert it.records == {}
     assert [it.submit("other", id="k")] == it.advance()
 

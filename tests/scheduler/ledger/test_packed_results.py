@@ -224,6 +224,16 @@ def test_the_oldest_results_go_first_whether_packed_or_not(it, monkeypatch):
     assert "ignore_result" in problem
 
 
+def test_interim_results_go_last_and_an_open_group_never(it, monkeypatch):
+    monkeypatch.setattr(results, "BUDGET", 3 * (results.ROW_BYTES + 1))
+    it.put("member", group="g")
+    for key, finality in (("a", "interim"), ("b", "finished"), ("c", "interim")):
+        it.put(key, finality=finality)
+    assert [*it.read(*"abc")] == [*"ac"]
+    it.put("d", "x" * results.BUDGET)
+    assert [*it.read("member", *"abcd")] == ["member", "d"]
+
+
 def test_dropping_a_pack_counts_only_results_that_had_not_expired(it, monkeypatch):
     it.put("short", ttl=1.0)
     it.fill(4)

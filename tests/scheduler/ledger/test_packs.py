@@ -118,6 +118,17 @@ def test_a_hash_is_not_found_across_two_entries(it, monkeypatch):
         assert not any(map(it.packs.may_have, names))
 
 
+def test_a_dropped_pack_takes_only_its_own_entries_out_of_the_index(it, monkeypatch):
+    """The last entry, 00000001 00000003, also spans the first two."""
+    monkeypatch.setattr(packs, "_hash", bytes.fromhex)
+    monkeypatch.setattr(packs, "BUCKETS", 1)
+    names = "aabbccdd", "00000003", "00000001"
+    for name in names:
+        it.add(name)
+    it.packs.remove(names[2])
+    assert [it.found(name) for name in names] == [[names[0]], [names[1]], []]
+
+
 def test_a_deletion_leaves_the_pack_as_if_the_item_had_never_been_in_it(it):
     kept = Item("a", "first", time=2.0), Item("c", "last", time=3.0)
     it.add(Item("old", time=1.0), kept[0], Item("secret", "alias", time=9.0), kept[1])

@@ -7,7 +7,7 @@ from dida.protocols.wire.durable import ChangeQueue, ListTasks, Retry, Revoke
 from dida.protocols.wire.runs import TASK_ID, CallInfo, Cancel
 from dida.scheduler.ledger import retention
 from dida.scheduler.ledger.aliases import run_id_for
-from dida.scheduler.ledger.rows import CANCELLED, QUEUED, Failure
+from dida.scheduler.ledger.rows import CANCELLED, QUEUED, Failure, Job
 from tests.support.ledgers import StoredLedger
 
 
@@ -173,6 +173,21 @@ def test_a_chain_that_is_queued_between_two_steps_takes_no_new_input(it, is_retr
     assert it.submit("new", **options) != first
 
 
+def test_a_run_that_is_retried_before_it_has_ever_begun_keeps_its_input(it):
+    first = it.submit("old", unique="key", debounce=1)
+    it.answer(Cancel(first))
+    it.answer(Retry(first, id="once"))
+    assert it.submit("new", unique="key", debounce=1) != first
+
+
+def test_a_run_that_is_debounced_again_still_belongs_to_its_queue(it):
+    for _ in range(2):
+        it.submit(unique="key", debounce=10)
+    assert it.answer(ChangeQueue("purge", "default")).object == {"purged": 1}
+    assert it.advance(10) == []
+    assert not it.jobs.unique._open
+
+
 @pytest.mark.parametrize(("retry", "updates"), [({"id": "once"}, 1), ({}, 1), ({"fresh": True}, 1), ({}, 0)])
 def test_a_retried_run_takes_no_new_input(it, retry, updates):
     """The retry is meant for the old one, and may resume its journal."""
@@ -229,6 +244,18 @@ def test_only_the_newest_ids_of_joined_tasks_are_kept(it, monkeypatch):
     assert [run_id_for(it.jobs, name) for name in "abcd"] == [run, "b", run, run]
     it.advance()
     assert len([key for key in it.records if key.startswith("Key/")]) == 2
+
+
+def test_a_task_that_joins_again_counts_as_the_newest(it, monkeypatch):
+    monkeypatch.setattr(retention, "MAX_JOINED_TASKS", 2)
+    (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "abcbd"}
+    assert [run_id_for(it.jobs, name) for name in "bcd"] == [run, "c", run]
+
+
+def test_a_call_with_the_tags_of_its_flow_does_not_take_the_task_id(it):
+    flow = it.jobs.all[it.submit(tags={TASK_ID: "t"})]
+    it.jobs.add_child(flow, Job("call", "in", ("a",), options=flow.options))
+    assert run_id_for(it.jobs, "t") == flow.id
 
 
 def test_a_task_id_means_the_run_that_it_has_joined_or_started_last(it):
