@@ -1,5 +1,6 @@
 """The code decides by fields, so it behaves the same when one of DIDA's own messages is reworded."""
 
+import ssl
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -9,14 +10,16 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail
 
 import dida
-from dida.client import live, shared, sockets
+from dida.base.addresses import Address
+from dida.client import live, membership, shared, sockets
 from dida.client.conversation import Conversation
 from dida.client.health import health_of
 from dida.django import definition as django_tasks
-from dida.errors import BadRequest, DidaError
+from dida.errors import BadRequest, DidaError, SpeaksHttp, Unavailable, Untrusted
 from dida.functions import retry
 from dida.functions.link import StepLink
 from dida.http import relay
+from dida.machine.cluster.invitations import Invitation
 from dida.protocols.wire.chains import Register
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.messages import Error, Ok
@@ -248,3 +251,28 @@ def test_django_hears_of_an_abort_only_if_the_sql_has_not_committed(monkeypatch,
     operator.hooks.on_abort = [partial(django_tasks._Signals.on_abort, MagicMock())]
     attempt.Attempt._run_abort_hooks(aborted, operator, None)
     assert finished == ([] if has_committed is None else [TimeoutError])
+
+
+def tls_error():
+    error = ssl.SSLError()
+    error.reason = "WRONG_VERSION_NUMBER"
+    return error
+
+
+@pytest.mark.parametrize(
+    ("problem", "advice"),
+    [
+        (sockets.refused("host1:1", ConnectionRefusedError()), "any firewall"),
+        (sockets.slow_handshake("host1:1", 3), "any firewall"),
+        (sockets.refused("host1:1", tls_error()), "is not the port"),
+        (SpeaksHttp(), "is not the port"),
+        (Untrusted(), "is not the port"),
+        (Unavailable(), "is not the port"),
+    ],
+)
+def test_joining_tells_a_closed_port_from_a_wrong_one(monkeypatch, problem, advice):
+    problem.words = (OTHER_WORDS,)
+    monkeypatch.setattr(Invitation, "parse", MagicMock())
+    monkeypatch.setattr(membership, "Connection", MagicMock(side_effect=problem))
+    with pytest.raises(Unavailable, match=advice):
+        membership.introduction_of(Address("host1", 1), "token")

@@ -19,11 +19,9 @@ from dida.machine.project.config import CLUSTER_DATA, Project
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.protocols import tls
 from dida.protocols.wire.servers import MAX_SERVERS
+from dida.services.node import Contradiction, ContradictoryOptions
 from dida.services.security import TLS
 from dida.supervisor.node_options import ROLES, node_options, reserved_projects
-
-CONTRADICTIONS = ("give all of", "give only one of", "must be at least twice", "by --replication-factor")
-"""How nodes word a refusal of options that contradict each other, wherever the system runs."""
 
 
 def check_nodes(project: Project, file: Path) -> None:
@@ -49,7 +47,7 @@ def _check_tables(project: Project, file: Path, roles: Mapping[str, str]) -> Non
                     _check_node(role, words)
             except UserError as problem:
                 text = f"{file} [{table}]: {problem}"
-                if not is_member and any(phrase in str(problem) for phrase in CONTRADICTIONS):
+                if not is_member and isinstance(problem, Contradiction):
                     raise UserError(text) from None
                 warn(f"warning: a plain dida up would fail on this machine: {text}")
 
@@ -77,7 +75,8 @@ def _check_node(role: str, words: Sequence[str]) -> None:
     try:
         options.parseOptions(words)
     except SystemExit as problem:
-        raise UserError(str(problem).partition(": ")[2].partition(" (--help")[0]) from None
+        kind = ContradictoryOptions if isinstance(problem.__context__, Contradiction) else UserError
+        raise kind(str(problem).partition(": ")[2].partition(" (--help")[0]) from None
     if not (options["tls"] or os.environ.get(TLS)):
         _check_without_tls(options)
     elif options.get("public-name"):

@@ -13,10 +13,11 @@ import msgspec
 from dida.base import decoding
 from dida.base.addresses import Address
 from dida.client.servers import KnownServers
-from dida.client.sockets import CONNECT, Connection, Connections
+from dida.client.sockets import CONNECT, TLS_MISMATCH, Connection, Connections
 from dida.errors import (
     DidaError,
     Forbidden,
+    SpeaksHttp,
     Unavailable,
     UnknownOutcome,
     Unreachable,
@@ -73,7 +74,8 @@ def introduction_of(server: Address, token: str) -> Introduction:
         alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
         said = decoding.convert({**reply.object, "authority": alone}, Introduction)
     except DidaError as problem:
-        if isinstance(problem, Unreachable) and "cannot connect" in str(problem):
+        has_answered = isinstance(problem, SpeaksHttp | Untrusted) or TLS_MISMATCH in problem.object
+        if isinstance(problem, Unreachable) and not has_answered:
             raise advised(
                 Unreachable, plain(problem), "check the name, that dida up runs there, and any firewall"
             ) from None

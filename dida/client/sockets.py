@@ -24,6 +24,8 @@ CONNECT = 3.0
 """Seconds for a host to accept a connection. Its kernel does that even while the node gets no CPU time."""
 SPARE = 8
 """Connections to one node that are kept for the next requests."""
+TLS_MISMATCH = "tls_mismatch"
+"""The member of an `Unreachable` whose port has answered, but not with the TLS that the client expects."""
 SILENT_NODE = "silent_node"
 """The member of a `timed-out` error that has the address of the node which did not reply."""
 
@@ -33,7 +35,7 @@ def refused(address: Address, problem: OSError, connecting: bool = False) -> Unr
     if message := getattr(problem, "verify_message", ""):
         return Untrusted(f"{address} is not a node of this cluster: {message}")
     if reason := getattr(problem, "reason", ""):
-        return Unreachable(f"{address} and this client do not agree on TLS: {reason}")
+        return Unreachable(f"{address} and this client do not agree on TLS: {reason}", object={TLS_MISMATCH: True})
     is_down = isinstance(problem, socket.gaierror | TimeoutError) or problem.errno in (EHOSTUNREACH, ENETUNREACH)
     why = "the name does not resolve" if isinstance(problem, socket.gaierror) else problem.strerror or problem
     return Unreachable(

@@ -23,7 +23,7 @@ from dida.protocols.clock import steady, utc
 from dida.protocols.gate import gate_of
 from dida.protocols.wire.cluster import ClusterSettings
 from dida.services import security
-from dida.services.node import NodeOptions, Port, ProcessService, default_reactor, metrics_port
+from dida.services.node import ContradictoryOptions, NodeOptions, Port, ProcessService, default_reactor, metrics_port
 from dida.services.ports import fail
 from dida.services.servers import following_servers
 from dida.services.stock import stock_folder
@@ -70,7 +70,7 @@ class Options(NodeOptions):
         self["files"] = self["files"] or stock_folder("pmscripts")
         public = [self[f"public-{name}"] for name in ("name", "certificate", "key")]
         if any(public) and not all(public):
-            raise UserError("give all of --public-name, --public-certificate and --public-key, or none")
+            raise ContradictoryOptions("give all of --public-name, --public-certificate and --public-key, or none")
         if any(public):
             if self["public-name"].lower() == self.address.host.lower():
                 raise UserError("--public-name is the name by which the cluster knows this machine: choose another")

@@ -104,6 +104,18 @@ def check_distinct(members: Iterable[StorageAddress]) -> None:
             raise usage.UsageError(f"--storage names one {what} twice")
 
 
+class Contradiction(Exception):
+    """Marks a refusal of options that contradict each other, so that no flag or other machine could make them valid."""
+
+
+class ContradictoryUsage(usage.UsageError, Contradiction):
+    """A contradiction whose message is followed by a pointer to `--help`."""
+
+
+class ContradictoryOptions(UserError, Contradiction):
+    """A contradiction whose message already says what to do."""
+
+
 class Options(usage.Options):
     """Options that end in one line when they are wrong, and what every listening node has.
 

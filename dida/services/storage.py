@@ -15,6 +15,7 @@ from dida.errors import UserError
 from dida.protocols.clock import time_of_day
 from dida.services.memory import half_of_memory, memory_size, own_memory
 from dida.services.node import (
+    ContradictoryUsage,
     NodeOptions,
     NodeService,
     check_distinct,
@@ -152,7 +153,7 @@ class Options(NodeOptions):
     def postOptions(self) -> None:
         super().postOptions()
         if self["ping-timeout"] < 2 * self["ping-interval"]:
-            raise usage.UsageError("--ping-timeout must be at least twice --ping-interval")
+            raise ContradictoryUsage("--ping-timeout must be at least twice --ping-interval")
         mine = (int(self["replica"]), self["id"], self.address)
         for named in self["storage"]:
             theirs = (named.replica, named.id, named.address)
@@ -168,8 +169,10 @@ class Options(NodeOptions):
         members = {mine[0], *(named.replica for named in self["storage"])}
         factor = min(len(members), int(self["replication-factor"] or len(members)))
         if self["write-concern"] > factor:
-            by = "--replication-factor" if factor < len(members) else "--storage"
-            raise usage.UsageError(f"--write-concern {self['write-concern']}: by {by}, a key is held by {factor}")
+            concern = f"--write-concern {self['write-concern']}"
+            if factor < len(members):
+                raise ContradictoryUsage(f"{concern}: by --replication-factor, a key is held by {factor}")
+            raise usage.UsageError(f"{concern}: by --storage, a key is held by {factor}")
 
 
 def makeService(options: Options, reactor: Any = None) -> NodeService:

@@ -24,6 +24,7 @@ from dida.protocols.wire.reservation import parse_queues
 from dida.services import engines
 from dida.services.memory import MIB, cores, half_of_memory, memory_size
 from dida.services.node import (
+    ContradictoryOptions,
     NodeOptions,
     NodeService,
     choice,
@@ -243,7 +244,7 @@ class Options(NodeOptions):
         setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
         app = App(tuple(self.modules), tuple(self.roots), setup, django, env_file, celery=self["celery"] or "")
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
-            raise UserError("give only one of --operators, --app and --modules")
+            raise ContradictoryOptions("give only one of --operators, --app and --modules")
         if app != App():
             return AppOrigin(os.getcwd(), resolved(app, Path.cwd()), reloads_by_default=reloads_by_default())
         if self["operators"] is not None or (given := self["app"] or app_config(Path())) is None:
