@@ -91,7 +91,7 @@ def run(mutants: Sequence[Mutant], tests: Sequence[str], minutes: float, kept: P
 
     def on_progress(text: str) -> None:
         results.write(kept)
-        sys.stderr.write(f"{cpu_seconds():4.0f} s  {text}\n")
+        sys.stderr.write(f"{text}\n")
 
     trials = Trials(mutants, results, 60 * minutes, on_progress)
     with tempfile.TemporaryDirectory() as folder, open(Path(folder, "output"), "w+") as output:

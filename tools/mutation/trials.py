@@ -110,7 +110,8 @@ class Trials:
             for number, mutant in enumerate(waiting):
                 if cpu_seconds() >= self.limit:
                     return True
-                self._show(f"round of {seconds:.2g} s, mutant {number} of {len(waiting)}: {len(self.survivors())} left")
+                totals = f"{len(self.survivors())} alive after {cpu_seconds():.0f} of {self.limit:.0f} CPU seconds"
+                self._show(f"round of {seconds:.2f} s, mutant {number} of {len(waiting)}: {totals}")
                 self._try(mutant, self.results.choose(mutant, self.tests, seconds))
             seconds *= 3
         return True
