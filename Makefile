@@ -64,8 +64,21 @@ demo: $(INSTALLED)
 	@$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
 QUICK := (essential or not system)
-test: $(if $(TESTS),$(READY),check)
-	@$(pytest) -m "not long$(if $(TESTS),, and not release and $(QUICK))" $(TESTS)
+# The checks run beside the tests, and their output follows that of the tests.
+test: $(READY)
+ifdef TESTS
+	@$(pytest) -m "not long" $(TESTS)
+else
+	@mkdir -p build
+	@$(MAKE) -k -j3 quick-tests logged-check; status=$$?; cat build/check.log; exit $$status
+endif
+
+.PHONY: quick-tests logged-check
+quick-tests:
+	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(pytest) -m "not long and not release and $(QUICK)"
+
+logged-check:
+	@$(MAKE) lint docs > build/check.log 2>&1
 
 test-rest: $(READY)
 	@$(pytest) -m "(smoke or (not long and not $(QUICK))) and not release" $(TESTS)
