@@ -9,13 +9,12 @@ import inspect
 import os
 import signal
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import pytest_twisted
-from hypothesis import HealthCheck, settings
 from twisted.internet import task
 from twisted.internet.defer import Deferred
 from twisted.internet.process import ProcessReader, ProcessWriter
@@ -27,12 +26,7 @@ from tests.support.schedulers import System
 from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
-settings.register_profile("default", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("ci", settings.get_profile("default"), derandomize=True, print_blob=True)
-settings.register_profile("thorough", settings.get_profile("default"), max_examples=10_000)
-settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci" if os.environ.get("CI") else "default"))
-
-pytest_plugins = ["tests.support.skips"]
+pytest_plugins = ["tests.support.collecting", "tests.support.examples", "tests.support.skips"]
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
@@ -53,18 +47,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     gc.set_threshold(20_000)  # as in a node
     if secured.SECURED:
         secured.begin()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
-    """Importing the tests makes millions of objects that stay, so a search for garbage meanwhile is wasted."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.collect()
-        gc.freeze()
-        gc.enable()
 
 
 def _reset_inherited_state() -> None:
