@@ -1,5 +1,6 @@
 """The documentation as a site, built by Sphinx with MyST: `make docs`."""
 
+import gc
 import re
 import sys
 import tomllib
@@ -9,6 +10,8 @@ from docutils.nodes import make_id
 
 DOCS = Path(__file__).parent
 sys.path.insert(0, str(DOCS.parent))
+# Nearly all that Sphinx makes stays until its end, so frequent searches for garbage are wasted.
+gc.set_threshold(200_000)
 
 project = "DIDA"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
