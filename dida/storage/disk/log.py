@@ -137,7 +137,7 @@ def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
     starts = segments(folder)
     if newest > max(starts, default=-1):
         raise Rot(f"{path_of(folder, newest)} is missing")
-    if (starts or since) and since not in starts:
+    if since and since not in starts:
         raise Rot(f"{path_of(folder, since)} is missing")
     for start in starts:
         if start < since:
