@@ -8,7 +8,7 @@ from dida.protocols.wire.records import Step, short_id
 from dida.protocols.wire.runs import TASK_ID
 from dida.scheduler.ledger import packed_runs, packing, packs, retention
 from dida.scheduler.ledger.packed_runs import PackedRun
-from dida.scheduler.ledger.retention import CROWDED_AGE, KEY_AGE, MAX_AGE, UNPAID_AGE
+from dida.scheduler.ledger.retention import CROWDED_AGE, KEY_AGE, MAX_AGE, PACK_SPAN, UNPAID_AGE
 from dida.scheduler.ledger.rows import DONE, FAILED, Chunk, Failure, Job, Key, Published, RateStart, RequestReply
 from dida.scheduler.ledger.table import record_of
 from tests.support.ledgers import StoredLedger
@@ -54,6 +54,14 @@ def test_a_failed_compensation_is_kept_for_a_month_whatever_the_limits():
         assert it.stored("Job") == left
 
 
+def test_an_ended_run_is_kept_that_long_too_once_its_compensation_has_failed():
+    it = Ended()
+    it.load(it.job("flow"))
+    it.jobs.retention.hold(it.jobs.all["flow"])
+    it.advance(MAX_AGE)
+    assert it.stored("Job") == ["flow"]
+
+
 def test_a_compensation_that_is_open_again_does_not_expire():
     it = Ended()
     it.load(it.job("undo", phase=FAILED, parent="flow", undoing=True, failure=Failure("no")))
@@ -62,13 +70,13 @@ def test_a_compensation_that_is_open_again_does_not_expire():
     assert it.stored("Job") == ["undo"]
 
 
-def test_successful_calls_have_a_tenth_of_the_room():
+def test_successful_calls_without_other_rows_have_a_tenth_of_the_room():
     it = Ended(keep=20)
     failed = it.job("failed", parent="flow", phase=FAILED, failure=Failure("no"))
-    it.load(failed, it.job("run"), *(it.job(id, parent="flow") for id in "abc"))
+    it.load(failed, it.job("run"), *(it.job(id, parent="flow") for id in "abcde"), Published("a/name", "1"))
     it.advance()
-    assert it.stored("Job") == ["failed", "run", "b", "c"]
-    assert [job.id for job in it.jobs.retention.calls_of["flow"]] == ["failed", "b", "c"]
+    assert it.stored("Job") == ["failed", "run", *"ade"]
+    assert [job.id for job in it.jobs.retention.calls_of["flow"]] == ["failed", *"ade"]
 
 
 def test_a_successful_call_goes_before_any_older_run():
@@ -161,6 +169,27 @@ def test_the_runs_that_wait_to_be_packed_count_towards_the_limit_of_packs_but_th
     it.load(it.job("call", parent="e"), it.job("g"))
     it.advance(1)
     assert it.kept(*"cdefg") == [*"cdefg"]
+
+
+def test_a_run_that_waits_to_be_packed_counts_once_and_its_call_never():
+    it = Ended(keep_packed=3)
+    for ids in ("ab", "c"):
+        it.pack(*map(it.job, ids))
+    kept, run, call = it.jobs.retention, it.job("run"), it.job("call", parent="run")
+    for job in (run, run, call):
+        kept.queue_for_packing(job, it.wall)
+    kept.unqueue(call)
+    it.advance(1)
+    assert it.kept("a") == ["a"]
+    kept.queue_for_packing(it.job("other"), it.wall)
+    it.advance(1)
+    assert it.kept("a") == []
+
+
+def test_each_item_is_in_one_group_of_those_that_expire_together():
+    times = [0, PACK_SPAN, PACK_SPAN + 1, PACK_SPAN + 2, 0]
+    assert list(retention.by_span(times, float)) == [times[:2], times[2:4], times[4:]]
+    assert list(retention.by_span([], float)) == []
 
 
 def test_packed_calls_go_before_packed_runs(monkeypatch):

@@ -188,6 +188,17 @@ def test_a_run_that_is_debounced_again_still_belongs_to_its_queue(it):
     assert not it.jobs.unique._open
 
 
+def test_a_due_run_that_is_debounced_again_gives_up_the_turn_of_its_queue_key(it):
+    it.answer(ChangeQueue("set", "default", fair=True))
+    it.answer(ChangeQueue("pause", "default"))
+    run = it.submit(unique="key", debounce=1, queue_key="x")
+    it.advance(1)
+    it.submit(unique="key", debounce=1, queue_key="x")
+    other = it.submit(queue_key="y")
+    it.answer(ChangeQueue("resume", "default"))
+    assert it.advance(1) == [other, run]
+
+
 @pytest.mark.parametrize(("retry", "updates"), [({"id": "once"}, 1), ({}, 1), ({"fresh": True}, 1), ({}, 0)])
 def test_a_retried_run_takes_no_new_input(it, retry, updates):
     """The retry is meant for the old one, and may resume its journal."""
@@ -270,10 +281,14 @@ def test_a_task_id_means_the_run_that_it_has_joined_or_started_last(it):
 
 def test_the_id_of_a_task_that_has_joined_outlasts_a_run_that_is_dropped():
     it = StoredLedger(keep=0)
-    (run,) = {it.submit(unique="key", tags={TASK_ID: name}) for name in "ab"}
-    it.answer(Cancel(run))
+    run = it.submit(unique="key")
+    for name in "ab":
+        it.advance(10)
+        it.submit(unique="key", tags={TASK_ID: name})
+    it.finish(run)
+    it.advance()
     it.advance(retention.KEY_AGE - 1)
-    assert run_id_for(it.jobs, "b") == run
+    assert [run_id_for(it.jobs, name) for name in "ab"] == ["a", run]
     it.advance(1)
     assert it.records == {}
 
