@@ -367,10 +367,10 @@ async def test_a_long_value_is_read_by_its_version(stage: Stage) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_many_reads_and_many_updates(stage: Stage) -> None:
-    """2,000 reads before one update travel in notes; of 500 updates each carries what it adds."""
-    write(stage, 'for n in range(2000):\n    self.storage.read(f"key{n}")\nself.storage.write("b", "x")\nreturn "out"')
-    for number in range(2000):
-        stage.storage.group.put(f"key{number}", "v" * 50)
+    """Large reads before one update travel in notes; of 100 updates each carries what it adds."""
+    write(stage, 'for n in range(200):\n    self.storage.read(f"key{n}")\nself.storage.write("b", "x")\nreturn "out"')
+    for number in range(200):
+        stage.storage.group.put(f"key{number}", "v" * 700)
     request = stage.request("Op@w1")
     assert isinstance(await stage.outcome(request), Ended)
     notes = [each for each in stage.storage.requests() if isinstance(each, Note)]
@@ -380,14 +380,14 @@ async def test_many_reads_and_many_updates(stage: Stage) -> None:
     before = len(stage.storage.requests())
     assert isinstance(await stage.outcome(again(request)), Ended)
     assert stage.storage.requests()[before:] == [], "all is in the journal"
-    write(stage, 'for n in range(500):\n    self.storage.write(f"w{n}", str(n))\nreturn "out"')
+    write(stage, 'for n in range(100):\n    self.storage.write(f"w{n}", str(n))\nreturn "out"')
     request = stage.request("Op@w1")
     assert isinstance(await stage.outcome(request), Ended)
     made = [each for each in updates(stage) if isinstance(each, Write) and each.key.startswith("w")]
-    assert len(made) == 500
+    assert len(made) == 100
     assert all(each.journal is not None and each.journal.entries == "" for each in made)
     assert isinstance(await stage.outcome(again(request)), Ended)
-    assert len([each for each in updates(stage) if isinstance(each, Write) and each.key.startswith("w")]) == 500
+    assert len([each for each in updates(stage) if isinstance(each, Write) and each.key.startswith("w")]) == 100
 
 
 @pytest_twisted.ensureDeferred

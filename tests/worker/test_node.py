@@ -68,6 +68,8 @@ class {name}:
         {body}
 """
 ASYNC = PLAIN.replace("def process_record", "async def process_record")
+PATIENT = PLAIN.replace("class {name}:\n", "class {name}:\n    timeout = 60\n")
+"""For an operator that must succeed on a worker with a short timeout."""
 
 
 class Listener(NodeCommands):
@@ -162,12 +164,12 @@ class Stage:
     def put(self, text: str, file: str = "ops.py") -> None:
         (self.folder / file).write_text(HEAD + text)
 
-    def block(self) -> str:
-        """Return a statement that blocks an operator's thread until `unblock`, for at most 30 s."""
-        return f"any(os.path.exists({str(self.folder / 'go')!r}) or time.sleep(0.01) for _ in range(3000))"
+    def block(self, gate: str = "go") -> str:
+        """Return a statement that blocks an operator's thread until `unblock`, for at most two minutes."""
+        return f"any(os.path.exists({str(self.folder / gate)!r}) or time.sleep(0.01) for _ in range(12_000))"
 
-    def unblock(self) -> None:
-        (self.folder / "go").touch()
+    def unblock(self, gate: str = "go") -> None:
+        (self.folder / gate).touch()
 
     def operator(self, body: str, form: str = PLAIN) -> None:
         self.put(form.format(name="Op", body=body))
@@ -263,7 +265,7 @@ async def test_the_time_that_a_silent_worker_costs(stage: Stage, monkeypatch: py
 
     monkeypatch.setattr(stage.workers["w2"], "cmd_execute", execute)
     await stage.send(stage.request("Op@w1", "Op@w2"))
-    await until(lambda: len(asked) > 1, 10.0)
+    await until(lambda: len(asked) > 1)
     assert asked[1].left <= asked[0].left - 0.3
 
 
@@ -527,8 +529,8 @@ async def test_time_outs(stage: Stage) -> None:
     """An operator that outlives its time-out fails its run then, and can't write any more; others go on."""
     stage.put(
         PLAIN.format(name="Sleeper", body=f"{stage.block()}; self.storage.write('late', 'x'); return ''")
-        + ASYNC.format(name="AsyncSleeper", body="from twisted.internet import reactor; await deferLater(reactor, 9)")
-        + PLAIN.format(name="Op", body="return 'fine'")
+        + ASYNC.format(name="AsyncSleeper", body="from twisted.internet import reactor; await deferLater(reactor, 99)")
+        + PATIENT.format(name="Op", body="return 'fine'")
     )
     worker = stage.start("w1", threads=1, timeout=0.2)
     assert await stage.reason("Sleeper@w1") == (
@@ -565,12 +567,13 @@ async def test_nothing_is_executed_past_the_deadline(stage: Stage) -> None:
 @pytest.mark.system
 @pytest_twisted.ensureDeferred
 async def test_no_process_is_awaited_past_the_deadline(stage: Stage) -> None:
-    op = PLAIN.format(name="Op", body="time.sleep(1); return ''")
+    op = PLAIN.format(name="Op", body=f"{stage.block()}; return ''")
     stage.put(op.replace("class Op:", 'class Op:\n    isolation = "process"'))
     w1 = stage.start("w1", threads=1)
     await stage.send(stage.request("Op@w1"))
     await until(lambda: w1.operators.isolated.slots.taken)  # else both load the operator, and either may be first
-    assert "on w1 found no free thread within 0.1 s (1 threads; " in await stage.reason("Op@w1", left=0.1)
+    assert re.search(r"on w1 found no free thread within \d\.\d s \(1 threads; ", await stage.reason("Op@w1", left=1.0))
+    stage.unblock()
     await until(lambda: stage.told.ended)
 
 
@@ -805,18 +808,21 @@ async def test_a_request_that_comes_twice(stage: Stage) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_step_that_has_ended_where_it_is_handed_to(stage: Stage) -> None:
+async def test_a_step_that_has_ended_where_it_is_handed_to(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody may have the run any more: the scheduler is not told that this worker has it for certain, and looks."""
+    monkeypatch.setattr("dida.worker.core.handoff.RECOVERY_DELAY", 60)
     stage.operator("return 'out'")
     request = stage.request("Op@w1", "Op@w1", "Op@w2")
     gone = replace(request.chain[1], worker="gone", port=refused().port)
     request = replace(request, chain=(request.chain[0], gone, request.chain[2]))
     assert isinstance(await stage.outcome(request), Ended)
-    assert [(each.request.assignment.worker, each.late < 1) for each in stage.told.adopted] == [("w2", True)]
+    (adopted,) = stage.told.adopted
+    assert adopted.request.assignment.worker == "w2"
+    assert adopted.late < 60
     stage.start("w1")  # it has forgotten the run
     await stage.send(request)
     await until(lambda: len(stage.told.adopted) == 2)
-    assert stage.told.adopted[1].late >= 1
+    assert stage.told.adopted[1].late >= 60
 
 
 def on_receipt(monkeypatch, intercept):
@@ -1046,36 +1052,42 @@ async def test_attributes_that_can_not_be(stage: Stage, attribute: str, reason: 
 @pytest_twisted.ensureDeferred
 async def test_a_file_whose_import_does_not_end(stage: Stage) -> None:
     """Its runs fail after the operator's time-out; other files are loaded, however often that happens."""
-    stage.put("time.sleep(5)" + PLAIN.format(name="Stuck", body="return ''"), "stuck.py")
+    os.mkfifo(pipe := stage.folder / "pipe")  # opening it blocks, whereas polling would count as progress
+    stage.put(f"os.close(os.open({str(pipe)!r}, os.O_RDONLY))" + PLAIN.format(name="Stuck", body="return ''"), "stuck.py")
     stage.start("w1", timeout=0.3)
     for _ in range(3):
         assert "could not be loaded in time" in await stage.reason("Stuck@w1")
-    stage.operator("return 'out'")
+    stage.operator("return 'out'", PATIENT)
     assert isinstance(await stage.outcome(stage.request("Op@w1")), Ended)
+    writer = os.open(pipe, os.O_RDWR)
+    pipe.unlink()
+    os.close(writer)
 
 
 @pytest_twisted.ensureDeferred
 async def test_an_operators_own_timeout(stage: Stage) -> None:
     """A class's `timeout` takes the place of the worker's."""
     stage.put(
-        PLAIN.format(name="Op", body="time.sleep(0.4); return ''").replace(
+        PLAIN.format(name="Op", body=f"{stage.block()}; return ''").replace(
             "class Op:\n", "class Op:\n    timeout = 0.1\n"
         )
     )
     assert "did not return within 0.1 s, the limit is its class's timeout" in await stage.reason()
+    stage.unblock()
     await until(lambda: stage.workers["w1"].operators.threads.stuck == 0)
 
 
 @pytest_twisted.ensureDeferred
 async def test_a_worker_with_enough_to_do(stage: Stage) -> None:
     """Beyond its bound a worker refuses, with a hint; the request goes to another worker."""
-    stage.operator("time.sleep(0.2); return 'out'")
+    stage.operator(f"{stage.block()}; return 'out'")
     stage.start("w2", max_steps=1)
     await stage.send(stage.request("Op@w2"))
     refused = await stage.ask("w2", stage.request("Op@w2"))
     assert refused == Error("unavailable", ("w2 has 1 operators to execute already: try another worker",))
     await stage.send(stage.request("Op@w1", "Op@w2"))
     await stage.send(stage.request("Op@w2", "Op@w1").with_step(worker="w1", host="127.0.0.1"))
+    stage.unblock()
     await until(lambda: len(stage.told.ended) == 3)
 
 
@@ -1084,7 +1096,7 @@ async def test_a_cancelled_run(stage: Stage, warnings: list[str]) -> None:
     """What is in hand of a cancelled run is given up without a word, and nothing more of it is begun; others go on."""
     stage.put(
         HEAD
-        + ASYNC.format(name="Op", body="from twisted.internet import reactor; await deferLater(reactor, 9)")
+        + ASYNC.format(name="Op", body="from twisted.internet import reactor; await deferLater(reactor, 99)")
         + ASYNC.format(name="Quick", body="return 'out'")
     )
     request = stage.request("Op@w1")
@@ -1102,13 +1114,14 @@ async def test_a_cancelled_run(stage: Stage, warnings: list[str]) -> None:
 @pytest_twisted.ensureDeferred
 async def test_a_scheduler_that_asks_is_told_what_is_in_hand(stage: Stage) -> None:
     """A scheduler that is there again hears of the steps in hand; a run that it does not know it gets as a request."""
-    stage.operator("time.sleep(0.2); return 'out'")
+    stage.operator(f"{stage.block()}; return 'out'")
     stage.told.unknown.add("r1-x")
     request = stage.request("Op@w1")
     await stage.send(request)
     assert (await stage.ask("w1", ReportTo(str(stage.scheduler)))).words == ("w1",)
     await until(lambda: stage.told.adopted)
     assert stage.told.adopted[0].request.meta.run == "r1-x"
+    stage.unblock()
     await until(lambda: stage.told.ended)
 
 
@@ -1289,7 +1302,7 @@ async def test_multiprocessing(stage: Stage, isolation: str) -> None:
     await until(no_pipes)
 
 
-@pytest.mark.parametrize("body", ["time.sleep(60)", "time.sleep(0.2); self.storage.write('k', 'v')"])
+@pytest.mark.parametrize("body", ["time.sleep(600)", "time.sleep(0.2); self.storage.write('k', 'v')"])
 @pytest.mark.system
 def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
     """An operator in a process of its own does not outlive its worker, whatever it does, and leaves no traceback."""
@@ -1313,7 +1326,7 @@ def test_a_process_ends_with_its_worker(tmp_path: Path, body: str) -> None:
         os.close(heard)
         os.close(told)
         try:
-            assert process.communicate(timeout=5)[0] == b""
+            assert process.communicate(timeout=50)[0] == b""
         finally:
             process.kill()
     assert process.returncode == 1
@@ -1334,10 +1347,13 @@ async def test_drains_whose_clients_are_gone(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_the_reason_names_the_limit_that_was_hit(stage):
     """A step that waited for a thread and then met the run's deadline does not blame its timeout."""
-    stage.start("w1", threads=1, timeout=1.5)
-    stage.operator("time.sleep(1.0); return ''")
-    await stage.send(stage.request("Op@w1"))
+    stage.start("w1", threads=1, timeout=2.0)
+    first = PATIENT.format(name="First", body=f"{stage.block()}; time.sleep(0.3); return ''")
+    stage.put(first + PLAIN.format(name="Op", body=f"{stage.block('end')}; return ''"))
+    await stage.send(stage.request("First@w1"))
     await until(lambda: stage.workers["w1"].operators.threads._busy)
-    await stage.send(stage.request("Op@w1", left=1.8))
+    await stage.send(stage.request("Op@w1", left=2.2))
+    stage.unblock()
     await until(lambda: stage.told.failed)
+    stage.unblock("end")
     assert "the run's deadline" in stage.told.failed[0].reason

@@ -104,13 +104,13 @@ while True:
     assert failed.reason == "Op at position 0 on w1 did not return within 0.5 s, the limit is its class's timeout"
 
 
-MANY = 'for n in range(700):\n    self.storage.read(f"k{n}")\nreturn "out"'
+MANY = 'for n in range(70):\n    self.storage.read(f"k{n}")\nreturn "out"'
 """Reads more than a request to the next worker should carry."""
 
 
 def put_many(stage: Stage) -> None:
-    for number in range(700):
-        stage.storage.group.put(f"k{number}", "v" * 150)
+    for number in range(70):
+        stage.storage.group.put(f"k{number}", "v" * 1700)
 
 
 @pytest_twisted.ensureDeferred
