@@ -1,9 +1,9 @@
-"""A system that the previous release has started is upgraded as docs/reference/upgrading.md says."""
+"""A system that an earlier release has started is upgraded as docs/reference/upgrading.md says."""
 
 import shutil
 import subprocess
 import sys
-from collections import Counter
+from collections import Counter, namedtuple
 
 import pytest
 
@@ -14,7 +14,10 @@ from tools.bank import check_out
 from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
-RELEASE, RELEASE_VERSION, RELEASE_FORMAT = "970f2a12", "0.5.0", 5
+Release = namedtuple("Release", "commit version format")
+PREVIOUS = Release("2460b0fb", "0.6.0", 6)
+OLDER = Release("970f2a12", "0.5.0", 5)
+"""The release before the previous one, from which test_aged_upgrade.py does not start."""
 PROJECT = ROOT / "tests/support/upgrade"
 
 
@@ -26,12 +29,17 @@ def journal(tmp_path, monkeypatch):
     return path
 
 
+def install_release(commit, folder):
+    """Return the compiled source tree of a release."""
+    tree = check_out(commit, folder)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", tree / "dida"], check=True)
+    return tree
+
+
 @pytest.fixture
 def machines(tmp_path):
-    """Three servers and a laptop, all with the previous release."""
-    old = check_out(RELEASE, tmp_path)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", old / "dida"], check=True)
-    prefix = ["env", f"PYTHONPATH={old}"]
+    """Three servers and a laptop, all with the older release."""
+    prefix = ["env", f"PYTHONPATH={install_release(OLDER.commit, tmp_path)}"]
     made = [Machine(tmp_path / str(number), f"127.0.48.{number}", prefix) for number in range(1, 5)]
     yield made
     for each in made:
@@ -88,7 +96,7 @@ def test_three_servers_upgrade_under_flows_and_celery_chains(journal, machines):
     """No request of an old client fails, every step and task takes effect once, and the cluster ends healthy."""
     *servers, laptop = machines
     form_cluster(servers, laptop)
-    assert scheduler_versions(laptop) == [(RELEASE_VERSION, RELEASE_FORMAT)] * 3
+    assert scheduler_versions(laptop) == [(OLDER.version, OLDER.format)] * 3
 
     with laptop.popen([sys.executable, "customer.py"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as customer:
         try:
@@ -135,10 +143,19 @@ def send(numbers):
 """
 
 
-@pytest.mark.parametrize("order", ["down install up", "install down up", "install restart down up"])
-def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, order):
+@pytest.mark.parametrize(
+    ("release", "order"),
+    [
+        (OLDER.commit, "install down up"),
+        (OLDER.commit, "install restart down up"),
+        (PREVIOUS.commit, "down install up"),
+        (PREVIOUS.commit, "install down up"),
+        (PREVIOUS.commit, "install restart down up"),
+    ],
+)
+def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, order):
     """The package is replaced in place, as by pip. The guide stops the system first, but not everybody does."""
-    old = check_out(RELEASE, tmp_path)
+    old = install_release(release, tmp_path)
     installed = shutil.copytree(old / "dida", tmp_path / "installed/dida")
     machine = Machine(tmp_path / "machine", prefix=["env", f"PYTHONPATH={installed.parent}"])
     shutil.copytree(PROJECT, machine.folder, dirs_exist_ok=True)
