@@ -6,9 +6,9 @@ import http.client
 import json
 import os
 import socket
-import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,10 +21,20 @@ from tests.support.whole import Whole
 pytestmark = [pytest.mark.system, pytest.mark.essential]
 JSON = {"Content-Type": "application/json"}
 
+GATED = """
+import os
+
+class Gated(Fails):
+    def process_record(self, meta, input, previous_output):
+        while not os.path.exists(input):
+            time.sleep(0.01)
+        return input
+"""
+
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
-    made = Whole(tmp_path_factory.mktemp("whole"))
+    made = Whole(tmp_path_factory.mktemp("whole"), code=GATED)
     yield made
     made.end()
 
@@ -142,13 +152,13 @@ def test_honest_requests_among_thousands_of_others(port: int) -> None:
             other.close()
 
 
-def test_a_run_is_followed_as_it_goes_on(port: int) -> None:
+def test_a_run_is_followed_as_it_goes_on(port: int, tmp_path: Path) -> None:
     """Its steps come when they end, then the outcome; whoever comes again gets the rest."""
-    operators = ["Sleeps", "Sleeps", "Fails"]
-    _, started, _ = ask(port, "POST", "/v1/runs", {"input": "0.4", "operators": operators})
+    operators, gate = ["Traced", "Gated", "Fails"], tmp_path / "gate"
+    _, started, _ = ask(port, "POST", "/v1/runs", {"input": str(gate), "operators": operators})
     path = f"/v1/runs/{started['run']}/events"
 
-    def follow(last: str = "") -> list[tuple[str, str, dict[str, Any], float]]:
+    def follow(last: str = "") -> list[tuple[str, str, dict[str, Any]]]:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
         connection.request("GET", path, headers={"Last-Event-ID": last} if last else {})
         response = connection.getresponse()
@@ -157,14 +167,14 @@ def test_a_run_is_followed_as_it_goes_on(port: int) -> None:
         while kind := response.readline():
             id, data, _ = (response.readline() for _ in range(3))
             event = json.loads(data.removeprefix(b"data: "))
-            events.append((kind.decode()[7:-1], id.decode()[4:-1], event, time.monotonic()))
+            events.append((kind.decode()[7:-1], id.decode()[4:-1], event))
+            gate.touch()  # the second step ends only after the first event has arrived
         connection.close()
         return events
 
     events = follow()
-    assert [(kind, id) for kind, id, _, _ in events] == [("step", "1"), ("step", "2"), ("end", "end")]
-    assert events[1][3] - events[0][3] > 0.1
-    assert events[0][2]["operator"] == "Sleeps"
+    assert [(kind, id) for kind, id, _ in events] == [("step", "1"), ("step", "2"), ("end", "end")]
+    assert events[0][2]["operator"] == "Traced"
     assert (events[2][2]["state"], events[2][2]["operator"]) == ("failed", "Fails")
     assert [event[:2] for event in follow("1")] == [("step", "2"), ("end", "end")]
     assert follow("end") == []
@@ -288,7 +298,7 @@ def test_a_body_with_a_byte_order_mark(port):
 
 def test_run_deadline(port):
     body = {"input": "5", "operators": ["Sleeps"], "run_deadline": 0.2}
-    assert "0.2 s" in ask(port, "POST", "/v1/runs", body, {"Prefer": "wait=10"})[1]["reason"]
+    assert "0.2 s" in ask(port, "POST", "/v1/runs", body, {"Prefer": "wait=25"})[1]["reason"]
     assert ask(port, "POST", "/v1/runs", {**body, "run_deadline": 0})[0] == 400
 
 

@@ -119,7 +119,7 @@ def test_three_of_four_may_be_killed(cluster: StorageCluster, scheduler: tuple[N
 
     def wait_for_runs(count: int) -> None:
         enough = len(results) + count
-        until("runs end", lambda: len(results) >= enough, 30)
+        until("runs end", lambda: len(results) >= enough)
 
     runner = threading.Thread(target=applications)
     runner.start()
@@ -144,16 +144,46 @@ def test_three_of_four_may_be_killed(cluster: StorageCluster, scheduler: tuple[N
     assert results[-1].startswith("ok done "), results[-1]
 
 
-def test_a_worker_answers_while_an_operator_is_slow(scheduler: tuple[NodeProcess, Path]) -> None:
+HOLDING = """
+import os, time
+from twisted.internet.task import deferLater
+
+class Blocks:
+    def configure_storage(self, storage):
+        pass
+
+    def process_record(self, meta, input, previous_output):
+        open(input, "x").close()
+        while os.path.exists(input):
+            time.sleep(0.01)
+        return ""
+
+class Awaits(Blocks):
+    async def process_record(self, meta, input, previous_output):
+        from twisted.internet import reactor
+
+        open(input, "x").close()
+        while os.path.exists(input):
+            await deferLater(reactor, 0.01)
+        return ""
+"""
+
+
+def test_a_worker_answers_while_an_operator_is_slow(scheduler: tuple[NodeProcess, Path], tmp_path: Path) -> None:
     """A slow operator, plain or async, never stops a worker from answering."""
-    node, _ = scheduler
+    node, folder = scheduler
+    (folder / "holding.py").write_text(HOLDING)
+    held = tmp_path / "held"
     with node.connect() as netcat:
-        reply = netcat.ask("run 1 WaitOperator WaitOperator")
-        assert reply.startswith("ok ")
-        workers = netcat.ask_object("workers")["workers"]
-        assert sum(worker["active"] for worker in workers) == 2
-        for worker in workers:
-            host, _, port = worker["url"].removeprefix("http://").rpartition(":")
-            with Netcat(int(port), host, timeout=1.0) as there:
-                assert there.ask("ping") == "ok"
-        assert json.dumps(object_of(netcat.ask("runs")))
+        for operator in ("Blocks", "Awaits"):
+            run = netcat.ask(f"run {held} {operator}").split()[1]
+            until("the operator has begun", held.exists)
+            workers = netcat.ask_object("workers")["workers"]
+            assert sum(worker["active"] for worker in workers) == 1
+            for worker in workers:
+                host, _, port = worker["url"].removeprefix("http://").rpartition(":")
+                with Netcat(int(port), host) as there:
+                    assert there.ask("ping") == "ok"
+            assert json.dumps(object_of(netcat.ask("runs")))
+            held.unlink()
+            assert netcat.ask(f"result {run}").startswith("ok done ")

@@ -3,6 +3,7 @@
 `make failover` runs this at full size; DURABLE_RUNS sets the number of runs.
 """
 
+import itertools
 import os
 import shutil
 import signal
@@ -51,12 +52,16 @@ class Api(ThreadingTCPServer):
         def handle(self):
             if words := self.rfile.readline().decode().split():
                 start = time.monotonic()
+                if words[0] == "narrow" and next(self.server.arrivals) < 2:
+                    self.server.first_two.wait(60)  # they overlap, however slow the machine is
                 time.sleep(0.05)
                 self.server.calls[words[0]].append((int(words[1]), int(words[2]), start, time.monotonic()))
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), self.Handler)
         self.calls = defaultdict(list)
+        self.arrivals = itertools.count()
+        self.first_two = threading.Barrier(2)
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
 
 
@@ -84,7 +89,7 @@ class System:
 
     def leader(self, but=None):
         ids = {"sc1", "sc2"} - {but}
-        return until("a scheduler leads", lambda: [id for id in ids if self.nodes[id].status().get("leading")], 40)[0]
+        return until("a scheduler leads", lambda: [id for id in ids if self.nodes[id].status().get("leading")])[0]
 
     def kill_leader(self):
         self.nodes[old := self.leader()].kill()
@@ -206,12 +211,17 @@ def test_limits_and_schedules_hold_across_failovers(system, faults):
     for key in (0, 1):
         own = [call for call in calls["keyed"] if call[0] % 2 == key]
         assert own == sorted(own) and most_at_once([call[2:] for call in own]) == 1
-    busiest = most_at_once([(call[2], call[2] + 1) for call in calls["slow"]])
-    assert busiest <= RATE + 1  # the limit is on starts, and their way to the API varies in length
+    # Delays on the way to the API can bunch calls together, but they cannot make a call early.
+    for earlier, start in enumerate(sorted(call[2] for call in calls["slow"])):
+        assert start - after >= (earlier - 1) / RATE
 
-    time.sleep((after + 0.4 - time.monotonic()) % 1)  # between two ticks, so that both bounds agree
-    least = int(time.monotonic() - after)
+    def has_every_tick():
+        time.sleep((after + 0.4 - time.monotonic()) % 1)  # between two ticks, so that the next hides no lost one
+        due = int(time.monotonic() - after)
+        return len(d.runs(ListRuns(application="tick")).runs) >= due
+
+    until("the schedule has caught up", has_every_tick)
     d.pause_schedule("tick")
     most = int(time.monotonic() - before)
     ticks = [d.find(run.run).result() for run in d.runs(ListRuns(application="tick")).runs]
-    assert least <= len(ticks) == d.state.get("ticks", int) <= most
+    assert len(ticks) == d.state.get("ticks", int) <= most

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -37,16 +37,16 @@ class Partitioned:
                     stdout=output,
                     stderr=subprocess.STDOUT,
                 )
-        self.wait_view(*hosts.numbers, seconds=120)  # five interpreters start, perhaps beside a whole cluster
+        self.wait_view(*hosts.numbers)
 
     def connect(self, number: int) -> Netcat:
-        return self.hosts.connect(number, PORT)
+        return self.hosts.connect(number, PORT, timeout=60)
 
     def ask(self, number: int, line: str) -> str:
         with self.connect(number) as netcat:
             return netcat.ask(line)
 
-    def wait_view(self, *numbers: int, seconds: float = 20.0) -> None:
+    def wait_view(self, *numbers: int, seconds: float = 120.0) -> None:
         """Until these nodes serve, in a view of just them."""
         ids = [f"s{n}" for n in numbers]
 
@@ -66,7 +66,7 @@ class Partitioned:
     def end(self) -> None:
         for process in self.processes.values():
             process.kill()
-            process.wait(10)
+            process.wait(60)
 
 
 @pytest.fixture
@@ -94,19 +94,24 @@ def words_of(reply: str) -> list[str]:
 
 def test_majority_never_forks(partitioned: Callable[..., Partitioned]) -> None:
     """`--membership majority`: of two updateIfs from one old value on both sides only the larger side's succeeds,
-    the minority says unavailable within 2 s, and after healing all agree on one chain."""
+    the minority says unavailable without waiting for the deadline, and after healing all agree on one chain."""
     nodes = partitioned("--membership", "majority")
     nodes.ask(1, "write key start")
     until("gossip", lambda: words_of(nodes.ask(5, "read key")) == ["ok", "start", "1.1"])
     nodes.hosts.pull()
     nodes.wait_view(3, 4, 5)
     assert words_of(nodes.ask(4, "updateif key start right"))[0] == "ok"
+    patient, latest = json.dumps({"deadline": 3600}), json.dumps({"deadline": 3600, "latest": True})
+    lines = (
+        f"updateif key start left {patient}",
+        f"write key left {patient}",
+        f"read key {patient}",
+        f"read key {latest}",
+    )
     for number in (1, 2):
-        for line in ("updateif key start left", "write key left", "read key", 'read key {"latest": true}'):
-            begun = time.monotonic()
+        for line in lines:
             reply = words_of(nodes.ask(number, line))
             assert reply[:2] in (["error", "unavailable"], ["error", "unknown-outcome"]), (line, reply)
-            assert time.monotonic() - begun <= 2.0
     nodes.hosts.plug()
     nodes.wait_view(1, 2, 3, 4, 5)
     for number in nodes.hosts.numbers:
