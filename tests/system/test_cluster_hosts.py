@@ -12,10 +12,14 @@ import signal
 import subprocess
 import sys
 import time
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
+from dida.protocols.clock import utc
 from tests.support.hosts import Hosts, Unmakeable
 from tests.support.machines import machines_on
 from tools.harness.nodes import ROOT, until
@@ -99,6 +103,25 @@ def follow_the_readme(machines):
             token = re.fullmatch(r"dida join host1:10000 (\S+)", text)[1]
 
 
+def prolonged(folder):
+    """Return host1's admin certificate, signed again for a day. On a slow machine the original has expired by now."""
+    file = folder / "host1-admin.pem"
+    original = x509.load_pem_x509_certificate(file.read_bytes())
+    builder = x509.CertificateBuilder(
+        original.issuer,
+        original.subject,
+        original.public_key(),
+        x509.random_serial_number(),
+        original.not_valid_before_utc,
+        utc() + timedelta(days=1),
+        list(original.extensions),
+    )
+    key = load_pem_private_key((folder / "ca.key").read_bytes(), None)
+    renewed = builder.sign(key, original.signature_hash_algorithm)
+    file.write_bytes(file.read_bytes().replace(original.public_bytes(Encoding.PEM), renewed.public_bytes(Encoding.PEM)))
+    return file
+
+
 class Load:
     """A client on the laptop that submits flows and transactions, and checks them all at the end."""
 
@@ -153,7 +176,7 @@ def test_machines_fail_and_nothing_is_lost(cluster):
         assert "is running already" in first.refused("up --detach")
         first(f"{third('invite --role server')} --detach")
         laptop.becomes("healthy")
-        status, text = second.run(f"--tls {old}/.dida/cluster/host1-admin.pem status --url host3:10000")
+        status, text = second.run(f"--tls {prolonged(old / '.dida/cluster')} status --url host3:10000")
         assert status != 0 and "removed" in text, text
 
         for machine in (*cluster.servers, cluster.gpu1):
