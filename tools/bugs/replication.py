@@ -587,12 +587,12 @@ def _ends_when_asked(self: Membership, message: Any, now: float) -> Any:
     return reply
 
 
-def _ends_when_all_have_heard(self: Leaving, now: float) -> None:
+def _ends_when_all_have_heard(self: Leaving, now: float) -> str:
     self._heard = {m.component for m in self.context.others()}
-    END_WITH_ALL(self, now)
+    return REASON_TO_END(self, now)
 
 
-END_WITH_ALL = Leaving._end_with_all
+REASON_TO_END = Leaving._reason_to_end
 
 
 def _same_incarnation(node: Any) -> str:
@@ -1012,7 +1012,7 @@ REPLICATION_BUGS = (
     ),
     Bug(
         "all have heard, and one ends, though others stay",
-        ((Leaving, "_end_with_all", _ends_when_all_have_heard),),
+        ((Leaving, "_reason_to_end", _ends_when_all_have_heard),),
         {"stop": "0.4", "faults": "10"},
     ),
     Bug("older executions of a run are not refused", ((ReplyCache, "superseded", _nothing_is_superseded),), RUNS),
