@@ -13,7 +13,6 @@ every operator runs in this process, whatever its `isolation` or `engine`.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -30,14 +29,13 @@ from dida.protocols.wire.messages import Request
 from dida.protocols.wire.records import Assignment, Meta, Step, steps
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
-from dida.testing.folders import find_in_folder, hooks_of_folder
+from dida.testing.folders import ImportedFiles, find_in_folder, hooks_of_folder
 from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryStorage, driven
 from dida.testing.worker import Crash, LocalWorkers, Meanwhile, Surroundings
 from dida.worker.core import effects
 from dida.worker.runner import policy
 from dida.worker.runner.code.app import as_bound
-from dida.worker.runner.code.packages import PREFIX
 from dida.worker.runner.failures import UnawaitedCalls
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
@@ -201,19 +199,22 @@ def operator_for(target: Target, folder: str) -> policy.Operator:
     return policy.operator_of(target, None, app.hooks(target) if app else hooks_of_folder(folder))
 
 
-def target_of(operator: Operator, folder: str) -> Target:
+def given_target(operator: Callable[..., object]) -> Target:
+    """Return a class as it is, and the definition of a function."""
+    return operator if isinstance(operator, type) else as_bound(definition_of(operator)).checked()
+
+
+def target_of(operator: Operator, folder: str, imported: ImportedFiles | None = None) -> Target:
     """Return a class or a definition.
 
     For a name, a function that the test has imported comes first, so patches apply.
     """
     app = app_for(folder)
     if not isinstance(operator, str):
-        return operator if isinstance(operator, type) else as_bound(definition_of(operator)).checked()
+        return given_target(operator)
     if app is not None:
         return app.find(operator)
-    within = os.path.join(os.path.abspath(folder), "")
-    for name, module in sys.modules.copy().items():
-        file = str(getattr(module, "__dict__", {}).get("__file__"))
-        if file.startswith(within) and not name.startswith(PREFIX) and (definition := definition_in(module, operator)):
+    for module in (imported or ImportedFiles(folder)).modules():
+        if definition := definition_in(module, operator):
             return definition.checked()
     return find_in_folder(folder, operator)

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
+from types import ModuleType
+
+from attrs import define, field
 
 from dida.functions.definition import Target
 from dida.functions.link import separate_decimal_context
 from dida.functions.middleware import Middleware
 from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.packages import PREFIX
 from dida.worker.runner.imports import ImportContext
 from dida.worker.runner.policy import Hooks
 
@@ -19,9 +24,39 @@ def _imports(path: str) -> ImportContext:
     return ImportContext()
 
 
+@lru_cache(maxsize=8)
+def _outlined(folder: str, path: str) -> OperatorFolder:
+    """Keep a folder, so that only changed files are parsed again. `path` tells relative names apart."""
+    return OperatorFolder(folder)
+
+
+@define
+class ImportedFiles:
+    """The files of a folder that the test has imported itself."""
+
+    folder: str
+    _searched: tuple[str, dict[str, ModuleType]] = field(default=("", {}), init=False)
+    _found: list[ModuleType] = field(factory=list, init=False)
+
+    def modules(self) -> list[ModuleType]:
+        """Return their modules. A run asks dozens of times, so the search is repeated only after an import."""
+        within = os.path.join(os.path.abspath(self.folder), "")
+        if self._searched != (within, sys.modules):
+            modules = sys.modules.copy()
+            self._found = [
+                module
+                for name, module in modules.items()
+                if str(getattr(module, "__dict__", {}).get("__file__")).startswith(within)
+                and not name.startswith(PREFIX)
+            ]
+            self._searched = within, modules
+        return self._found
+
+
 def find_in_folder(folder: str, name: str) -> Target:
     """Return the operator of that name. Raises DidaError."""
-    return _imports(os.path.abspath(folder)).run(lambda: OperatorFolder(folder).find(name))
+    path = os.path.abspath(folder)
+    return _imports(path).run(lambda: _outlined(folder, path).find(name))
 
 
 def hooks_of_folder(folder: str) -> Hooks:

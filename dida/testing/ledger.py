@@ -43,7 +43,8 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
-from dida.testing.chains import START, Operator, operator_for, target_of
+from dida.testing.chains import START, Operator, given_target, operator_for, target_of
+from dida.testing.folders import ImportedFiles
 from dida.testing.live import LeaderLive, capturing
 from dida.testing.lock import SystemLock
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
@@ -74,6 +75,7 @@ class LocalCatalog(Catalog):
         self.blobs = local_blobs()
         self.is_app = app_for(folder) is not None
         self._folder = folder
+        self._imported = ImportedFiles(folder)
         own_logs.add_roots([str(Path(folder).absolute().parent)])
 
     def add(self, operators: Iterable[Operator]) -> None:
@@ -85,7 +87,9 @@ class LocalCatalog(Catalog):
         """Return a class or a function. `file` decides between several of that name. Raises DidaError."""
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
-        return target_of(given, self._folder)
+        if not isinstance(given, str):  # a run asks dozens of times, and this needs no search for the project
+            return given_target(given)
+        return target_of(given, self._folder, self._imported)
 
     def operator(self, name: str, file: str) -> policy.Operator:
         """Return the same with its policy and its hooks. Raises StepFailed."""
