@@ -172,28 +172,37 @@ def test_every_error_code_is_explained() -> None:
 
 
 @cache
-def members_of_classes() -> dict[str, set[str]]:
-    """What the classes of dida define themselves, by the name of the class."""
-    own: dict[str, set[str]] = {}
+def class_sources() -> dict[str, list[str]]:
+    """The texts of the modules that define a class, by its name. Parsing every module would take seconds."""
+    found: dict[str, list[str]] = {}
     for path in ROOT.glob("dida/**/*.py"):
-        for kind in (node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef)):
-            found = own.setdefault(kind.name, set())
-            for node in kind.body:
-                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                    found.add(node.name)
-                elif isinstance(node, ast.Assign):
-                    found.update(target.id for target in node.targets if isinstance(target, ast.Name))
-                elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-                    found.add(node.target.id)
-    return own
+        text = path.read_text()
+        for name in re.findall(r"^class (\w+)", text, re.MULTILINE):
+            found.setdefault(name, []).append(text)
+    return found
+
+
+@cache
+def members_of(name: str) -> set[str]:
+    """What dida's classes of that name define themselves."""
+    found = set()
+    statements = [node for text in class_sources().get(name, ()) for node in ast.parse(text).body]
+    for kind in (node for node in statements if isinstance(node, ast.ClassDef) and node.name == name):
+        for node in kind.body:
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                found.add(node.name)
+            elif isinstance(node, ast.Assign):
+                found.update(target.id for target in node.targets if isinstance(target, ast.Name))
+            elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+                found.add(node.target.id)
+    return found
 
 
 @pytest.mark.parametrize("page", sorted((DOCS / "contributors").glob("*.md")), ids=lambda path: path.name)
 def test_the_methods_that_pages_name_exist(page: Path) -> None:
     """Each `Class.method` in a page for contributors is one of the code."""
-    there = members_of_classes()
     named = re.findall(r"`(?!VERB)([A-Z]\w+)\.(\w+)`", page.read_text())
-    assert [f"{kind}.{name}" for kind, name in named if name not in there.get(kind, ())] == []
+    assert [f"{kind}.{name}" for kind, name in named if name not in members_of(kind)] == []
     assert named or page != ARCHITECTURE
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import shutil
 import subprocess
 import sys
@@ -114,9 +115,18 @@ def is_core(module: str) -> bool:
     return is_in(PURE) and not is_in(NOT_PURE)
 
 
-def imports(tree: ast.AST) -> Iterator[tuple[str, str]]:
+def statements(tree: ast.AST, skipped: tuple[type, ...] = ()) -> Iterator[ast.AST]:
+    """Yield the statements at any depth, except those of the skipped kinds and what is in them."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for node in getattr(tree, block, ()):
+            if not isinstance(node, skipped):
+                yield node
+                yield from statements(node, skipped)
+
+
+def imports(tree: ast.AST, skipped: tuple[type, ...] = ()) -> Iterator[tuple[str, str]]:
     """(module, name taken from it or nothing) of every import."""
-    for node in ast.walk(tree):
+    for node in statements(tree, skipped):
         if isinstance(node, ast.Import):
             yield from ((alias.name, "") for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -124,19 +134,9 @@ def imports(tree: ast.AST) -> Iterator[tuple[str, str]]:
             yield from ((node.module or "", alias.name) for alias in node.names)
 
 
-def at_import(tree: ast.Module) -> ast.Module:
-    """The module without the bodies of its functions: what runs when it is imported."""
-
-    class Bodies(ast.NodeTransformer):
-        def visit_FunctionDef(self, node: ast.FunctionDef) -> None:
-            return None
-
-        def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
-            return None
-
-    stripped = Bodies().visit(tree)
-    assert isinstance(stripped, ast.Module)
-    return stripped
+def mentioning(pattern: str) -> list[Path]:
+    """Return the source files whose text matches. Parsing all of them takes seconds."""
+    return [path for path in SOURCES if re.search(pattern, path.read_text())]
 
 
 def violations(rule, paths):
@@ -192,10 +192,10 @@ def test_nobody_installs_a_reactor_by_importing() -> None:
     """The reactor is imported in functions only, and so comes in as an argument nearly everywhere."""
 
     def rule(importer, tree):
-        for module, name in imports(at_import(tree)):
+        for module, name in imports(tree, skipped=(ast.FunctionDef, ast.AsyncFunctionDef)):
             assert "reactor" not in (module.rpartition(".")[2], name) or not module.startswith("twisted.internet")
 
-    assert violations(rule, SOURCES) == {}
+    assert violations(rule, mentioning("reactor")) == {}
 
 
 def test_clock_and_chance_come_in() -> None:
@@ -216,7 +216,8 @@ def test_clock_and_chance_come_in() -> None:
             assert (module, name) != ("twisted.python.runtime", "seconds"), "the time of day under another name"
             assert (module, name) != (CLOCK, "time_of_day") or importer in TIME_OF_DAY, "what is it for?"
 
-    assert violations(rule, [path for path in SOURCES if name_of(path) != CLOCK]) == {}
+    suspects = mentioning(r"\b(time|datetime|random)\.\w|(from|import) (time|datetime)\b|time_of_day|runtime")
+    assert violations(rule, [path for path in suspects if name_of(path) != CLOCK]) == {}
 
 
 def test_the_time_of_day_is_read_in_one_function() -> None:

@@ -11,6 +11,7 @@ import dida
 from dida.functions.encoding import encode
 from dida.protocols.wire.flows import Event
 from dida.testing import local_client
+from tests.support.examples import examples
 from tests.support.flows import do, log, undo
 
 
@@ -52,7 +53,7 @@ async def interpret(flow, program: list):
 
 def test_replay_from_any_prefix_gives_the_same_commands():
     lengths = []
-    for seed in range(200):
+    for seed in range(examples(200)):
         random = Random(seed)
         input = encode(generate(random, count()), "program")
         original, events, commands, totals = interpret.__dida__.replay("r1", input), [], [], []

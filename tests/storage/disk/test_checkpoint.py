@@ -23,6 +23,7 @@ from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.messages import Prepared, Record, View
 from dida.storage.replication.recovery import Recovered, replay
+from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
 from tests.support.simnet import Hand
 
@@ -143,7 +144,7 @@ def test_rot_in_the_checkpoint(tmp_path: Path) -> None:
         path_of(tmp_path, start).unlink()
     whole, path, dice = all_of(recover(tmp_path, config, ME, 0.0)[0]), tmp_path / checkpoint.FILE, Random(1)
     good = path.read_bytes()
-    for at in dice.sample([at for at, byte in enumerate(good) if byte], 1000):
+    for at in dice.sample([at for at, byte in enumerate(good) if byte], examples(1000)):
         path.write_bytes(good[:at] + bytes([good[at] ^ 1 << dice.randrange(8)]) + good[at + 1 :])
         with suppress(Rot):
             assert all_of(recover(tmp_path, config, ME, 0.0)[0]) == whole, at
