@@ -234,6 +234,24 @@ def test_interim_results_go_last_and_an_open_group_never(it, monkeypatch):
     assert [*it.read("member", *"abcd")] == ["member", "d"]
 
 
+def test_the_newest_results_keep_their_share_beside_a_large_open_group(it, monkeypatch):
+    size = results.ROW_BYTES + 1
+    monkeypatch.setattr(results, "BUDGET", int(2 * size / results.ALWAYS_KEPT))
+    it.put("member", "x" * (results.BUDGET - results.ROW_BYTES), group="g")
+    for key in "abc":
+        it.put(key)
+    assert [*it.read(*"abc")] == [*"bc"]
+
+
+def test_a_success_that_is_deleted_no_longer_uses_the_share_of_the_newest(it):
+    it.put("large", "x" * int(results.ALWAYS_KEPT * results.BUDGET), finality="sealed")
+    it.put("large", None)
+    it.put("failure", "x" * int(results.ALWAYS_KEPT * results.BUDGET / 2))
+    it.put("success", finality="sealed")
+    it.put("next", "x" * int(results.ALWAYS_KEPT * results.BUDGET / 2), crowded=True)
+    assert [bool(it.ledger.results.get(key)) for key in ("failure", "success")] == [False, True]
+
+
 def test_dropping_a_pack_counts_only_results_that_had_not_expired(it, monkeypatch):
     it.put("short", ttl=1.0)
     it.fill(4)

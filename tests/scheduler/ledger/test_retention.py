@@ -315,3 +315,14 @@ def test_a_clock_that_jumped_while_no_scheduler_ran_is_noticed_from_packed_keys(
     later.fail_over()
     later.advance()
     assert (later.stored("Key"), later.jobs.retention.run_of("a")) == ([], "run")
+
+
+def test_a_page_of_a_list_has_a_run_however_many_packs_overlap(monkeypatch):
+    """Otherwise the next page would begin at the same place."""
+    monkeypatch.setattr(packed_runs, "MAX_OPENED", 1)
+    it = Ended()
+    a, b, c, d = map(it.job, "abcd")
+    it.pack(a, c)
+    it.pack(b, d)
+    found = it.jobs.packed.newest_first(lambda number, start: number <= b.number, calls=False)
+    assert [(job.id, ends_page) for job, ends_page in found] == [("b", False), ("a", True)]
