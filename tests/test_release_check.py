@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import subprocess
 
 import pytest
@@ -141,6 +142,35 @@ def test_an_interrupted_stage_is_ended_and_has_no_result(project, capsys):
     with pytest.raises(ProcessLookupError):
         os.kill(int((project.root / "build/pid").read_text()), 0)
     assert project.check([stage("a"), stage("b"), stage("c")]) == (True, ["b", "c"])
+
+
+@pytest.fixture
+def signals():
+    """Make the signals do nothing, and restore their handlers afterwards."""
+    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    handlers = {number: signal.signal(number, lambda *_: None) for number in numbers}
+    yield
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.parametrize("name", ["INT", "TERM", "HUP"])
+def test_every_stage_cleans_up_although_the_signal_is_repeated(project, signals, name):
+    check.stop_on_signals()
+    send = f"kill -{name} {os.getpid()}"
+    wait = "for _ in $(seq 1200); do test -e build/{} && break; sleep 0.05; done"
+    first = f"trap '{send}; echo a-ended >> build/ran; exit' INT; touch build/a; {wait.format('never')}"
+    second = (
+        f"trap 'echo b-ended >> build/ran; exit' INT; {wait.format('a')}; sleep 0.1; {send}; {wait.format('never')}"
+    )
+    passed, ran = project.check([stage("a", first), stage("b", second, background=True)])
+    assert (passed, sorted(ran)) == (False, ["a", "a-ended", "b", "b-ended"])
+
+
+def test_a_check_under_nohup_outlives_its_terminal(signals):
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    check.stop_on_signals()
+    assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 
 @pytest.mark.parametrize(

@@ -155,6 +155,22 @@ def _say(line: str) -> None:
     sys.stdout.flush()
 
 
+def stop_on_signals() -> None:
+    """Turn the first request to stop into KeyboardInterrupt. A second one would keep stages from being ended."""
+    # A shell starts a background job with SIGINT ignored, and the stages would inherit that.
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
+        numbers.append(signal.SIGHUP)
+
+    def interrupt(*_: object) -> None:
+        for number in numbers:
+            signal.signal(number, lambda *_: None)
+        raise KeyboardInterrupt
+
+    for number in numbers:
+        signal.signal(number, interrupt)
+
+
 def main() -> int:
     """Return 0 if every chosen stage has passed."""
     stages = stages_of(__version__)
@@ -164,9 +180,7 @@ def main() -> int:
     chosen = parser.parse_args().stages
     if unknown := sorted(set(chosen) - set(names)):
         sys.exit(f"there is no stage {unknown[0]}: choose STAGES from {', '.join(names)}")
-    # A shell starts a background job with SIGINT ignored, and the stages would inherit that.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
+    stop_on_signals()
     with Path(__file__).open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
