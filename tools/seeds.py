@@ -19,7 +19,7 @@ from tools.harness.nodes import commit
 
 
 def main(words: Sequence[str]) -> int:
-    """Run the seeds that the state does not have yet; return 1 if any has failed, now or before."""
+    """Run the seeds that the state does not have yet; return 1 if any has failed, now or before, and 130 if stopped."""
     options = argparse.ArgumentParser(prog="make simulate STATE=FILE", description=__doc__.partition("\n\n")[2])
     options.add_argument("--seeds", type=_seeds, default=range(20_000), help="range of seeds (default 0-19999)")
     options.add_argument("--state", type=Path, required=True, help="file with the state")
@@ -32,6 +32,7 @@ def main(words: Sequence[str]) -> int:
     state["next"] = max(state["next"], seeds.start)
     report = Report(len(seeds), {})
     here = commit()
+    status = 0
     try:
         for played in in_parallel(seeds, {}, given.jobs) if seeds else ():
             report.add(played)
@@ -40,10 +41,10 @@ def main(words: Sequence[str]) -> int:
             state["commits"][here] = state["next"] - 1
             _save(given.state, state)
     except KeyboardInterrupt:
-        pass
+        status = 130
     report.end(failpoints=False)
     sys.stdout.write(f"state       next seed {state['next']:,}; failed so far: {state['failed'] or 'none'}\n")
-    return int(bool(state["failed"]))
+    return 1 if state["failed"] else status
 
 
 def _save(path: Path, state: dict[str, Any]) -> None:
