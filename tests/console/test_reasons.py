@@ -1,8 +1,12 @@
 """Lists cut long texts at the end, so the reason of a failure has its exception first there."""
 
+from contextlib import nullcontext
+
 import pytest
+from click.testing import CliRunner
 
 import dida
+from dida.cli.main import main
 from dida.console.figures import failures_table
 from dida.console.flow_tree import load_tree, tree_lines
 from dida.console.reasons import exception_first
@@ -87,6 +91,15 @@ def test_a_tree_shows_the_exception_of_a_compensation_first(dida_client, no_pars
     run.outcome()
     *_, compensation = tree_lines(load_tree(run.id, lambda id, **page: dida_client.find(id).children(**page)))
     assert compensation.endswith("  ConnectionError: mail server down (boom, on w1)")
+
+
+@pytest.mark.parametrize(("module", "words"), [("retry", "retry --failed"), ("runs", "map - boom")])
+def test_the_summary_of_a_command_shows_the_exception_first(dida_client, no_parsing, monkeypatch, module, words):
+    dida_client.options(durable=True).submit(boom).outcome()
+    monkeypatch.setattr(f"dida.cli.{module}.system", lambda url: nullcontext(dida_client))
+    monkeypatch.setattr("dida.cli.runs._shrink_threads", lambda: None)
+    done = CliRunner().invoke(main, words.split(), "{}\n")
+    assert ": ConnectionError: mail server down (boom, on w1)\n" in done.stderr
 
 
 def groups_of(client):
