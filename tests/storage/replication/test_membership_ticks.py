@@ -3,8 +3,8 @@
 from dida.base.addresses import Address
 from dida.protocols.wire.messages import Error
 from dida.protocols.wire.servers import ServerList
-from dida.storage.replication.messages import Heartbeat, Join, Level, Stop
-from tests.storage.replication.test_ballots import OLD
+from dida.storage.replication.messages import Flush, Has, Heartbeat, Join, Level, Stop, Suspect
+from tests.storage.replication.test_ballots import OLD, flush
 from tests.storage.replication.test_view_memory import leading, run, with_snapshot
 from tests.support.lone_replica import in_view, member, sent, started, view_of
 
@@ -89,3 +89,35 @@ def test_a_node_asks_the_servers_that_its_machine_lists():
     replica.membership.follow(ServerList(names, names), lambda name: Address(name, 7000))
     replica.membership.tick(0.0)
     assert "b:7000" in [each.url for each in sent(replica, Join)]
+
+
+def test_a_restarted_server_keeps_the_folders_of_the_possible_witnesses():
+    folders = ((1, "f1"), (2, "f2"))
+    replica = started(member(1, 2), count=1, recovered=view_of("1", folders=folders), majority=True)
+    replica.context.machine_servers = ServerList(("a", "b"), ("a", "b"))
+    replica.membership.tick(0.0)
+    assert replica.context.view.folders == folders
+
+
+def test_a_member_takes_the_list_of_servers_from_the_view_that_it_enters():
+    replica = in_view(2, OLD)
+    replica.membership.servers.address_of = lambda name: Address(name, 7000)
+    names = ("a", "b")
+    replica.membership.on_install("1:1", view_of("12", 6, previous=OLD.name, servers=ServerList(names, names)), {}, 0.0)
+    assert [each.id for each in replica.joining.named] == ["s1", "s2"]
+    assert not replica.membership.departed
+
+
+def test_a_silent_member_that_was_to_take_over_holds_up_no_change():
+    replica = in_view(1, OLD)
+    flush(replica, "2:1", 6, replicas="23")
+    run(replica, 0.0, 9.0, heard=("2:1",))
+    last = [each for each in sent(replica, Flush) if each.peer == "2:1"][-1]
+    replica.membership.on_flushed("2:1", last.message, Has({}), 9.0)
+    assert [each.id for each in replica.context.view.members] == ["s1", "s2"]
+
+
+def test_a_member_that_does_not_lead_asks_the_others_about_a_silent_one():
+    replica = in_view(2, OLD)
+    run(replica, 0.0, 2.25, heard=("1:1",))
+    assert [(each.peer, each.message.component) for each in sent(replica, Suspect)] == [("1:1", "3:1")]
