@@ -738,8 +738,9 @@ async def test_status(stage: Stage) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_many_runs_at_once(stage: Stage) -> None:
+async def test_many_runs_at_once(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """A thousand chains at once all end, each step executed once; it may be confirmed twice, if an answer came late."""
+    monkeypatch.setattr(driver, "HOP_TIMEOUT", 120.0)  # otherwise a worker takes over the steps of one that is slow
     stage.operator("return previous_output + 'x'", ASYNC)
     for _ in range(1000):
         assert stage.workers["w1"].cmd_execute(stage.request("Op@w1", "Op@w2", "Op@w1", left=120.0)) == Ok()
@@ -1053,7 +1054,9 @@ async def test_attributes_that_can_not_be(stage: Stage, attribute: str, reason: 
 async def test_a_file_whose_import_does_not_end(stage: Stage) -> None:
     """Its runs fail after the operator's time-out; other files are loaded, however often that happens."""
     os.mkfifo(pipe := stage.folder / "pipe")  # opening it blocks, whereas polling would count as progress
-    stage.put(f"os.close(os.open({str(pipe)!r}, os.O_RDONLY))" + PLAIN.format(name="Stuck", body="return ''"), "stuck.py")
+    stage.put(
+        f"os.close(os.open({str(pipe)!r}, os.O_RDONLY))" + PLAIN.format(name="Stuck", body="return ''"), "stuck.py"
+    )
     stage.start("w1", timeout=0.3)
     for _ in range(3):
         assert "could not be loaded in time" in await stage.reason("Stuck@w1")
