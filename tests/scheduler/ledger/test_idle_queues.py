@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.reasons import WaitKind
 from dida.scheduler.core.demand import due_runs
 from dida.scheduler.ledger.rows import QUEUED, RUNNING
 from tests.support.ledgers import StoredLedger
@@ -80,7 +81,7 @@ def test_a_settlement_that_is_tried_again_wakes_its_queue(ledger):
     job = ledger.ledger.job(ledger.submit(queue="q"))
     ledger.advance()
     job.settling = ("failed", "its worker is lost")
-    ledger.jobs.postponed.reschedule(job, 5, "its database is down")
+    ledger.jobs.postponed.reschedule(job, WaitKind.DATABASE, 5, "its database is down")
     assert visited(ledger) == []
     assert ledger.advance(5) == [job.id]
 

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 from dida.protocols.wire.durable import ListQueues, Retry
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.runs import Cancel
 from tests.support.ledgers import StoredLedger
 
@@ -47,7 +48,7 @@ def test_a_run_in_its_backoff_is_scheduled():
     stored = StoredLedger()
     run = stored.submit()
     stored.advance()
-    stored.jobs.postponed.reschedule(stored.jobs.all[run], 60, "boom")
+    stored.jobs.postponed.reschedule(stored.jobs.all[run], WaitKind.BACKOFF, 60, "boom")
     assert figures(stored) == [1, 0, 0, 0]
     stored.advance(60)
     assert figures(stored) == [0, 0, 1, 0]
