@@ -30,9 +30,9 @@ pytest_plugins = ["tests.support.collecting", "tests.support.examples", "tests.s
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
-FROZEN_EACH = 20
-"""Tests after which what they left is no longer searched for garbage."""
-_finished: list[str] = []
+GARBAGE_BUDGET = 0.01
+"""CPU seconds of searches for garbage after which what the tests have left is no longer searched."""
+_searches: list[float] = []
 SETTLING_TURNS = 50
 """Turns of the reactor for what a test closed at its end to be gone."""
 EXIT_TIMEOUT = 10.0
@@ -112,14 +112,13 @@ def _all_set_up() -> None:
     gc.freeze()
 
 
-def pytest_runtest_logfinish(nodeid: str) -> None:
+def pytest_runtest_logfinish() -> None:
     """Now and then what has stayed of the tests so far (reports, caches) is left out of the search for garbage, too.
 
     That search comes after each test. Here the test's own objects are gone, so none of them is left out.
     """
-    _finished.append(nodeid)
-    if len(_finished) == FROZEN_EACH:
-        _finished.clear()
+    if sum(_searches) > GARBAGE_BUDGET:
+        _searches.clear()
         gc.collect()
         gc.freeze()
 
@@ -145,7 +144,9 @@ def _clean(logged_errors: list[LogEvent]) -> Iterator[None]:
     before = _in_reactor()
     yield
     left = _settle(before)
+    began = time.thread_time()
     gc.collect()  # an error in a Deferred that nobody owned is logged now
+    _searches.append(time.thread_time() - began)
     assert not left, "left in the reactor: " + ", ".join(map(repr, left))
     texts = [
         event["log_failure"].getTraceback() if "log_failure" in event else formatEvent(event) for event in logged_errors
