@@ -201,7 +201,8 @@ def host(request, clients):
 def on_hosts(but=()):
     names = [name for name in HOSTS if not set(but) & set(name.split("-"))]
     without_tls = pytest.mark.skipif(SECURED, reason="workers with TLS refuse a cluster without")
-    marked = [pytest.param(name, marks=without_tls if "dask" in name else pytest.mark.essential) for name in names]
+    marks = {"app": pytest.mark.essential, "fixture": pytest.mark.essential, "engine": without_tls}
+    marked = [pytest.param(name, marks=marks.get(name.split("-")[0], ())) for name in names]
     return pytest.mark.parametrize("host", marked, indirect=True)
 
 
