@@ -18,6 +18,7 @@ from dida.errors import UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire import calendar
 from tests.celery.test_settings import application
+from tests.support.examples import examples
 
 ZONES = ("UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "Asia/Kolkata")
 
@@ -53,7 +54,7 @@ def before_a_change(rng, zone):
 
 @pytest.mark.parametrize("timezone", ZONES)
 def test_the_next_hundred_times_are_those_of_celery(timezone):
-    for seed in range(25):
+    for seed in range(examples(25)):
         rng = random.Random(f"{timezone} {seed}")
         times = generated(rng)
         (spec,) = sender_for(times, timezone=timezone).periodic.schedules

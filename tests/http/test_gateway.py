@@ -16,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dida.http.openapi import document
+from tests.support.examples import examples
 from tests.support.whole import Whole
 
 pytestmark = [pytest.mark.system, pytest.mark.essential]
@@ -224,7 +225,7 @@ BODIES = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=5000 if os.environ.get("DIDA_LONG") else 300)
+@settings(max_examples=5000 if os.environ.get("DIDA_LONG") else examples(300))
 @given(
     path=st.sampled_from(sorted(DOCUMENT["paths"].keys() - {"/v1/events"})),  # that response never ends
     method=st.sampled_from(["GET", "POST", "PUT", "DELETE", "PATCH", "HEAD"]),

@@ -11,6 +11,7 @@ from dida.scheduler.ledger.children import WITH_ITS_FLOW
 from dida.scheduler.ledger.rows import Job
 from dida.scheduler.ledger.step_times import StepTimes
 from dida.testing import local_client
+from tests.support.examples import examples
 
 
 def operators(log):
@@ -60,7 +61,7 @@ def generated(seed, steps):
     return main
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(examples(60)))
 def test_results_and_runs_are_the_same_either_way(seed, monkeypatch):
     def run(travels):
         monkeypatch.setattr(StepTimes, "is_short", lambda times, operator: travels)

@@ -16,6 +16,7 @@ from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs import endings, placement
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 ROUNDS = 4
@@ -277,7 +278,7 @@ def test_a_worker_gets_no_steps_before_it_has_listed_its_operators():
     assert list(fleet.catalog.able("receipt", fleet.workers | {"old-1": ("127.0.0.1", 2)})) == ["new-1"]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(examples(30)))
 def test_every_flow_ends_after_any_order_of_rollouts_outages_and_failovers(seed, monkeypatch):
     monkeypatch.setattr(builds, "MAX_CHANGED", 2)
     random = Random(seed)

@@ -86,7 +86,7 @@ async def doomed(flow, program: list):
     raise dida.NonRetryable("undo it all")
 
 
-@pytest.mark.parametrize("first", range(0, 60, 20))
+@pytest.mark.parametrize("first", range(0, examples(60), 20))
 def test_a_failed_flow_undoes_each_successful_call_once_whatever_happens(first):
     undone = 0
     for seed in range(first, first + 20):

@@ -13,6 +13,7 @@ from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs import endings, placement, recovery
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
@@ -92,7 +93,7 @@ def test_a_deployment_without_the_label_frees_the_runs():
     assert stored.advance() == [run]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(examples(30)))
 def test_all_runs_end_and_no_limit_is_exceeded(seed):
     rng, stored, ids = random.Random(seed), Labelled(), []
     stored.answer(ChangeQueue("set", "q", concurrency=3, per_key=1))

@@ -19,6 +19,7 @@ from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
@@ -96,7 +97,7 @@ class Scan:
 
 @pytest.mark.parametrize("per_key_rate", [0, 2])
 @pytest.mark.parametrize("fair", [False, True])
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(examples(6)))
 def test_runs_start_as_a_scan_of_all_runs_would_have_it(seed, fair, per_key_rate):
     rng = Random(seed)
     limits = {"concurrency": rng.randint(1, 5), "fair": fair, "per_key_rate": per_key_rate}

@@ -23,6 +23,7 @@ from dida.scheduler.runs import adoption, endings, placement, reported
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
 from dida.worker.core.steps import Steps
+from tests.support.examples import examples
 
 
 @define(eq=False)
@@ -227,7 +228,7 @@ class World:
         assert not self.runs.to_redispatch
 
 
-@pytest.mark.parametrize("first", range(0, 200, 50))
+@pytest.mark.parametrize("first", range(0, examples(200), 50))
 def test_the_counts_are_the_truth_once_all_is_quiet(first: int) -> None:
     """Through deaths, joins, departures and lost words: what is counted is in hand there; in the end nothing."""
     for seed in range(first, first + 50):

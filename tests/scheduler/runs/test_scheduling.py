@@ -14,6 +14,7 @@ from dida.scheduler.runs import endings, placement, reported
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES, Affinity, LeastActive, RoundRobin
+from tests.support.examples import examples
 
 WORKERS = ("w1", "w2", "w3")
 
@@ -167,7 +168,7 @@ def mixed(seed: int, steps: int, operators: int = 240) -> list[list[float]]:
 def test_least_active_is_near_the_ideal(steps: int, in_flight: int) -> None:
     """Operators of 10 ms and 1 s, mixed by chance, take no more than 1.15 of the ideal, in whatever chains; in turn
     they take longer."""
-    for seed in range(20):
+    for seed in range(examples(20)):
         chains = mixed(seed, steps)
         ideal = sum(map(sum, chains)) / 4
         for kind in (LeastActive, Affinity):
