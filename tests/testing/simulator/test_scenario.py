@@ -99,6 +99,7 @@ def test_ordinary_seeds_run_the_ledger_through_failovers():
     """A fair share of the seeds has durable runs, and they meet takeovers, failures and compensations."""
     seeds = [seed for seed in range(100) if plan_of(seed).durable]
     assert len(seeds) >= 15
+    seeds.sort(key=lambda seed: seed != 37)  # it has all three; the others take over if a change draws other numbers
     failovers = failures = compensations = 0
     for seed in seeds:
         simulation = Simulation(seed)
