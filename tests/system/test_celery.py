@@ -49,6 +49,7 @@ def begun(app, name, file, **options):
     return result
 
 
+@pytest.mark.essential
 def test_a_process_is_set_up_as_under_prefork(system, app):
     result = app.send_task("jobs.signals")
     assert result.get(60) == ["worker_init", "after_setup_task_logger", "worker_process_init"]
