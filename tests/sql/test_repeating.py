@@ -40,7 +40,7 @@ def write_to(orm):
 @pytest.fixture
 def locked(tmp_path):
     with closing(sqlite3.connect(tmp_path / "locked")) as holder:
-        holder.execute("BEGIN EXCLUSIVE")
+        holder.execute("BEGIN IMMEDIATE")  # Django leaks a new connection if it cannot even read
         yield tmp_path / "locked"
 
 
