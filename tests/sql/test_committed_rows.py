@@ -47,13 +47,19 @@ def test_a_row_is_held_until_its_connection_commits(site, db):
 
 
 @pytest.mark.parametrize(
-    ("status", "is_held"),
-    [({"server_status": 0}, False), ({"server_status": 1}, True), ({"server_status": 2}, False), ({}, True)],
-    ids=["committed", "in a transaction", "autocommit", "a driver without the status"],
+    ("status", "is_async", "is_held"),
+    [
+        pytest.param({"server_status": 0}, False, False, id="committed"),
+        pytest.param({"server_status": 1}, False, True, id="in a transaction"),
+        pytest.param({"server_status": 2}, False, False, id="autocommit"),
+        pytest.param({"server_status": 0}, True, True, id="out of date after a flush"),
+        pytest.param({}, False, True, id="a driver without the status"),
+    ],
 )
-def test_the_status_of_a_mysql_server_tells_whether_a_row_is_held(status, is_held):
+def test_the_status_of_a_mysql_server_tells_whether_a_row_is_held(status, is_async, is_held):
     driver = SimpleNamespace(get_autocommit=lambda: False, **status)
     own = SimpleNamespace(invalidated=False, connection=SimpleNamespace(driver_connection=driver))
+    own.dialect = SimpleNamespace(is_async=is_async)
     row = SentRow()
     row.transaction = SimpleNamespace(is_active=True, connection=own)
     assert row.is_uncommitted == is_held

@@ -53,9 +53,10 @@ def _is_in_transaction(connection: Connection) -> bool:
         return bool(driver.in_transaction)
     if hasattr(getattr(driver, "info", None), "transaction_status"):  # psycopg and psycopg2, where 0 means idle
         return bool(driver.info.transaction_status)
-    if (status := getattr(driver, "server_status", None)) is not None:  # PyMySQL and aiomysql
-        return bool(status & _MYSQL_IN_TRANSACTION)
-    if hasattr(driver, "get_autocommit"):  # mysqlclient
+    # PyMySQL. The status misses an INSERT with RETURNING, which is how an async session flushes the row on MariaDB.
+    if hasattr(driver, "server_status") and not connection.dialect.is_async:
+        return bool(driver.server_status & _MYSQL_IN_TRANSACTION)
+    if hasattr(driver, "get_autocommit"):  # the other drivers for MySQL
         return not driver.get_autocommit()
     return not (connection._is_autocommit_isolation() or getattr(driver, "autocommit", None) is True)
 
