@@ -257,7 +257,6 @@ define environment
 @$(BIN)/uv venv -q --clear --no-python-downloads --python "$(1)" build/$@
 @$(BIN)/uv pip install -q --python build/$@ $(2) hypothesis pytest pytest-timeout pytest-twisted pytest-xdist
 endef
-strict_pytest = build/$@/bin/pytest -q -n $(JOBS) --fail-on-skip
 
 # Ray listens at all addresses and reports its usage, so it gets a network that has only the loopback interface.
 RAY_TESTS := tests/system/test_engine*.py tests/system/test_shared_engines.py tests/contract/test_operators_storage.py
@@ -337,7 +336,7 @@ LIBRARY_TESTS := tests/celery tests/sql tests/test_private_names.py tests/client
 newest-libraries: $(READY)
 	$(call environment,$(django_python),--upgrade $(LIBRARIES))
 	@$(BIN)/uv pip freeze -q --python build/$@ | grep -E '^(celery|kombu|django|django-tasks|sqlalchemy|psycopg)==' | xargs
-	@$(strict_pytest) -m "smoke or not long" $(or $(TESTS),$(LIBRARY_TESTS))
+	@build/$@/bin/pytest -q -n $(JOBS) --fail-on-skip -m "smoke or not long" $(or $(TESTS),$(LIBRARY_TESTS))
 
 # The libraries have their locked versions, except NumPy, whose locked version would have to be compiled.
 NEWEST := 3.15
@@ -347,7 +346,7 @@ newest-python: $(READY)
 	@mkdir -p build && grep -hoE '^[^ #]+==[^ ]+' requirements/dev.lock requirements/dask.lock | grep -v ^numpy= > build/$@.txt
 	$(call environment,$(or $(installed_newest),build/python$(NEWEST)/bin/python),-c build/$@.txt -e '.[$(EXTRAS)]' -e '.[test]' pip)
 	@build/$@/bin/python --version
-	@$(strict_pytest) -m "not long and not release and $(QUICK)" $(TESTS)
+	@$(MAKE) quick-tests BIN=build/$@/bin STRICT=1
 	@build/$@/bin/python -m tools.demo
 
 build/python$(NEWEST)/bin/python:
