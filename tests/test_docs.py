@@ -700,7 +700,10 @@ def test_help_on_every_port(conversed: Place) -> None:
             netcat.send("help")
             netcat.send("quit")
             *lines, last, quitted = netcat.rest()
-        assert [line.split()[0] for line in lines] == list(NODES[role])
+        verbs = list(NODES[role])
+        if role == "PCS":  # these need a cluster
+            del verbs[verbs.index("authority") : verbs.index("backup-setup")]
+        assert [line.split()[0] for line in lines] == verbs
         assert all(len(line.split("  ")) > 1 for line in lines)
         assert last == quitted == "ok"
 
