@@ -13,12 +13,12 @@ from dida.supervisor.backup import history_backup
 from tools.harness.nodes import until
 from tools.harness.systems import DurableSystem
 
-pytestmark = [pytest.mark.system, pytest.mark.essential]
+pytestmark = pytest.mark.system
 DATA = Path(__file__).with_name("format3")
 RUNS = json.loads((DATA / "runs.json").read_text())
 
 
-@pytest.fixture(scope="module", params=["directory", "backup"])
+@pytest.fixture(scope="module", params=["directory", pytest.param("backup", marks=pytest.mark.essential)])
 def system(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("format3")
     shutil.copytree(DATA / "operators", folder / "operators")

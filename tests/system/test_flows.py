@@ -17,8 +17,6 @@ from tests.system import flow_operators as f
 from tools.harness.nodes import ROOT, until
 from tools.harness.systems import DurableSystem, despite_outages
 
-pytestmark = pytest.mark.essential
-
 LARGE = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
@@ -160,6 +158,7 @@ def shop(d, number):
         pytest.param(500, 200, "s1 s2 s3 w1 w2 sc1 sc2", "w1 leader s1 w2 s2 leader s3", marks=LARGE),
     ],
 )
+@pytest.mark.essential
 def test_the_checkout_keeps_stock_and_money_exact(tmp_path, orders, items, nodes, victims):
     shutil.copytree(ROOT / "examples/checkout", tmp_path, dirs_exist_ok=True)
     with (
