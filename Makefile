@@ -261,7 +261,7 @@ endef
 # Ray listens at all addresses and reports its usage, so it gets a network that has only the loopback interface.
 RAY_TESTS := tests/system/test_engine*.py tests/system/test_shared_engines.py tests/contract/test_operators_storage.py
 ray: $(READY)
-	$(call environment,$(BIN)/python,-c requirements/dev.lock -c requirements/ray.lock -e '.[ray]' uv)
+	$(call environment,$(BIN)/python,-c requirements/dev.lock -c requirements/ray.lock -e '.[ray]' -e '.[tls]' uv)
 	@unshare --map-root-user --net sh -c 'ip link set lo up && exec "$$@"' - \
 	    build/$@/bin/pytest -q --fail-on-skip -k ray $(or $(TESTS),$(RAY_TESTS))
 
