@@ -26,7 +26,7 @@ from tests.support.schedulers import System
 from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
-pytest_plugins = ["tests.support.collecting", "tests.support.examples", "tests.support.skips"]
+pytest_plugins = [f"tests.support.{name}" for name in ("collecting", "examples", "skips", "watchdog")]
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}

@@ -38,3 +38,18 @@ def test_processes_never_share_a_port():
     ours = {free_port() for _ in range(PORT_BLOCKS.step)}
     theirs = python("-c", "from tools.harness.nodes import free_port; print(free_port())")
     assert int(theirs) not in ours
+
+
+STUCK = """
+import time
+import pytest
+
+@pytest.mark.timeout(0.01, func_only=True)
+def test_stuck(): time.sleep(9999)
+"""
+
+
+def test_a_stuck_test_ends_the_run_with_its_stack(tmp_path):
+    (tmp_path / "test_stuck.py").write_text(STUCK)
+    plugins = "--disable-plugin-autoload", "-ptimeout", "-ptests.support.watchdog"
+    assert "in test_stuck" in python("-m", "pytest", *plugins, cwd=tmp_path)

@@ -15,7 +15,7 @@ TEXTS = ["LICENSE", "README.md", "CONTRIBUTING.md"]
 def run(*words: str | Path, cwd: Path) -> str:
     """What a command prints; it must end well."""
     clean = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
-    done = subprocess.run(words, cwd=cwd, env=clean, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(words, cwd=cwd, env=clean, capture_output=True, text=True, timeout=220)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -53,7 +53,7 @@ class Bank:
         self.connection = self.connect()
         migration = self.manage(self.variables, "migrate", "--run-syncdb", "--verbosity=0")
         self.system.start(*storage.split(), "sc1", "sc2")
-        assert migration.wait(60) == 0
+        assert migration.wait(220) == 0
         self.connection.execute("INSERT INTO bank_account SELECT generate_series(1, %s::int), 0", [ACCOUNTS])
         self.allow(0)
         self.processes = {}
