@@ -9,6 +9,7 @@ import pytest
 
 from dida.storage.replication import slow_disks
 from dida.storage.replication.slow_disks import SlowDisks
+from tests.support.examples import examples
 
 SPEEDS = (0.005, 0.02, 0.06, 0.11, 0.3, 2.0)
 
@@ -55,10 +56,10 @@ class Group:
         return None
 
 
-def first_violation():
+def first_violation(step=1):
     fives = ([(leader, *rest)] for leader in SPEEDS for rest in combinations_with_replacement(SPEEDS, 4))
     threes = ([(0.005, 0.005, 2.0), later] for later in product(SPEEDS, repeat=3))
-    for phases in (*threes, *fives):
+    for phases in (*threes, *fives)[::step]:
         group = Group(len(phases[0]))
         for speeds in phases:
             if problem := group.violation(speeds):
@@ -67,7 +68,8 @@ def first_violation():
 
 
 def test_the_view_settles_on_the_quick_members():
-    assert first_violation() is None
+    """The quick profile tries every fifth combination, which still has each of the six speeds in each place."""
+    assert first_violation(step=5 // examples(5)) is None
 
 
 @pytest.mark.parametrize(

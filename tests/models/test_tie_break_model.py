@@ -29,6 +29,7 @@ from dida.storage.replication.quorums import Voters
 from dida.storage.replication.view_change import ViewChange
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.verdict import answers
+from tests.support.examples import examples
 from tools.bugs.deliberate import around
 
 SERVES_WITHIN = 6.0
@@ -37,7 +38,8 @@ LOST = "a commit is lost"
 STALLED = "enough servers do not serve"
 CUTS = ("", "@load.reply", "@flush.send", "@flush.reply", "@install.send", "@heartbeat.answered")
 PAIRS = ("12", "13", "23")
-ROUNDS = [(*first, pair + cut) for first in ((), ("wait",), ("restart 123",)) for pair in PAIRS for cut in CUTS]
+FIRST_STEPS = ((), ("wait",), ("restart 123",))
+ROUNDS = [(*first, pair + cut) for first, pair, cut in product(FIRST_STEPS, PAIRS, CUTS)]
 FIVE = "12345"
 TRIOS = ["".join(trio) for trio in combinations(FIVE, 3)]
 SPLITS = [f"{trio}|{''.join(each for each in FIVE if each not in trio)}" for trio in TRIOS]
@@ -182,10 +184,14 @@ def explore(*rounds):
 
 
 def test_every_first_round_keeps_the_promises():
-    assert explore(ROUNDS) > 10
+    """The quick profile plays each cut once for each pair, and once after each first step."""
+    places = product(range(len(FIRST_STEPS)), range(len(PAIRS)), range(len(CUTS)))
+    assert explore([steps for steps, place in zip(ROUNDS, places, strict=True) if sum(place) % 3 < examples(3)]) > 10
 
 
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.long) for n in range(12, 150))])
+@pytest.mark.parametrize(
+    "seed", [*range(examples(12)), *(pytest.param(n, marks=pytest.mark.long) for n in range(12, 150))]
+)
 def test_long_histories_keep_them(seed):
     rng = Random(seed)
     history = [step for steps in rng.choices(ROUNDS, k=8) for step in steps]

@@ -6,6 +6,7 @@ import json
 import time
 import tracemalloc
 from collections.abc import Iterator
+from itertools import islice
 
 import pytest
 from twisted.internet.task import Clock
@@ -13,6 +14,7 @@ from twisted.internet.task import Clock
 from dida.protocols import lines
 from dida.protocols.lines import LineServerFactory
 from tests.support.desk import Desk, Wire
+from tests.support.examples import examples
 
 STALL = 0.1
 """CPU seconds for which nobody else is served, at most, on a machine that computes a million squares in 40 ms."""
@@ -91,8 +93,11 @@ def slowness():
 @pytest.mark.parametrize("name", ATTACKS)
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
+    turns = attack(ATTACKS[name])
+    if ATTACKS[name].count(b"\n") > 1:  # the turns of a flood are all alike
+        turns = islice(turns, examples(60))
     before = slowness()
-    assert max(attack(ATTACKS[name])) < STALL * max(before, slowness())
+    assert max(turns) < STALL * max(before, slowness())
 
 
 @pytest.mark.parametrize("name", ATTACKS)

@@ -5,7 +5,7 @@ For what takes time and chance there is `dida.testing.simulator`; here nothing h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from attrs import define
@@ -146,14 +146,12 @@ class Hand:
 
     def under_way(self, verb: str = "", source: int = 0, target: int = 0, answers: bool | None = None) -> list[Letter]:
         """Return the letters of that description, the oldest first."""
-        return [
-            letter
-            for letter in self.letters
-            if verb in ("", letter.verb)
-            and source in (0, letter.source)
-            and target in (0, letter.target)
-            and answers in (None, letter.is_answer)
-        ]
+        return [x for x in self._matching((verb,) if verb else (), source, target) if answers in (None, x.is_answer)]
+
+    def _matching(self, verbs: tuple[str, ...], source: int, target: int) -> Iterator[Letter]:
+        for letter in self.letters:
+            if source in (0, letter.source) and target in (0, letter.target) and (not verbs or letter.verb in verbs):
+                yield letter
 
     def deliver(self, *letters: Letter) -> None:
         """Deliver these letters, in this order."""
@@ -174,10 +172,10 @@ class Hand:
     def pass_on(self, *verbs: str, source: int = 0, target: int = 0) -> None:
         """Deliver all letters of these verbs (none: of all), and what comes of them, until none is left."""
         for _ in range(10_000):
-            found = [x for x in self.under_way(source=source, target=target) if not verbs or x.verb in verbs]
-            if not found:
+            letter = next(self._matching(verbs, source, target), None)
+            if letter is None:
                 return
-            self.deliver(found[0])
+            self.deliver(letter)
         raise AssertionError("the replicas never come to rest")
 
     def lose(self, *letters: Letter) -> None:
@@ -255,10 +253,10 @@ class Parted(Hand):
             stuck = [x for x in self.letters if (x.source, x.target) in self.cut]
             self._stuck += [(self.now, letter) for letter in stuck]
             self.letters = [x for x in self.letters if x not in stuck]
-            found = [x for x in self.under_way(source=source, target=target) if not verbs or x.verb in verbs]
-            if not found:
+            letter = next(self._matching(verbs, source, target), None)
+            if letter is None:
                 return
-            self.deliver(found[0])
+            self.deliver(letter)
 
     def tick(self, *numbers: int, seconds: float = TICK) -> None:
         super().tick(*numbers, seconds=seconds)

@@ -52,11 +52,13 @@ def all_of(recovered: Recovered) -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize(("seed", "runs", "tellers"), [(1, "0", "0"), (4, "5", "0"), (1, "0", "4")])
-def test_steps_give_the_same_life(seed: int, runs: str, tellers: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("seed", "runs", "tellers", "faults"), [(1, "0", "0", 5), (4, "5", "0", 5), (1, "0", "4", examples(5))]
+)
+def test_steps_give_the_same_life(seed: int, runs: str, tellers: str, faults: int, tmp_path: Path) -> None:
     dice = Random(seed)
     positions = []
-    for number, (entries, config) in enumerate(lives(seed, runs=runs, tellers=tellers)):
+    for number, (entries, config) in enumerate(lives(seed, runs=runs, tellers=tellers, faults=str(faults))):
         folder = tmp_path / str(number)
         folder.mkdir()
         log = Log(folder, Found(), segment=4000)

@@ -14,9 +14,13 @@ from dida.storage.replication.messages import Heartbeat, Prepare, Suspect
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.verdict import quiet
+from tests.support.examples import examples
 from tests.support.simnet import TICK, Hand, Parted
 
-NODES = 24
+SMALL = 16
+NODES = SMALL + examples(8)
+PERIODS = examples(20)
+"""Heartbeat periods for which lines are counted."""
 LARGE: dict[str, Any] = {"all_to_all": 2}
 LEASE = 0.4
 TIMEOUT = 0.5
@@ -33,7 +37,7 @@ class Counted(Cluster):
         for node in self.nodes.values():
             self.start(node)
         assert self.run(10.0, lambda: serve_together(list(self.nodes.values())))
-        self.run(self.now + 2.0)
+        self.run(self.now + examples(4) * config.ping_interval)
 
     def _count(self, name: str, node: Node) -> None:
         if name in ("heartbeat.send", "heartbeat.reply"):
@@ -56,27 +60,27 @@ def serve_together(nodes: list[Node]) -> bool:
 
 
 def test_a_member_at_rest_sends_as_much_however_many_there_are() -> None:
-    """Two lines a period of each node but the hub, in a group of 24 as in one of 20."""
-    for nodes in (20, NODES):
+    """Two lines a period of each node but the hub, whatever the size of a large group."""
+    for nodes in ((SMALL + NODES) // 2, NODES):
         cluster = Counted(nodes, Config())
         cluster.sent.clear()
-        cluster.pass_time(10.0)
+        cluster.pass_time(PERIODS * cluster.config.ping_interval)
         hub, *others = (cluster.sent[node.name] for node in cluster.nodes.values())
-        assert max(others) <= 2 * 21
-        assert min(others) >= 2 * 19
-        assert hub <= 2 * 21 * (nodes - 1)
+        assert max(others) <= 2 * (PERIODS + 1)
+        assert min(others) >= 2 * (PERIODS - 1)
+        assert hub <= 2 * (PERIODS + 1) * (nodes - 1)
 
 
 def test_a_group_of_sixteen_is_small() -> None:
     """Up to 16 members all ask all."""
-    cluster = Counted(16, Config())
+    cluster = Counted(SMALL, Config())
     cluster.sent.clear()
-    cluster.pass_time(10.0)
-    assert min(cluster.sent.values()) >= 2 * 19 * 15
+    cluster.pass_time(PERIODS * cluster.config.ping_interval)
+    assert min(cluster.sent.values()) >= 2 * (PERIODS - 1) * (SMALL - 1)
 
 
 @pytest.mark.parametrize("victim", [1, 13])
-@pytest.mark.parametrize("all_to_all", [16, NODES])
+@pytest.mark.parametrize("all_to_all", [SMALL, NODES])
 def test_a_dead_member_is_removed_as_soon_as_in_a_small_group(victim: int, all_to_all: int) -> None:
     """Killed: after some round trips. Silent: after the time-out. The hub or not, asked by all or by the hub only."""
     config = Config(all_to_all=all_to_all)

@@ -13,6 +13,7 @@ from dida.protocols.wire.messages import Error, ListRecords, No, Ok, Read, Reply
 from dida.storage.replication import changes
 from dida.storage.replication.room import used
 from dida.storage.replication.store import KEY, Entry, Store, bytes_of
+from tests.support.examples import examples
 from tests.support.simnet import Hand
 
 SMALL = 200_000
@@ -164,7 +165,7 @@ def test_what_is_counted_is_about_what_is_taken(
     try:
         before = tracemalloc.get_traced_memory()[0]
         counted = used(hand.replicas[1].state)
-        for number in range(3000):
+        for number in range(examples(3000)):
             given: dict[str, Any] = {"id": f"session:{number}", "retry": False} if ids else {}
             hand.ask(1, Write(f"key{number // each:05}", str(number).rjust(size, "v"), **given))
             hand.replies.clear()

@@ -9,6 +9,8 @@ from dida.protocols.wire.servers import ChangeServers, ServerList
 from dida.storage.replication.config import Config
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.scenario import Simulation, plan_of
+from dida.testing.simulator.verdict import answers
+from tests.support.examples import examples
 
 
 class Servers(Cluster):
@@ -21,7 +23,8 @@ class Servers(Cluster):
         self.all = list(self.nodes.values())
         for node in self.all:
             self.start(node)
-        self.wait(2)
+        assert self.run(2, lambda: all(answers(self, node) for node in self.all))
+        self.wait(0.2)
         names = tuple(node.name for node in self.all)
         addresses = {each.id: each.address for each in self.named}
         self.on_start = lambda node: node.replica.membership.follow(
@@ -52,7 +55,7 @@ class Servers(Cluster):
 @pytest.mark.parametrize("leaver", [0, 1])
 def test_a_power_cut_at_any_moment_of_the_step_from_two_to_one(leaver):
     outcomes = set()
-    for milliseconds in range(0, 160, 8):
+    for milliseconds in range(0, 160, 160 // examples(20)):
         cluster = Servers(2)
         cluster.change(milliseconds / 1000, remove=cluster.all[leaver].name)
         for node in cluster.all:

@@ -4,10 +4,16 @@ import pytest
 
 from dida.protocols.wire.messages import Ok, UpdateIf
 from tests.storage.replication.test_disks import Disks
+from tests.support.examples import examples
 
 
 def members(node):
     return [member.id for member in node.replica.context.view.members]
+
+
+def settle(disks, seconds):
+    """Let time pass. The quick profile watches for less of it, but every change of the view here ends within 5 s."""
+    disks.run(max(examples(seconds), 5))
 
 
 def slowed(count, *numbers):
@@ -15,7 +21,7 @@ def slowed(count, *numbers):
     disks.write(disks.nodes[0], "key")
     for number in numbers:
         disks.nodes[number].slowness = 1.0
-    disks.run(10.0)
+    settle(disks, 10)
     return disks
 
 
@@ -41,7 +47,7 @@ def test_only_a_minority_leaves(count, slow, staying):
 def test_more_than_half_of_the_listed_servers_stay():
     disks = slowed(5, 0, 1)
     disks.nodes[2].slowness = 1.0
-    disks.run(20.0)
+    settle(disks, 20)
     assert len(members(disks.nodes[-1])) >= 3
 
 
@@ -49,21 +55,21 @@ def test_a_slow_member_returns_when_the_others_are_no_quicker():
     disks = slowed(3, 2)
     for node in disks.nodes:
         node.slowness = 1.0
-    disks.run(30.0)
+    settle(disks, 30)
     assert len(members(disks.nodes[0])) == 3
 
 
 def test_a_slow_member_returns_when_it_is_needed():
     disks = slowed(5, 0, 1)
     disks.crash(disks.nodes[2])
-    disks.run(30.0)
+    settle(disks, 30)
     assert len(members(disks.nodes[-1])) >= 3
 
 
 def test_a_disk_that_comes_and_goes_does_not_flap():
     disks = slowed(3)
     before = disks.nodes[0].replica.context.view.number
-    for slowness in [0.3, 0.0] * 10:
+    for slowness in [0.3, 0.0] * examples(10):
         disks.nodes[2].slowness = slowness
         disks.run(4.0)
     assert disks.nodes[0].replica.context.view.number - before == 3
