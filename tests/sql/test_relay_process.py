@@ -55,6 +55,7 @@ def relayed(db, client):
     return run
 
 
+@pytest.mark.essential
 def test_a_row_starts_one_run_although_its_relay_dies_and_sends_it_again(site, db, tmp_path):
     with System(write(tmp_path, {"tasks.py": site.source + TASKS, "dida.toml": CONFIG + "fork = true"})) as system:
         worker = system.worker()
