@@ -17,7 +17,7 @@ from dida.protocols.wire.journal import ONCE_HINT
 from dida.protocols.wire.messages import Epoch, Error, Note, Ok, Read, Reply, Request, UpdateIf, Write, vocabulary
 from tests.support.engines import LocalEngine
 from tests.support.fakes import the_reactor, until
-from tests.worker.test_node import Listener, Stage
+from tests.worker.test_node import AMPLE, Listener, Stage
 
 reactor = the_reactor()
 
@@ -368,10 +368,11 @@ async def test_a_long_value_is_read_by_its_version(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_many_reads_and_many_updates(stage: Stage) -> None:
     """Large reads before one update travel in notes; of 100 updates each carries what it adds."""
-    write(stage, 'for n in range(200):\n    self.storage.read(f"key{n}")\nself.storage.write("b", "x")\nreturn "out"')
-    for number in range(200):
-        stage.storage.group.put(f"key{number}", "v" * 700)
-    request = stage.request("Op@w1")
+    stage.start("w1", timeout=AMPLE)
+    write(stage, 'for n in range(70):\n    self.storage.read(f"key{n}")\nself.storage.write("b", "x")\nreturn "out"')
+    for number in range(70):
+        stage.storage.group.put(f"key{number}", "v" * 2000)
+    request = stage.request("Op@w1", left=AMPLE)
     assert isinstance(await stage.outcome(request), Ended)
     notes = [each for each in stage.storage.requests() if isinstance(each, Note)]
     assert len(notes) >= 2
@@ -381,7 +382,7 @@ async def test_many_reads_and_many_updates(stage: Stage) -> None:
     assert isinstance(await stage.outcome(again(request)), Ended)
     assert stage.storage.requests()[before:] == [], "all is in the journal"
     write(stage, 'for n in range(100):\n    self.storage.write(f"w{n}", str(n))\nreturn "out"')
-    request = stage.request("Op@w1")
+    request = stage.request("Op@w1", left=AMPLE)
     assert isinstance(await stage.outcome(request), Ended)
     made = [each for each in updates(stage) if isinstance(each, Write) and each.key.startswith("w")]
     assert len(made) == 100

@@ -53,6 +53,7 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.server import driver
 from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
+from tests.support.examples import examples
 from tests.support.fakes import FakeCluster, Port, refused, the_reactor, until
 
 reactor = the_reactor()
@@ -70,6 +71,8 @@ class {name}:
 ASYNC = PLAIN.replace("def process_record", "async def process_record")
 PATIENT = PLAIN.replace("class {name}:\n", "class {name}:\n    timeout = 60\n")
 """For an operator that must succeed on a worker with a short timeout."""
+AMPLE = 3600.0
+"""Seconds for a limit that must not pass, however slow the machine is. The test's own timeout comes first."""
 
 
 class Listener(NodeCommands):
@@ -203,7 +206,7 @@ class Stage:
         """Send it, and wait for how the run ends."""
         before = len(self.told.outcomes)
         await self.send(request)
-        await until(lambda: len(self.told.outcomes) > before)
+        await until(lambda: len(self.told.outcomes) > before, max(request.left, 60.0))
         return self.told.outcomes[-1]
 
     async def reason(self, *steps: str, **request: Any) -> str:
@@ -739,15 +742,20 @@ async def test_status(stage: Stage) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_many_runs_at_once(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thousand chains at once all end, each step executed once; it may be confirmed twice, if an answer came late."""
-    monkeypatch.setattr(driver, "HOP_TIMEOUT", 120.0)  # otherwise a worker takes over the steps of one that is slow
+    """Many chains at once all end, each step executed once; it may be reported twice, if an answer came late."""
+    count = examples(1000)
+    monkeypatch.setattr(driver, "HOP_TIMEOUT", AMPLE)  # otherwise a worker takes over the steps of one that is slow
+    monkeypatch.setattr("dida.protocols.links.CONNECT_TIMEOUT", AMPLE)
+    for id in ("w1", "w2"):
+        stage.start(id, timeout=AMPLE)
     stage.operator("return previous_output + 'x'", ASYNC)
-    for _ in range(1000):
-        assert stage.workers["w1"].cmd_execute(stage.request("Op@w1", "Op@w2", "Op@w1", left=120.0)) == Ok()
-    await until(lambda: len(stage.told.ended) == 1000, 120.0)
+    for _ in range(count):
+        assert stage.workers["w1"].cmd_execute(stage.request("Op@w1", "Op@w2", "Op@w1", left=AMPLE)) == Ok()
+    await until(lambda: len({each.run for each in stage.told.outcomes}) == count, AMPLE)
+    assert not stage.told.failed
     assert {each.chain[-1].output for each in stage.told.ended} == {"xxx"}
-    assert len({(each.run, each.position) for each in stage.told.completed}) == 2000
-    assert {id: worker.counts["executed"] for id, worker in stage.workers.items()} == {"w1": 2000, "w2": 1000}
+    await until(lambda: len({(each.run, each.position) for each in stage.told.completed}) == 2 * count)
+    assert {id: worker.counts["executed"] for id, worker in stage.workers.items()} == {"w1": 2 * count, "w2": count}
 
 
 @pytest_twisted.ensureDeferred

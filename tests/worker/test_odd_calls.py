@@ -20,7 +20,7 @@ from dida.protocols.wire.messages import Epoch, Error, Note, Read, Reply, Reques
 from dida.storage.replication.operations import superseded
 from tests.support.fakes import until
 from tests.worker.test_executed_again import again, stage, updates, write
-from tests.worker.test_node import ASYNC, Stage
+from tests.worker.test_node import AMPLE, ASYNC, Stage
 
 __all__ = ["stage"]
 
@@ -116,6 +116,7 @@ def put_many(stage: Stage) -> None:
 @pytest_twisted.ensureDeferred
 async def test_the_journal_of_a_step_cannot_be_kept(stage: Stage) -> None:
     """The reason says that the step was executed, and what the storage said."""
+    stage.start("w1", timeout=AMPLE)
     write(stage, MANY, "retries = 2")
     put_many(stage)
     notes: list[Note] = []
@@ -125,7 +126,7 @@ async def test_the_journal_of_a_step_cannot_be_kept(stage: Stage) -> None:
         return Error("storage-full", ("no memory",))
 
     stage.storage.nodes[0].cmd_note = refuse  # type: ignore[method-assign]
-    failed = await stage.outcome(stage.request("Op@w1", "Op@w1"))
+    failed = await stage.outcome(stage.request("Op@w1", "Op@w1", left=AMPLE))
     assert isinstance(failed, Failed)
     assert failed.reason == (
         "Op at position 0 on w1 was executed, but its journal can't be kept: storage-full: no memory (tried 3 times)"
