@@ -263,6 +263,7 @@ def test_a_data_directory_may_be_named_like_a_subcommand(system, name):
     assert dida("backup", name, "file").output == "saved 0 records of s1 in file\n"
 
 
+@pytest.mark.usefixtures("cheap_keys")
 def test_secrets_need_their_passphrase():
     encrypted = encrypt(Secrets("the key"), "pässword", "authority")
     assert decrypt(encrypted, "pässword", "authority") == Secrets("the key")

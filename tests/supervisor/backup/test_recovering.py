@@ -186,6 +186,7 @@ def test_an_unreadable_manifest_hides_no_other_backup(dest, s3, kind):
         assert f"{first}.json cannot be read" in said and second in said
 
 
+@pytest.mark.usefixtures("cheap_keys")
 def test_verifying_tries_the_passphrase(dest, monkeypatch):
     back_up(dest, secrets=encrypt(Secrets("key"), "right", ""))
     for passphrase, status in (("", 0), ("wrong", 1), ("right", 0)):
@@ -389,6 +390,7 @@ def test_the_openapi_description_allows_the_long_versions_after_a_recovery():
     assert re.search(openapi._hook(Version)["pattern"], str(Version(MAX_NUMBER, MAX_REPLICA)))
 
 
+@pytest.mark.usefixtures("cheap_keys")
 def test_a_mistyped_passphrase_is_no_reason_to_delete_backups(dest, monkeypatch):
     back_up(dest, secrets=encrypt(Secrets("key"), "right", SHOP.authority))
     monkeypatch.setenv(PASSPHRASE, "wrong")
