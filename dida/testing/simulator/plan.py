@@ -344,11 +344,11 @@ class Plan:
 
     def but(self, given: Mapping[str, str]) -> Plan:
         """Return the plan with some of its fields as the texts say; UserError if one is invalid."""
-        types = get_type_hints(Plan)
-        return evolve(self, **{name: _parse(name, types[name], text) for name, text in given.items()})
+        return evolve(self, **{name: _parse(name, _TYPES[name], text) for name, text in given.items()})
 
 
 FIELDS = fields_dict(Plan)
+_TYPES = get_type_hints(Plan)
 
 
 def _arm(rng: Random) -> Armed:

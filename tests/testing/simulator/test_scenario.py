@@ -12,7 +12,7 @@ from dida.storage.replication.failpoints import FAILPOINTS
 from dida.storage.replication.gossip import ReplicaState
 from dida.testing.simulator.__main__ import main
 from dida.testing.simulator.scenario import Simulation, plan_of
-from tools.bugs.deliberate import Bug
+from tools.bugs.deliberate import QUIET, Bug
 from tools.bugs.replication import LATE
 from tools.bugs.simulated import BUGS, BrokenPatch, seeds_needed
 from tools.harness.nodes import ROOT, environment
@@ -133,7 +133,9 @@ def test_a_seed_that_fails_without_a_bug_has_not_found_it(monkeypatch: pytest.Mo
 def test_a_broken_patch_is_not_a_finding():
     """An exception from a patch proves nothing about the simulator's checkers."""
     with pytest.raises(BrokenPatch, match="TypeError"):
-        seeds_needed(Bug("outdated signature", ((ReplicaState, "tick", lambda self: None),)), 2)
+        seeds_needed(
+            Bug("outdated signature", ((ReplicaState, "tick", lambda self: None),), QUIET | {"faults": "0.2"}), 2
+        )
 
 
 def test_a_node_that_is_leaving_answers_what_waited_for_its_disk():

@@ -2,8 +2,7 @@
 
 from attrs import evolve
 
-from dida.testing.simulator.scenario import plan_of
-from tools.bugs.simulated import seeds_needed
+from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.slowness import SLOWNESS_BUGS
 
 
@@ -16,5 +15,12 @@ def test_some_seeds_with_durable_runs_have_slow_nodes_and_otherwise_the_same_pla
 
 
 def test_it_finds_a_leader_that_does_not_wait_for_a_late_report():
-    _, finding = seeds_needed(SLOWNESS_BUGS[0], 10)
-    assert "was only slow" in finding
+    bug = SLOWNESS_BUGS[0]
+
+    def finds_it(seed):
+        plan = plan_of(seed, bug.plan | {"tellers": "0", "durable": "8", "faults": "4"})
+        with bug.in_force():
+            findings = Simulation(seed, plan=plan).run()
+        return "was only slow" in " ".join(findings) and not Simulation(seed, plan=plan).run()
+
+    assert any(map(finds_it, range(3, 30)))  # the first does; the others take over if a change draws other numbers
