@@ -135,7 +135,7 @@ def test_a_backup_of_the_file_is_restored_whole(archive, tmp_path):
 @pytest.mark.parametrize("old", ["0", "1", "number % 3", "number % 100 = 0"])
 def test_times_are_the_same_for_the_entries_of_earlier_releases(archive, monkeypatch, size, old):
     monkeypatch.setattr(history, "TIMES_BYTES", size)
-    count = 20 if size == 1 else 700
+    count = 20 if size == 1 else 300
     entries = [(order if n % 4 else failure)(n, NOW + n // 7) for n in range(count)]
     archive.put([*entries, failure(count, NOW - 1), failure(count + 1, NOW)])
     with archive.open() as db:

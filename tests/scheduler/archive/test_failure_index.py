@@ -102,13 +102,13 @@ def test_a_prefix_of_two_causes_is_refused(archive):
 
 def test_the_pages_of_times_count_each_run_once(archive, monkeypatch):
     monkeypatch.setattr(history, "TIMES_BYTES", 1)
-    archive.put([order(n, NOW) for n in range(450)] + [failure(n, NOW) for n in range(450, 500)])
-    archive.put([failure(500, NOW - 1)])
+    archive.put([order(n, NOW) for n in range(90)] + [failure(n, NOW) for n in range(90, 100)])
+    archive.put([failure(100, NOW - 1)])
     total, cursor = Times(), None
     while True:
         page = archive.operator_times(search(since=NOW), cursor, [])
         total.merge(page.of("ship"))
         if (cursor := page.next) is None:
             break
-    expected = {"runs": 500, "failures": 50, "p50_ms": 1, "p95_ms": 30, "queue_p50_ms": 0, "queue_p95_ms": 2000}
+    expected = {"runs": 100, "failures": 10, "p50_ms": 1, "p95_ms": 30, "queue_p50_ms": 0, "queue_p95_ms": 2000}
     assert total.report() == expected

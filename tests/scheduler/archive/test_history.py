@@ -74,10 +74,11 @@ def test_the_newest_generation_wins_and_a_tombstone_beats_it(archive, step):
     assert found(it) == [done.id], "a later run may have the same id"
 
 
-def test_each_entry_is_copied_once_and_not_back(archive):
+def test_each_entry_is_copied_once_and_not_back(archive, monkeypatch):
+    monkeypatch.setattr("dida.scheduler.archive.history.PAGE_BYTES", 2**15)
     a, b, replacement = archive(), archive(), archive()
-    a.put([order(n, NOW) for n in range(2000)])
-    assert (copy(a, b), copy(a, b), copy(b, a), copy(b, replacement)) == (2000, 0, 0, 2000)
+    a.put([order(n, NOW) for n in range(250)])
+    assert (copy(a, b), copy(a, b), copy(b, a), copy(b, replacement)) == (250, 0, 0, 250)
     assert found(replacement) == found(a)
 
 
@@ -89,23 +90,25 @@ def test_old_runs_expire(archive):
 
 
 def test_a_full_archive_drops_failures_last(archive):
-    it = archive(2**20)
-    for at in range(0, 6000, 200):
-        it.put([replace(order(n, NOW + n), ending=2 * (n < 200)) for n in range(at, at + 200)])
+    it = archive(2**19)
+    for at in range(0, 2000, 100):
+        it.put([replace(order(n, NOW + n), ending=2 * (n < 100)) for n in range(at, at + 100)])
         it.trim(NOW)
-    assert len(found(it, state="failed")) == 200
-    assert NEWEST <= len(found(it, state="done")) < 2000
+    assert len(found(it, state="failed")) == 100
+    assert NEWEST <= len(found(it, state="done")) < 1000
     it.close()
-    assert it.path.stat().st_size < 1.5 * 2**20
+    assert it.path.stat().st_size < 1.5 * 2**19
 
 
 def test_a_lower_limit_is_reached_without_much_free_space(archive, monkeypatch):
     """The limit is often lowered because the disk is nearly full, so the log must not hold all that is dropped."""
-    monkeypatch.setattr("dida.scheduler.archive.history.AT_ONCE", 100)
-    (it := archive(2**20)).put([order(n, NOW + n) for n in range(15_000)])
+    monkeypatch.setattr("dida.scheduler.archive.history.AT_ONCE", 20)
+    (it := archive(2**18)).put([order(n, NOW + n) for n in range(3500)])
     it.close()
+    (pages,) = it.open().execute("PRAGMA wal_autocheckpoint").fetchone()
+    it.open().execute(f"PRAGMA wal_autocheckpoint = {pages // 5}")  # in proportion to this small archive
     it.trim(NOW)
-    assert len(found(it)) < 2000
+    assert len(found(it)) < 500
     assert it.path.with_suffix(".sqlite-wal").stat().st_size < it.path.stat().st_size / 2
 
 

@@ -46,12 +46,15 @@ def test_a_bundle_stays_in_its_directory(name):
         unpack(zipped({"file": b"", name: b""}))
 
 
-def test_oversized_and_corrupt_bundles_are_refused(tmp_path):
-    (tmp_path / "model").write_bytes(os.urandom(MAX_BUNDLE))
+def test_oversized_and_corrupt_bundles_are_refused(tmp_path, monkeypatch):
+    packed, unpacked = MAX_BUNDLE // 10, MAX_UNPACKED // 10
+    monkeypatch.setattr("dida.protocols.wire.bundles.MAX_BUNDLE", packed)
+    monkeypatch.setattr("dida.protocols.wire.bundles.MAX_UNPACKED", unpacked)
+    (tmp_path / "model").write_bytes(os.urandom(packed))
     with pytest.raises(BadRequest, match=r"too large.*model"):
         bundle_of(tmp_path)
     with pytest.raises(BadRequest, match="too large"):
-        unpack(zipped({"zeros": bytes(MAX_UNPACKED + 1)}))
+        unpack(zipped({"zeros": bytes(unpacked + 1)}))
     with pytest.raises(BadRequest, match="not a valid ZIP"):
         unpack(zipped({"a": b"a"})[:-5])
 

@@ -9,6 +9,7 @@ from dida.errors import Unavailable
 from dida.protocols.wire.live import Emit, Items, Once
 from dida.scheduler.ledger import answers, attempts, streams
 from dida.scheduler.ledger.rows import OnceRecord, Published
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 
@@ -27,7 +28,7 @@ def counted(ledger, run, after):
     return total
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(examples(10)))
 def test_a_gap_counts_every_item_that_its_reader_has_missed(seed, monkeypatch):
     monkeypatch.setattr(streams, "MAX_BYTES", 3000)
     random = Random(seed)

@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from types import SimpleNamespace
 
 import pytest
 
@@ -134,27 +135,33 @@ class Cycle:
         self.itself = self
 
 
+@pytest.fixture
+def frozen(monkeypatch):
+    """What the heap keeps from the collector. Really thawing would have every later test search all of pytest."""
+    kept = []
+    collector = SimpleNamespace(freeze=lambda: kept.extend(gc.get_objects()), unfreeze=kept.clear, collect=gc.collect)
+    monkeypatch.setattr(heap, "gc", collector)
+    yield kept
+    kept.clear()
+
+
 @pytest.mark.parametrize("next_term", [None, 2])
-def test_loaded_rows_are_hidden_from_the_collector_until_their_term_is_over(next_term):
+def test_loaded_rows_are_hidden_from_the_collector_until_their_term_is_over(next_term, frozen):
     state, rows = Leadership("a:1", "", Scheduler(Store(), "a:1")._environment), heap.LedgerHeap()
     state.leader, state.loading, state.ledger = Leader("a:1", "", 1, ()), Loading(heap.MANY_ROWS - 1), Cycle()
     ledger = weakref.ref(state.ledger)
-    gc.unfreeze()
-    try:
-        rows.tick(state)
-        assert not gc.get_freeze_count()
-        state.loading.rows += 1
-        rows.tick(state)
-        state.loading = None
-        rows.tick(state)
-        assert gc.get_freeze_count()
-        state.ledger = None
-        if next_term:
-            state.leader, state.loading = Leader("a:1", "", next_term, ()), Loading()
-        rows.tick(state)
-        assert ledger() is None
-    finally:
-        gc.unfreeze()
+    rows.tick(state)
+    assert not frozen
+    state.loading.rows += 1
+    rows.tick(state)
+    state.loading = None
+    rows.tick(state)
+    assert frozen
+    state.ledger = None
+    if next_term:
+        state.leader, state.loading = Leader("a:1", "", next_term, ()), Loading()
+    rows.tick(state)
+    assert ledger() is None
 
 
 def test_a_leader_that_is_loading_says_how_far_it_is_unless_the_storage_is_the_problem():

@@ -13,6 +13,7 @@ from dida.protocols.wire.results import GetResults, PutResult
 from dida.scheduler.ledger import packs, results
 from dida.scheduler.ledger.effects import Acknowledge
 from dida.scheduler.ledger.rows import StoredResult
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 
@@ -303,7 +304,7 @@ def test_a_million_results_of_celery_fit_the_budget():
     assert it.ledger.results._bytes / 400 * 10**6 < 0.8 * results.BUDGET
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(examples(12)))
 def test_packing_changes_no_answer(seed, monkeypatch):
     if seed % 2:
         monkeypatch.setattr(packs, "_hash", lambda name: bytes([0, 0, 0, sum(name.encode()) % 5]))

@@ -19,6 +19,7 @@ from dida.scheduler.ledger.rows import DONE, ENDED, RUNNING, Failure, Key
 from dida.scheduler.ledger.table import Table
 from dida.scheduler.ledger.views import Views
 from dida.scheduler.runs.run_index import RunIndex
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 
@@ -395,7 +396,7 @@ def _act(it, rng, runs):
     return None
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(examples(8)))
 def test_packing_changes_no_answer(seed, monkeypatch):
     if seed % 2:
         monkeypatch.setattr(packs, "_hash", lambda name: bytes([0, 0, 0, sum(name.encode()) % 5]))

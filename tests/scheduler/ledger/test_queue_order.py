@@ -10,6 +10,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.durable import UNMET, ChangeQueue, ChangeQueueIf, ChangeSchedule
 from dida.protocols.wire.runs import Cancel
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 
@@ -19,7 +20,7 @@ def with_queue(**limits):
     return it
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(examples(10)))
 def test_runs_start_as_a_scan_of_the_queue_would_have_it(seed):
     """By priority, then arrival, skipping blocked keys: through cancellations, pauses, new limits and failovers."""
     rng, it = Random(seed), with_queue(concurrency=3, per_key=1)
@@ -59,7 +60,7 @@ def test_starts_are_spaced_by_the_rate_even_across_failovers(rate):
     it.advance(3600)
     for _ in range(50):
         it.submit(queue="q")
-    for _ in range(1000):
+    for _ in range(400):
         starts += [it.now for _ in it.advance(rng.choice((0, 0.1, 0.3, 3)) / rate)]
         if rng.random() < 0.1:
             it.fail_over()

@@ -16,6 +16,7 @@ from dida.scheduler.ledger.rows import Failure
 from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
@@ -63,7 +64,7 @@ class Busy(StoredLedger):
 
 
 @pytest.mark.parametrize("operator", ["pooled", "gpu"])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(examples(5)))
 def test_no_queue_is_passed_over_twice_by_another(operator, seed):
     """This holds whatever the priorities, whichever step ends next, and while the queues run other steps as well."""
     rng, names = Random(seed), "abcde"

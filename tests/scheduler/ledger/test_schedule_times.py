@@ -11,6 +11,7 @@ from dida.errors import BadRequest
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule, Retry
 from dida.scheduler.ledger.rows import Failure, Schedule
+from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 
 START = 1_800_000_000
@@ -34,7 +35,7 @@ def times(it, seconds):
     return nominal + times(it, 0) if runs else []
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(examples(5)))
 @pytest.mark.parametrize("catch_up", ["all", "last", "none"])
 @MINUTELY
 def test_no_time_runs_early_or_twice(when, catch_up, seed):

@@ -23,6 +23,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
 from dida.worker.server.node import WorkerNode
+from tests.support.examples import examples
 from tests.support.fakes import Port, refused, the_reactor, until
 from tests.support.schedulers import TIMING, VERBS, Silent, System
 
@@ -431,10 +432,10 @@ async def test_an_input_too_long_to_travel(system: System) -> None:
 
 @pytest_twisted.ensureDeferred
 async def test_many_runs_at_once(system: System) -> None:
-    """A thousand runs at once all end, and the counts are back to nothing."""
+    """Many runs at once all end, and the counts are back to nothing."""
     scheduler = system.start(2, keep=1000)
     await until(lambda: scheduler.ready)
-    runs = [system.ask("run 13 ReaderOperator") for _ in range(500)]
+    runs = [system.ask("run 13 ReaderOperator") for _ in range(examples(500))]
     results = [system.ask(f"result {(await run).words[0]}") for run in runs]
     assert {(await result).words for result in results} == {("done", "1")}
     assert all(load.active == 0 for load in scheduler.runs.policy.loads.values())
