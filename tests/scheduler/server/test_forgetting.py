@@ -22,7 +22,7 @@ from dida.http.api import list_targets
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import TOKENS, MachineFolder
 from dida.machine.pcs.tokens import TokenPort
-from dida.protocols.clock import utc
+from dida.protocols.clock import time_of_day, utc
 from dida.protocols.lines import ok
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.security import tokens
@@ -43,11 +43,12 @@ from dida.scheduler.server.node import SchedulerNode
 from dida.storage.replication.config import Config
 from dida.storage.replication.messages import Member
 from dida.storage.server.node import StorageNode
+from tests.support.examples import examples
 from tests.support.growth import table_sizes
 from tests.support.memory_network import MemoryNetwork
 from tests.support.schedulers import Silent
 
-WAVE = 25
+WAVE = examples(25)
 SERVER = {"id": "a-pcs", "role": "pcs", "url": "http://a:1", "state": "ready", "pid": 1, "servers": ["a"], "absent": []}
 
 
@@ -178,7 +179,9 @@ def test_a_server_keeps_nothing_of_the_workers_that_it_certifies(tmp_path, worke
 
 
 @many_workers
-def test_nothing_grows_while_workers_come_and_go(cluster, workers):
+def test_nothing_grows_while_workers_come_and_go(cluster, workers, monkeypatch):
+    now = time_of_day()
+    monkeypatch.setattr("dida.scheduler.server.node.time_of_day", lambda: now)  # each new minute adds to the trends
     cluster.call(cluster.talk.ask_leader(ChangeQueue("pause", "default")))
     logs = LogReader(cluster.talk, cluster.submit("task"), follow=True)
     handoffs = ConnectionPool(cluster.network)  # that of a worker which stays
@@ -210,7 +213,7 @@ def test_nothing_grows_while_workers_come_and_go(cluster, workers):
     measure()
     wave()
     sizes, series = measure()
-    for _ in range(workers // WAVE):
+    for _ in range(examples(workers) // WAVE):
         wave()
     later_sizes, later_series = measure()
     grown = reduce(and_, later_sizes) - reduce(or_, sizes)
