@@ -113,7 +113,7 @@ def test_a_lower_limit_is_reached_without_much_free_space(archive, monkeypatch):
 
 
 def test_a_cut_output_is_shown_but_never_returned_as_the_result(archive):
-    step = Step("a", "w1", "é" * 500_000, 1.0, NOW, records=(Access("written", "k\0", Version(1, 1)),))
+    step = Step("a", "w1", "é" * 100_000, 1.0, NOW, records=(Access("written", "k\0", Version(1, 1)),))
     run = RunView("r1-a", NOW, "done", "done", "x\0" * 9000, [Assignment("a", 0, "w1", "", 0)] * 900, [step] * 90)
     (it := archive()).put([archived.entry_of(run, 0, NOW, keyed=False)])
     entry = it.get("r1-a")
@@ -122,7 +122,7 @@ def test_a_cut_output_is_shown_but_never_returned_as_the_result(archive):
     assert len(archived.listed(entry, "k\0")["wrote"]) == 90
     with pytest.raises(NoSuchRun) as caught:
         archived.answer(entry, Result("r1-a"), NOW)
-    assert caught.value.object["output"].endswith("[cut from 500,000 characters]")
+    assert caught.value.object["output"].endswith("[cut from 100,000 characters]")
 
 
 def test_a_damaged_file_is_named(tmp_path):

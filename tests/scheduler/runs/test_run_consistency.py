@@ -22,6 +22,7 @@ from dida.storage.replication.config import Config
 from dida.testing.simulator import checkers
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node
+from tests.support.examples import examples
 
 KEYS = ("a", "b", "c")
 STEPS, CALLS = 5, 3
@@ -153,12 +154,13 @@ SEEDS = [seed if seed < 3 else pytest.param(seed, marks=pytest.mark.long) for se
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_hundred_runs_over_lagging_replicas(seed: int) -> None:
+def test_many_runs_over_lagging_replicas(seed: int) -> None:
     """Interleaved runs on the same keys, replicas lagging by 2 s: each sees its own writes, reads a record in one
     version and nothing older than what it implies; it fails only where a version was discarded everywhere."""
-    chains = Chains(seed, gossip_delay=2.0, max_versions=100_000 if seed % 5 else 10)
-    chains.play(100)
+    count = examples(100)
+    chains = Chains(seed, gossip_delay=2.0, max_versions=100_000 if seed % 5 else count // 10)
+    chains.play(count)
     assert checkers.runs({run.name: run.touches for run in chains.runs}) == []
     assert {run.failed for run in chains.runs} <= ({""} if seed % 5 else {"", NO_SUCH_VERSION})
-    assert sum(not run.failed for run in chains.runs) > 20
-    assert sum(len(run.touches) for run in chains.runs) > 500
+    assert sum(not run.failed for run in chains.runs) > count / 5
+    assert sum(len(run.touches) for run in chains.runs) > 5 * count
