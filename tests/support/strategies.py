@@ -63,9 +63,12 @@ def _executions(draw, kind):
     size = draw(st.integers(1, 4))
     next = draw(st.integers(0, size - 1))
     base = draw(st.integers(0, next))
-    steps = _instances(Assignment)
+    steps = _of_type(Assignment)
     chain = tuple(msgspec.structs.replace(draw(steps), position=n) for n in range(base, next + 1 if base else size))
-    return draw(_instances(kind, size=st.just(size), next=st.just(next), base=st.just(base), chain=st.just(chain)))
+    given = {"size": size, "next": next, "base": base, "chain": chain}
+    return kind(
+        **given, **{name: draw(_of_type(hint)) for name, hint in _field_types(kind).items() if name not in given}
+    )
 
 
 def _instances(kind: type[Any], **given: Strategy) -> Strategy:
@@ -108,11 +111,11 @@ def _of_type(hint: Any, limits: msgspec.Meta | None = None) -> Strategy:
         return st.from_regex(
             limits.pattern.removesuffix("$"), fullmatch=True, alphabet=st.characters(max_codepoint=127)
         )
-    if hint is str:
+    if hint is str and (least or most):
         return texts.filter(lambda text: least <= len(text) <= (most or len(text)))
     if hint is int:
         highest = limits.le if limits.le is not None else (limits.lt or MAX_NUMBER + 1) - 1
         return st.integers(int(limits.ge or 0), int(highest))
     if hint is float:
         return st.floats(limits.ge, limits.le, allow_nan=False, allow_infinity=False)
-    return {Version: versions, bool: st.booleans(), type(None): st.none(), Any: texts}[hint]
+    return {Version: versions, bool: st.booleans(), type(None): st.none(), str: texts, Any: texts}[hint]

@@ -34,6 +34,7 @@ KINDS = sorted(
     key=lambda kind: (kind.__module__, kind.__name__),
 )
 STORAGE = vocabulary(*messages.NODE, Read, Write, UpdateIf, messages.ListRecords, messages.Home, messages.Versions)
+optional_tags = st.none() | strategies.tags
 names = pytest.mark.parametrize(
     "kind", KINDS, ids=lambda kind: f"{kind.__module__.removeprefix('dida.')}.{kind.__name__}"
 )
@@ -48,14 +49,14 @@ names = pytest.mark.parametrize(
 def test_a_request_comes_back_from_its_line_as_it_was(kind: type[Request], data: st.DataObject) -> None:
     """`decode` is the inverse of `encode` for every request class, whatever its fields and tag are."""
     request = data.draw(strategies.requests(kind))
-    tag = data.draw(st.none() | strategies.tags)
+    tag = data.draw(optional_tags)
     line = grammar.encode(request, tag)
     assert b"\n" not in line
     assert b"\r" not in line
     assert grammar.decode(line, vocabulary(kind)) == (tag, request)
 
 
-@given(strategies.replies, st.none() | strategies.tags)
+@given(strategies.replies, optional_tags)
 @example(Ok(("a b", "")), None)
 @example(Ok((), {"": {"deep": [None, 1.5, " {"]}}), "1")
 @example(No(("4.1", "{}")), "#")
