@@ -14,7 +14,7 @@ from twisted.internet.task import Clock
 from dida.protocols import lines
 from dida.protocols.lines import LineServerFactory
 from tests.support.desk import Desk, Wire
-from tests.support.examples import examples
+from tests.support.examples import FULL_EXAMPLES, examples
 
 STALL = 0.1
 """CPU seconds for which nobody else is served, at most, on a machine that computes a million squares in 40 ms."""
@@ -23,6 +23,8 @@ COST = 8 * 2**20
 READ = 2**16
 """Bytes that the reactor reads at once."""
 MEGABYTE = 2**20 - 100
+FLOOD_TURNS = 15 if examples(FULL_EXAMPLES) < FULL_EXAMPLES else None
+"""The turns of a flood of lines are all alike, so the quick profile times only the first ones."""
 
 ATTACKS = {
     "no line end": b"x" * (5 * 2**20),
@@ -94,8 +96,8 @@ def slowness():
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
     turns = attack(ATTACKS[name])
-    if ATTACKS[name].count(b"\n") > 1:  # the turns of a flood are all alike
-        turns = islice(turns, examples(60))
+    if ATTACKS[name].count(b"\n") > 1:
+        turns = islice(turns, FLOOD_TURNS)
     before = slowness()
     assert max(turns) < STALL * max(before, slowness())
 
