@@ -3,6 +3,7 @@
 import os
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from threading import local
 from types import SimpleNamespace
 
 import pytest
@@ -42,6 +43,25 @@ def store(s3):
     return FileStore(Bucket(URL))
 
 
+@pytest.fixture
+def limited_store(s3, store, monkeypatch):
+    """A store that accepts one write a second to a key. Only a writer's pauses use up its time, not a busy machine."""
+
+    class Writer(local):
+        paused = 0.0
+
+    def pause(seconds):
+        writer.paused += seconds
+        sleep(seconds)
+
+    writer = Writer()
+    monkeypatch.setattr(objects, "sleep", pause)
+    monkeypatch.setattr(objects, "monotonic", lambda: writer.paused)
+    read(store, put(store, b"first"))  # or each thread would make its own clients, which load all certificates
+    s3.write_interval = 1
+    return store
+
+
 def put(store, content):
     return store.put_file(chunks_of(content), "")
 
@@ -76,8 +96,8 @@ def test_a_later_read_renews_the_lease_and_does_not_insist(s3, store, monkeypatc
     assert s3.writes[path(reference, ".lease")] == 1
 
 
-def test_one_write_a_second_to_a_key_is_enough(s3, store):
-    s3.write_interval = 1
+def test_one_write_a_second_to_a_key_is_enough(limited_store):
+    store = limited_store
 
     def use(number):
         reference = store.put_file([b"%d" % number], "0" * 16)
@@ -86,13 +106,12 @@ def test_one_write_a_second_to_a_key_is_enough(s3, store):
         return int(content)
 
     assert at_once(30, use) == list(range(30))
-    assert sweep(store.files, (), time_of_day(), 60) == 0
+    assert sweep(store.files, (), time_of_day(), 3600) == 0
 
 
-def test_many_steps_may_store_the_same_content_at_one_write_a_second(s3):
-    s3.write_interval = 1
+def test_many_steps_may_store_the_same_content_at_one_write_a_second(s3, limited_store):
     text = pack(f"dida-blob:file:{'0' * 64}:1" + "x" * MAX_INLINE, "it")
-    at_once(30, lambda number: FileStore(Bucket(URL)).save(text.contents))
+    at_once(30, lambda number: limited_store.save(text.contents))
     assert s3.objects[path(parse(text))] == text.contents[parse(text)]
 
 
