@@ -29,7 +29,7 @@ from dida.protocols.wire.messages import Request
 from dida.protocols.wire.records import Assignment, Meta, Step, steps
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
-from dida.testing.folders import ImportedFiles, find_in_folder, hooks_of_folder
+from dida.testing.folders import find_in_folder, hooks_of_folder, imported_files
 from dida.testing.live import MemoryLive
 from dida.testing.memory import MemoryStorage, driven
 from dida.testing.worker import Crash, LocalWorkers, Meanwhile, Surroundings
@@ -204,7 +204,7 @@ def given_target(operator: Callable[..., object]) -> Target:
     return operator if isinstance(operator, type) else as_bound(definition_of(operator)).checked()
 
 
-def target_of(operator: Operator, folder: str, imported: ImportedFiles | None = None) -> Target:
+def target_of(operator: Operator, folder: str) -> Target:
     """Return a class or a definition.
 
     For a name, a function that the test has imported comes first, so patches apply.
@@ -214,7 +214,7 @@ def target_of(operator: Operator, folder: str, imported: ImportedFiles | None = 
         return given_target(operator)
     if app is not None:
         return app.find(operator)
-    for module in (imported or ImportedFiles(folder)).modules():
+    for module in imported_files(folder).modules():
         if definition := definition_in(module, operator):
             return definition.checked()
     return find_in_folder(folder, operator)

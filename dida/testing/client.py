@@ -164,6 +164,7 @@ class LocalSystem(Driver):
 
     def _answer(self, request: Request) -> Reply:
         scheduler, machine = self.durable, self.durable.machine
+        self.catalog.refresh()
         self._vary_ids()
         match request:
             case Run():

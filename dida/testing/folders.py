@@ -53,6 +53,12 @@ class ImportedFiles:
         return self._found
 
 
+@lru_cache(maxsize=8)
+def imported_files(folder: str) -> ImportedFiles:
+    """Return the same for all clients, since a search looks at every module of the process."""
+    return ImportedFiles(folder)
+
+
 def find_in_folder(folder: str, name: str) -> Target:
     """Return the operator of that name. Raises DidaError."""
     path = os.path.abspath(folder)

@@ -44,7 +44,6 @@ from dida.scheduler.runs.scheduling import LeastActive
 from dida.testing.app import app_for
 from dida.testing.blobs import local_blobs
 from dida.testing.chains import START, Operator, given_target, operator_for, target_of
-from dida.testing.folders import ImportedFiles
 from dida.testing.live import LeaderLive, capturing
 from dida.testing.lock import SystemLock
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
@@ -75,21 +74,36 @@ class LocalCatalog(Catalog):
         self.blobs = local_blobs()
         self.is_app = app_for(folder) is not None
         self._folder = folder
-        self._imported = ImportedFiles(folder)
+        self._found: dict[str, Target | None] = {}
         own_logs.add_roots([str(Path(folder).absolute().parent)])
 
     def add(self, operators: Iterable[Operator]) -> None:
         """Take note of the functions and classes among these."""
         for each in filter(callable, operators):
             self.given[name_of(each)] = self._by_file.setdefault(name_of(each), {})[file_of(each)] = each
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Look names up anew, because the test or a step may have changed what they mean."""
+        self._found = {}
+
+    def _find(self, name: str) -> Target | None:
+        """Return what a name means, if anything. The scheduler asks dozens of times for each step."""
+        found = self._found
+        if name not in found:
+            try:
+                found[name] = self.target(name)
+            except DidaError:
+                found[name] = None  # running it says what is wrong
+        return found[name]
 
     def target(self, name: str, file: str = "") -> Target:
         """Return a class or a function. `file` decides between several of that name. Raises DidaError."""
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
-        if not isinstance(given, str):  # a run asks dozens of times, and this needs no search for the project
+        if not isinstance(given, str):  # this needs no search for the project
             return given_target(given)
-        return target_of(given, self._folder, self._imported)
+        return target_of(given, self._folder)
 
     def operator(self, name: str, file: str) -> policy.Operator:
         """Return the same with its policy and its hooks. Raises StepFailed."""
@@ -99,48 +113,31 @@ class LocalCatalog(Catalog):
             raise StepFailed(f"could not be loaded: {problem}") from None
 
     def is_flow(self, name: str, code: str = "") -> bool:
-        try:
-            return isinstance(self.target(name), FlowDefinition)
-        except DidaError:
-            return False  # running it says what is wrong
+        return isinstance(self._find(name), FlowDefinition)
 
     def needs_ledger(self, names: Collection[str], code: str) -> bool:
         return any(
-            self.is_flow(name) or self._is_sql_step(name) or self.failure_hook(name, code) or self.rate_of(name)
+            self.is_flow(name) or is_sql_step(self._find(name)) or self.failure_hook(name, code) or self.rate_of(name)
             for name in names
         )
 
     def rate_of(self, operator: str) -> float:
-        try:
-            return rate_of(self.target(operator))
-        except DidaError:
-            return 0.0
+        return rate_of(self._find(operator))
 
     def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
         names = [*operators, *(call.carries if call else ())]
         return super().is_sensitive(names, call) or any(map(self._is_sensitive, names))
 
     def _is_sensitive(self, name: str) -> bool:
-        try:
-            return is_sensitive(self.target(name))
-        except DidaError:
-            return False
+        return is_sensitive(self._find(name))
 
     def failure_hook(self, name: str, code: str) -> str | None:
-        try:
-            target = self.target(name)
-        except DidaError:
+        if (target := self._find(name)) is None:
             return None
         if not isinstance(target, Definition) or target.on_failure is None:
             return ""
         self.add([target.on_failure])
         return name_of(target.on_failure)
-
-    def _is_sql_step(self, name: str) -> bool:
-        try:
-            return is_sql_step(self.target(name))
-        except DidaError:
-            return False
 
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         return list(workers)
@@ -149,11 +146,7 @@ class LocalCatalog(Catalog):
         return workers
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
-        try:
-            self.target(operator)
-        except DidaError:
-            return False
-        return True
+        return self._find(operator) is not None
 
     def all_found(self, *arguments: object, **options: object) -> bool:
         return True
@@ -272,6 +265,7 @@ class LocalScheduler:
     def settle(self) -> None:
         """Do all that can be done without time passing."""
         crashed = 0
+        self._catalog.refresh()
         while True:
             self._commit()
             if not (self._turns or self._steps):
@@ -455,6 +449,7 @@ class _ForRun(Surroundings):
         return Printed(on_line=partial(self._scheduler.log, root, run, request.assignment.operator, position))
 
     def report(self, message: Request) -> None:
+        self._catalog.refresh()
         if isinstance(message, Ended):
             texts = (text for step in message.chain for text in step.warnings)
             self._scheduler.warnings += (text for text in texts if NO_RECEIPT not in text)
