@@ -134,9 +134,9 @@ def imports(tree: ast.AST, skipped: tuple[type, ...] = ()) -> Iterator[tuple[str
             yield from ((node.module or "", alias.name) for alias in node.names)
 
 
-def mentioning(pattern: str) -> list[Path]:
+def mentioning(pattern: str, paths: list[Path] = SOURCES) -> list[Path]:
     """Return the source files whose text matches. Parsing all of them takes seconds."""
-    return [path for path in SOURCES if re.search(pattern, path.read_text())]
+    return [path for path in paths if re.search(pattern, path.read_text())]
 
 
 def violations(rule, paths):
@@ -180,12 +180,16 @@ def test_the_core_is_pure() -> None:
             assert (module, name) == ("random", "Random") or package != "random", (
                 "a random.Random comes in as an argument"
             )
+
+    def opens_no_file(importer, tree):
         for node in ast.walk(tree):
             assert not (isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "open"), (
                 "a file"
             )
 
-    assert violations(rule, [path for path in SOURCES if is_core(name_of(path))]) == {}
+    core = [path for path in SOURCES if is_core(name_of(path))]
+    assert violations(rule, core) == {}
+    assert violations(opens_no_file, mentioning(r"\bopen[\s)]*\(", core)) == {}
 
 
 def test_nobody_installs_a_reactor_by_importing() -> None:

@@ -6,7 +6,7 @@ from graphlib import TopologicalSorter
 
 import grimp
 
-from tests.test_layering import SOURCES, name_of, violations
+from tests.test_layering import SOURCES, mentioning, name_of, violations
 
 ADAPTER = re.compile(r"\bdida\.(celery|django|pydantic_ai)\b")
 REGISTRY = "dida.base.adapters"
@@ -31,17 +31,16 @@ def test_loading_and_running_code_has_no_special_case_for_an_adapter():
                 if isinstance(value, str) and " " not in value:  # identifiers and strings, but not prose
                     assert not re.search("celery|django|pydantic_ai", value, re.IGNORECASE), value
 
-    assert (
-        violations(rule, sources_in("dida.functions", "dida.functions.flows", "dida.worker.runner", "dida.worker"))
-        == {}
-    )
+    suspects = mentioning("(?i)celery|django|pydantic_ai", sources_in("dida.functions", "dida.worker"))
+    assert violations(rule, suspects) == {}
 
 
 def test_adapters_do_not_use_the_private_parts_of_the_client():
     def rule(module, tree):
         assert not re.findall(r"\b_(?:talk|drive)\b", ast.unparse(tree))
 
-    assert violations(rule, sources_in("dida.celery", "dida.django", "dida.pydantic_ai")) == {}
+    suspects = mentioning("_talk|_drive", sources_in("dida.celery", "dida.django", "dida.pydantic_ai"))
+    assert violations(rule, suspects) == {}
 
 
 def test_no_import_by_a_literal_name_hides_a_cycle():

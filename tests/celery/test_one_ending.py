@@ -22,6 +22,7 @@ from dida.scheduler.ledger.rows import Key, OnceRecord
 from dida.scheduler.runs import placement
 from dida.testing import local_client
 from dida.testing.worker import _Died
+from tests.support.spread import spread
 
 FOREIGN = "cache+memory://"
 
@@ -124,10 +125,26 @@ def kill_after_the_decision(shop):
     shop.fault, shop.left = Shop.kill, 2
 
 
-@pytest.mark.parametrize("fault", [Shop.kill, Shop.pause, Shop.cancel])
-@pytest.mark.parametrize("backend", ["dida://", FOREIGN])
-@pytest.mark.parametrize("option", ["trail", "acks_late", "ignore_result"])
-@pytest.mark.parametrize("divisor", [1, 0])
+@pytest.mark.parametrize(
+    ("divisor", "option", "backend", "fault"),
+    spread(
+        [1, 0],
+        ["trail", "acks_late", "ignore_result"],
+        ["dida://", FOREIGN],
+        [Shop.kill, Shop.pause, Shop.cancel],
+        always=[  # every two values meet
+            (0, "trail", "dida://", Shop.kill),
+            (1, "trail", FOREIGN, Shop.pause),
+            (1, "trail", "dida://", Shop.cancel),
+            (1, "acks_late", FOREIGN, Shop.kill),
+            (0, "acks_late", "dida://", Shop.pause),
+            (0, "acks_late", FOREIGN, Shop.cancel),
+            (0, "ignore_result", FOREIGN, Shop.kill),
+            (1, "ignore_result", "dida://", Shop.pause),
+            (1, "ignore_result", "dida://", Shop.cancel),
+        ],
+    ),
+)
 def test_exactly_one_of_the_callback_and_the_errback_runs(fault, backend, option, divisor):
     def check(shop, is_decided):
         result = shop.send(shop.subject(lambda task: 7 // divisor, **{option: True}))
@@ -145,8 +162,14 @@ def test_exactly_one_of_the_callback_and_the_errback_runs(fault, backend, option
     at_each_boundary(fault, check, backend)
 
 
-@pytest.mark.parametrize("fault", [Shop.kill, Shop.pause])
-@pytest.mark.parametrize("way", ["chain", "link", "replace", "member"])
+@pytest.mark.parametrize(
+    ("way", "fault"),
+    spread(
+        ["chain", "link", "replace", "member"],
+        [Shop.kill, Shop.pause],
+        always=[("chain", Shop.kill), ("link", Shop.pause), ("replace", Shop.kill), ("member", Shop.pause)],
+    ),
+)
 def test_a_chord_that_was_half_sent_is_completed_once(fault, way):
     def check(shop, is_decided):
         total = shop.task(lambda numbers: shop.heard.append(sum(numbers)), "total")

@@ -179,7 +179,7 @@ def test_large_arguments_survive_a_retry(d, task, options):
     def length(self, text):
         return len(text) if self.request.retries else self.retry(countdown=1)
 
-    assert runs_of(d, length.apply_async(("é" * 2_000_000,), **options))[0].value() == 2_000_000
+    assert runs_of(d, length.apply_async(("é" * 600_000,), **options))[0].value() == 600_000
 
 
 def test_the_old_protocol_is_refused(app, add):

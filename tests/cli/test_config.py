@@ -8,6 +8,7 @@ from dida.client.declared import Declared
 from dida.errors import UserError
 from dida.functions.encoding import encode
 from dida.machine.project.config import Project, load
+from dida.protocols.wire.deployments import Manifest
 from dida.supervisor.node_options import node_options
 
 
@@ -71,7 +72,8 @@ def check(project):
     ("cron", "warning"),
     [("@daily", ""), ("0 3 * * *", ""), ("0 3 * * * *", "hourly"), ("*/10 * * * * *", "every 10 seconds")],
 )
-def test_check_warns_of_a_sixth_cron_field(tmp_path, cron, warning):
+def test_check_warns_of_a_sixth_cron_field(tmp_path, monkeypatch, cron, warning):
+    monkeypatch.setattr("dida.cli.check._imported", lambda *folders, **options: Manifest())  # it starts a process
     (tmp_path / "f.toml").write_text(f'[schedules.nightly]\ncron = "{cron}"\noperators = ["Greet"]')
     done = CliRunner().invoke(main, ["check", str(tmp_path / "f.toml")])
     assert (done.exit_code, bool(done.stderr)) == (0, bool(warning))

@@ -12,12 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dida.base.permissions import Permission
+from dida.client import shipping
 from dida.client.deployments import bundle_of, default_folder
 from dida.client.shipping import UNSEEN_DATABASES, app_files
 from dida.errors import BadRequest
 from dida.protocols.security import tokens
+from dida.protocols.wire import bundles
 from dida.protocols.wire.app import APP_FILE, App
-from dida.protocols.wire.bundles import MAX_FILES, MAX_UNPACKED, app_in, unpack
+from dida.protocols.wire.bundles import MAX_UNPACKED, app_in, unpack
 from dida.protocols.wire.requirements import Requirements
 from dida.storage.disk.folder import DataFolder
 from tests.support.apps import write
@@ -331,11 +333,13 @@ def test_other_locations_are_left_to_the_installer(tmp_path, line):
     assert installed_from(tmp_path, line).lines[1].text == line.removeprefix("-e ")
 
 
-def test_an_application_that_is_too_large_is_told_what_to_ignore(tmp_path):
+def test_an_application_that_is_too_large_is_told_what_to_ignore(tmp_path, monkeypatch):
+    for module in (shipping, bundles):
+        monkeypatch.setattr(module, "MAX_FILES", 50)
     os.truncate(project(tmp_path, {"media/film": ""}) / "media/film", MAX_UNPACKED)
     with pytest.raises(BadRequest, match=r"too large.*media/film in \.gitignore.* path in \[app\]"):
         bundle_of(tmp_path)
-    write(tmp_path, {"media/film": ""} | {f"static/img/{number}": "" for number in range(MAX_FILES)})
+    write(tmp_path, {"media/film": ""} | {f"static/img/{number}": "" for number in range(50)})
     with pytest.raises(BadRequest, match=r"too large.*those in static/img in \.gitignore"):
         bundle_of(tmp_path)
 

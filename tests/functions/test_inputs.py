@@ -16,6 +16,7 @@ import pytest
 
 import dida
 from dida.errors import InvalidValue, UserError
+from dida.functions import defaults
 from dida.functions.signature import Signature, encode_untyped
 from dida.functions.warnings import DidaWarning
 from dida.testing import every_crash, local_client
@@ -289,10 +290,11 @@ class Visit:
     ("parameters", "text", "warning"),
     [
         ("visit: Visit", "{}", "Visit.at differs"),
-        ("payments: list[Payment]", json.dumps([{"what": ""}] * 20_000), "too many"),
+        ("payments: list[Payment]", json.dumps([{"what": ""}] * 200), "too many"),
     ],
 )
-def test_a_default_that_cannot_be_recorded_gets_a_warning(parameters, text, warning):
+def test_a_default_that_cannot_be_recorded_gets_a_warning(parameters, text, warning, monkeypatch):
+    monkeypatch.setattr(defaults, "MAX_BYTES", 2048)
     with pytest.warns(DidaWarning, match=warning):
         assert not signature(parameters).bind(text).defaults
 

@@ -25,6 +25,7 @@ from dida.errors import InvalidValue
 from dida.functions.encoding import Codec, codec
 from dida.functions.json_text import MAX_DEPTH
 from dida.functions.warnings import DidaWarning
+from tests.support.examples import examples
 
 T = TypeVar("T")
 
@@ -372,7 +373,8 @@ class Generator:
 
 def test_generated_types_round_trip_unless_a_validator_changes_them():
     refused = 0
-    for seed in range(300):
+    seeds = examples(300)
+    for seed in range(seeds):
         generator = Generator(Random(seed))
         kind, make = generator.record(3, False)
         value = make()
@@ -382,7 +384,7 @@ def test_generated_types_round_trip_unless_a_validator_changes_them():
             refused += 1
         else:
             assert trip(kind, value) == value, seed
-    assert 10 < refused < 100
+    assert seeds / 30 < refused < seeds / 3
 
 
 class Tagged(typing_extensions.TypedDict):

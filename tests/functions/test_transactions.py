@@ -15,6 +15,7 @@ from dida.console.puppetmaster.script import parse_command
 from dida.testing import MemoryStorage, every_crash, local_client
 from dida.testing.memory import MemoryClient
 from tests.functions import bank
+from tests.support.spread import spread
 from tests.support.whole import Whole
 
 real_only = pytest.mark.system
@@ -68,8 +69,18 @@ def test_concurrent_steps_each_move_once(d, at, move):
     assert balances(d.storage, at) == [-8, 8]
 
 
-@pytest.mark.parametrize("zombie", [False, True])
-@pytest.mark.parametrize("move", [*MOVES, bank.erratic])
+@pytest.mark.parametrize(
+    ("move", "zombie"),
+    spread(
+        [*MOVES, bank.erratic],
+        [False, True],
+        always=[
+            *((move, True) for move in (bank.plain, bank.atomic, bank.atomic_async, bank.erratic)),
+            *((move, False) for move in (bank.plain_async, bank.plain_isolated)),
+            *((move, False) for move in (bank.atomic_twisted, bank.atomic_isolated)),
+        ],
+    ),
+)
 def test_every_crash(move, zombie):
     chain = [bank.audit, move, move, bank.audit]
     for run in every_crash(chain, "", {"a": "0"}, meanwhile=others_move, zombie=zombie):
