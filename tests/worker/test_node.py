@@ -632,9 +632,11 @@ async def test_a_scheduler_that_does_not_choose_in_time(stage: Stage) -> None:
     stage.start("w1", timing=Timing(choose_timeout=0.05))
     stage.operator("time.sleep(0.02); return 's'")
     stage.told.choice = Deferred()
+    await stage.outcome(stage.request("Op@w1"))  # otherwise the time may pass while the worker is still connecting
     ended = await stage.outcome(stage.request("Op@w1", "Op@w2"))
     assert isinstance(ended, Ended)
     assert [each.worker for each in ended.chain] == ["w1", "w2"]
+    await until(lambda: len(stage.told.completed) >= 2)
     assert [each.choose for each in stage.told.completed] == [True, False]
     await until(lambda: stage.told.adopted)
     (adopted,) = stage.told.adopted
