@@ -20,26 +20,27 @@ def test_most_seeds_with_a_ledger_pack_and_some_drop_packs_or_mix_releases():
 
 
 @pytest.mark.parametrize(
-    ("name", "complaint"),
+    ("name", "complaint", "first"),
     [
-        ("a new pack is not stored", "has disappeared"),
-        ("a history is left out", "has disappeared"),
-        ("a packed history is not read", "the tree of"),
-        ("a successor does not index them", "is read as"),
-        ("a rewritten pack is not stored", "both loose and in"),
-        ("a deleted run is only hidden", "after the deletion"),
-        ("the key of a packed run is not found", "has started both"),
-        ("keys go with their pack", "has gone with it"),
-        ("packed runs are not listed", "is listed 0 times"),
-        ("an expired result is shown", "after it has expired"),
-        ("the format rises before the upgrade", "was upgraded"),
-        ("the format rises without its row", "without the marker row"),
+        ("a new pack is not stored", "has disappeared", 0),
+        ("a history is left out", "has disappeared", 3),
+        ("a packed history is not read", "the tree of", 4),
+        ("a successor does not index them", "is read as", 0),
+        ("a rewritten pack is not stored", "both loose and in", 0),
+        ("a deleted run is only hidden", "after the deletion", 4),
+        ("the key of a packed run is not found", "has started both", 1),
+        ("keys go with their pack", "has gone with it", 0),
+        ("packed runs are not listed", "is listed 0 times", 4),
+        ("an expired result is shown", "after it has expired", 0),
+        ("the format rises before the upgrade", "was upgraded", 1),
+        ("the format rises without its row", "without the marker row", 0),
     ],
 )
-def test_the_removal_of_a_rule_is_found(name, complaint):
+def test_the_removal_of_a_rule_is_found(name, complaint, first):
+    """The first seed finds it soon; the others take over if a change draws other numbers."""
     (bug,) = [bug for bug in PACK_BUGS if bug.name == f"packs: {name}"]
     with bug.in_force():
-        assert any(complaint in " ".join(simulation_of(seed, bug.plan).run()) for seed in range(10))
+        assert any(complaint in " ".join(simulation_of(seed, bug.plan).run()) for seed in range(first, first + 10))
 
 
 @pytest.mark.parametrize("plan", [PACKS, UPGRADES], ids=["same", "upgrade"])
