@@ -9,6 +9,7 @@ import inspect
 import os
 import signal
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -70,14 +71,17 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the system tests and run their files first, so that no slow file is left for the end."""
+    """Mark the system tests and run their files first, so that no slow file is left for the end.
+
+    The other files are mixed in a fixed order. The tests of some folders mostly wait, and would leave the cores idle.
+    """
     for item in items:
         if item.path.parent in SYSTEM_DIRECTORIES or "start_node" in item.fixturenames:
             item.add_marker("system")
         if item.get_closest_marker("smoke"):
             item.add_marker("long")
     slow = {item.path for item in items if item.get_closest_marker("system") or item.get_closest_marker("smoke")}
-    items.sort(key=lambda item: item.path not in slow)
+    items.sort(key=lambda item: 0 if item.path in slow else 1 + zlib.crc32(item.path.name.encode()))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -27,7 +27,7 @@ EXIT_TIMEOUT = 60.0
 POLL_INTERVAL = 0.02
 SHOWN_LINES = 20
 NARROWING = (
-    *("MAKEFLAGS", "PYTEST_ADDOPTS", "HYPOTHESIS_PROFILE", "PYTHON"),
+    *("MAKEFLAGS", "MAKELEVEL", "PYTEST_ADDOPTS", "HYPOTHESIS_PROFILE", "PYTHON"),
     *("TESTS", "BUGS", "CELERY", "AGE", "BACKLOG", "ENGINE"),
 )
 """Variables that no stage inherits, since a pass of a part of it would be kept as a pass of the whole."""
