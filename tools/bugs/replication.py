@@ -936,7 +936,8 @@ REPLICATION_BUGS = (
     Bug("the fast path forgets that the view changes", ((Requests, "can_answer", _plain_while_the_view_changes),)),
     Bug("the fast path forgets the locks", ((Requests, "plain_write", _plain_write_of_a_locked_key),)),
     Bug("executed table not given to a joiner", ((ReplyCache, "load", lambda self, *rest: None),)),
-    Bug("a joiner counts before it has the records", ((Joining, "on_load", _joins_empty),)),
+    # Without chains, whose operators would raise on a missing record before a checker sees it.
+    Bug("a joiner counts before it has the records", ((Joining, "on_load", _joins_empty),), {"runs": "0"}),
     Bug("held-back updates never tried again", ((ReplicaState, "apply_held", lambda self, now, places=None: None),)),
     Bug("who is asked coordinates, not the home", ((Requests, "_at_home", _who_is_asked_coordinates),)),
     Bug(
