@@ -80,6 +80,8 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
     shutil.copy(_source() / "pyproject.toml", folder)
     for file in tests.glob("*.py"):
         text = file.read_text().replace("reruns=5", "reruns=1")  # a failure would otherwise take many minutes
+        # Two chords of 1,000 tasks get a minute, which is too little while all setups share the cores.
+        text = re.sub(r"timeout=TIMEOUT(\) == (1000|499500)\n)", r"timeout=4 * TIMEOUT\1", text)
         if file.name == "conftest.py":
             text += ONE_SHARD.format(shard, shards)
         if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
