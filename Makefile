@@ -69,8 +69,7 @@ test: $(READY)
 ifdef TESTS
 	@$(pytest) -m "not long" $(TESTS)
 else
-	@mkdir -p build
-	@$(MAKE) -k -j3 quick-tests logged-check; status=$$?; cat build/check.log; exit $$status
+	@mkdir -p build; $(MAKE) -k -j3 quick-tests logged-check; status=$$?; cat build/check.log; exit $$status
 endif
 
 .PHONY: quick-tests logged-check check-docs
@@ -100,7 +99,7 @@ long: $(READY)
 
 SEEDS ?= 0-999
 simulate: $(READY)
-	@$(BIN)/python -m $(if $(STATE),tools.seeds --state $(STATE),dida.testing.simulator) --seeds $(SEEDS)
+	@$(BIN)/python -m $(if $(STATE),tools.seeds --state "$(STATE)",dida.testing.simulator) --seeds $(SEEDS)
 
 bugs: $(READY)
 	@$(BIN)/python -m tools.bugs $(BUGS)

@@ -117,10 +117,19 @@ def test_chosen_stages_do_not_pass_for_the_whole(project, capsys):
     assert "Every stage" not in output
 
 
-def test_a_stage_is_not_narrowed_by_the_callers_variables(project, monkeypatch):
-    monkeypatch.setenv("TESTS", "tests/one")
-    monkeypatch.setenv("MAKEFLAGS", "TESTS=tests/one")
-    assert project.check([stage("a", 'test -z "$TESTS$MAKEFLAGS"')]) == (True, ["a"])
+@pytest.mark.parametrize("name", ["TESTS", "MAKEFLAGS", "TESTS_DATABASES", "TESTS_INSTALLATION", "DIDA_TEST_ARCHIVED"])
+def test_a_stage_is_not_narrowed_by_the_callers_variables(project, monkeypatch, name):
+    monkeypatch.setenv(name, "one")
+    monkeypatch.setenv("PIP_INDEX_URL", "kept")
+    assert project.check([stage("a", f'test "${name}$PIP_INDEX_URL" = kept')]) == (True, ["a"])
+
+
+@pytest.mark.parametrize("text", ["", '[{"stage": "a"}]'])
+def test_damaged_results_are_refused_in_one_line(project, text):
+    project.check([stage("a")])
+    project.write("build/release-check/results.json", text)
+    with pytest.raises(SystemExit, match=r"results\.json is damaged: delete it"):
+        project.check([stage("a")])
 
 
 def test_a_background_stage_runs_beside_the_others(project):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import fcntl
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -26,9 +27,9 @@ EXIT_TIMEOUT = 60.0
 """Seconds that an interrupted stage gets to end its own processes."""
 POLL_INTERVAL = 0.02
 SHOWN_LINES = 20
-NARROWING = (
-    *("MAKEFLAGS", "MAKELEVEL", "PYTEST_ADDOPTS", "HYPOTHESIS_PROFILE", "PYTHON"),
-    *("TESTS", "BUGS", "CELERY", "AGE", "BACKLOG", "ENGINE"),
+NARROWING = re.compile(
+    "MAKEFLAGS|MAKELEVEL|PYTEST_ADDOPTS|HYPOTHESIS_PROFILE|PYTHON"
+    "|TESTS|TESTS_.*|DIDA_TEST_.*|DURABLE_RUNS|BUGS|CELERY|AGE|BACKLOG|ENGINE"
 )
 """Variables that no stage inherits, since a pass of a part of it would be kept as a pass of the whole."""
 
@@ -97,7 +98,7 @@ class ReleaseCheck:
     def _start(self, stage: Stage, digest: str) -> Running:
         name = f"{stage.name}-{digest}"
         log = self._folder / f"{name}-{len(self._results.attempts(stage.name, digest)) + 1}.log"
-        environment = {key: value for key, value in os.environ.items() if key not in NARROWING}
+        environment = {key: value for key, value in os.environ.items() if not NARROWING.fullmatch(key)}
         environment["PROGRESS"] = str(self._folder / f"{name}.json")
         priority = ["nice", "-n", "19"] if stage.background else []
         commit = self._commit()

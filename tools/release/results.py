@@ -26,7 +26,10 @@ class Results:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._attempts = [Attempt(**each) for each in json.loads(path.read_text())] if path.exists() else []
+        try:
+            self._attempts = [Attempt(**each) for each in json.loads(path.read_text())] if path.exists() else []
+        except (ValueError, TypeError):
+            raise SystemExit(f"{path} is damaged: delete it, and every stage will run again") from None
 
     def add(self, attempt: Attempt) -> None:
         """Keep an attempt. The file is replaced as a whole, so that an interruption loses no earlier one."""
