@@ -202,3 +202,9 @@ def test_the_seeds_follow_from_the_version():
     assert not set(seeds_of("0.7.0")) & set(seeds_of("0.7.1"))
     (command,) = [each.command for each in stages_of("0.7.0") if each.name == "seeds"]
     assert f"SEEDS={seeds_of('0.7.0')[0]}-{seeds_of('0.7.0')[-1]} " in command
+
+
+def test_a_change_to_the_documentation_repeats_the_format_check_of_its_code_blocks():
+    (command,) = [each.command for each in stages_of("0.7.0") if each.name == "documentation"]
+    dry_run = subprocess.run([*command.split(), "-n"], cwd=check.ROOT, capture_output=True, text=True, check=True)
+    assert re.search(r"ruff format .*--diff .*\bdocs\b", dry_run.stdout)

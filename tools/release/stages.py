@@ -50,7 +50,8 @@ def stages_of(version: str) -> list[Stage]:
     return [
         Stage("ci", ".ci/run"),
         # Other stages run some of these tests too, but this one runs all that read a page.
-        Stage("documentation", "make test-docs STRICT=1", everything),
+        # Ruff checks the format of the pages' code blocks.
+        Stage("documentation", "make lint test-docs STRICT=1", everything),
         Stage("test-release", "make test-release STRICT=1"),
         Stage("newest-libraries", "make newest-libraries"),
         Stage("newest-python", "make newest-python"),
