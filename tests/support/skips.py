@@ -2,8 +2,16 @@
 
 import pytest
 
-EXPECTED = ("it takes Linux 6.", "MariaDB has no deferred constraints")
-"""Skip reasons that CI accepts: it can install any tool, but not a newer kernel or a feature of a database."""
+EXPECTED = (
+    "it takes Linux 6.",
+    "MariaDB has no deferred constraints",
+    "certificates say who is a peer",
+    "workers with TLS refuse a cluster without",
+)
+"""Skip reasons that CI accepts: it can install any tool, but not a newer kernel or a feature of a database.
+
+The last two are those of the contract tests that `make secured` cannot repeat over TLS, and that CI runs without it.
+"""
 
 
 def pytest_addoption(parser):
