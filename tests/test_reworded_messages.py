@@ -22,13 +22,16 @@ from dida.http import relay
 from dida.machine.cluster.invitations import Invitation
 from dida.protocols.wire.chains import Register
 from dida.protocols.wire.grammar import unstructure
+from dida.protocols.wire.live import UNSETTLED
 from dida.protocols.wire.messages import Error, Ok
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.relay import RelayRuns
 from dida.protocols.wire.runs import OUTBOX_KEY, CallInfo, Run
 from dida.protocols.wire.sensitive import for_viewer
 from dida.scheduler.core.election import Election
 from dida.scheduler.ledger import jobs, ledger, settlement, turns
 from dida.scheduler.ledger.problems import problems_of, status_members
+from dida.scheduler.ledger.rows import Postponed
 from dida.scheduler.server import verbs
 from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.relayed import accept_batch
@@ -77,6 +80,18 @@ def test_a_step_that_cannot_be_settled_is_a_problem(monkeypatch):
     job.doubt, job.settling = settlement.Doubt("token"), ("cancelled", "")
     leader.ledger.jobs.on_failure(job, settlement.Failure("lost"), 1, 0)
     assert leader.ledger.jobs.postponed.unsettled == {job: f"{OTHER_WORDS}: lost"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    [(WaitKind.BACKOFF, "lost"), (WaitKind.DATABASE, f"{UNSETTLED}: lost"), ("", f"{UNSETTLED}: lost")],
+)
+def test_a_postponed_step_that_cannot_be_settled_is_a_problem_that_says_so_once(kind, error):
+    leader = LeadingScheduler()
+    job = leader.submit("a")
+    job.doubt, job.settling = settlement.Doubt("token"), ("cancelled", "")
+    leader.ledger.jobs.on_postponed(job, Postponed(job.id, 1.0, error, kind=kind), 1, 0)
+    assert leader.ledger.jobs.postponed.unsettled == {job: f"{UNSETTLED}: lost"}
 
 
 def test_a_flow_that_kills_workers_stays_parked(monkeypatch):

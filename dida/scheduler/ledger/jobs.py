@@ -35,7 +35,7 @@ from dida.scheduler.ledger.labels import LabelledSteps
 from dida.scheduler.ledger.packed_runs import PackedRuns
 from dida.scheduler.ledger.packing import Packing
 from dida.scheduler.ledger.postdated import PostdatedTimers
-from dida.scheduler.ledger.postponed import PostponedSteps
+from dida.scheduler.ledger.postponed import PostponedSteps, kind_of
 from dida.scheduler.ledger.queues import NEVER, Backlog
 from dida.scheduler.ledger.rates import Starts
 from dida.scheduler.ledger.record_lines import RecordLines
@@ -515,7 +515,9 @@ class Jobs:
         self._keep_journal(job, epoch, updates)
         self._leave_lines(job)
         if job.settling and settlement.is_in_doubt(job):
-            seconds, wait.error = settlement.next_try(job, wait.error)
+            seconds, explained = settlement.next_try(job, wait.error)
+            if kind_of(wait) != WaitKind.DATABASE:
+                wait.kind, wait.error = WaitKind.DATABASE, explained
             wait.until = wait.since + seconds
             self.postponed.add(job, wait)
             return

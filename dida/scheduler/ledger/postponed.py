@@ -15,7 +15,7 @@ from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.rows import RUNNING, WAITING, Job, Postponed
 
 
-def _kind_of(wait: Postponed) -> str:
+def kind_of(wait: Postponed) -> str:
     """Return why a step waits. The row has no `kind` if a worker or a leader of an older release was involved."""
     return wait.kind or older_texts.wait_kind(wait.error)
 
@@ -46,7 +46,7 @@ class PostponedSteps:
         if not self.is_waiting(job):
             return False
         wait = self._rows[job.id]
-        return wait.input is None and _kind_of(wait) == WaitKind.BACKOFF
+        return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""
@@ -92,7 +92,7 @@ class PostponedSteps:
         row = self._rows[job.id]
         self._jobs.timers.add((row.until, job.id))
         self.unsettled.pop(job, None)
-        if _kind_of(row) == WaitKind.DATABASE:
+        if kind_of(row) == WaitKind.DATABASE:
             self.unsettled[job] = hide_reason(row.error) if self._jobs.sensitivity.covers(job) else row.error
 
     def forget(self, job: Job) -> None:
