@@ -39,10 +39,13 @@ class Project:
         self.git("add", "-A")
         self.git("commit", "--allow-empty", "-m", "a")
 
-    def check(self, stages, names=()):
+    def check(self, stages, names=(), *, signals=False):
         """Return whether the check passed, and the stages that it ran."""
         self.write("build/ran", "")
-        passed = ReleaseCheck(self.root, stages).run(names)
+        release_check = ReleaseCheck(self.root, stages)
+        if signals:
+            check.stop_on_signals(release_check)
+        passed = release_check.run(names)
         return passed, (self.root / "build/ran").read_text().split()
 
 
@@ -144,15 +147,6 @@ def test_a_stuck_stage_fails(project, monkeypatch):
     assert not project.check([stage("a", "trap 'exit 0' INT; sleep 9999")])[0]
 
 
-def test_an_interrupted_stage_is_ended_and_has_no_result(project, capsys):
-    interrupts = stage("b", f"echo $$ > build/pid; kill -INT {os.getpid()}; exec sleep 9999")
-    assert project.check([stage("a"), interrupts, stage("c")]) == (False, ["a", "b"])
-    assert re.search(r"(?m)^b +not run$", capsys.readouterr().out)
-    with pytest.raises(ProcessLookupError):
-        os.kill(int((project.root / "build/pid").read_text()), 0)
-    assert project.check([stage("a"), stage("b"), stage("c")]) == (True, ["b", "c"])
-
-
 @pytest.fixture
 def signals():
     """Make the signals do nothing, and restore their handlers afterwards."""
@@ -163,22 +157,40 @@ def signals():
         signal.signal(number, handler)
 
 
+def test_a_stage_that_is_interrupted_as_it_starts_is_ended_and_has_no_result(project, signals, monkeypatch, capsys):
+    started = []
+
+    def start(command, popen=subprocess.Popen, **options):
+        process = popen(command, **options)
+        if "sleep 9999" in command[-1]:
+            started.append(process)
+            signal.raise_signal(signal.SIGINT)
+        return process
+
+    monkeypatch.setattr(subprocess, "Popen", start)
+    monkeypatch.setattr(check, "EXIT_TIMEOUT", 0.1)
+    passed, _ = project.check([stage("a"), stage("b", "exec sleep 9999"), stage("c")], signals=True)
+    assert not passed
+    assert re.findall(r"(?m)^(\w) +not run$", capsys.readouterr().out) == ["b", "c"]
+    assert [process.returncode is not None for process in started] == [True]
+    assert project.check([stage("a"), stage("b"), stage("c")]) == (True, ["b", "c"])
+
+
 @pytest.mark.parametrize("name", ["INT", "TERM", "HUP"])
 def test_every_stage_cleans_up_although_the_signal_is_repeated(project, signals, name):
-    check.stop_on_signals()
     send = f"kill -{name} {os.getpid()}"
     wait = "for _ in $(seq 1200); do test -e build/{} && break; sleep 0.05; done"
     first = f"trap '{send}; echo a-ended >> build/ran; exit' INT; touch build/a; {wait.format('never')}"
     second = (
         f"trap 'echo b-ended >> build/ran; exit' INT; {wait.format('a')}; sleep 0.1; {send}; {wait.format('never')}"
     )
-    passed, ran = project.check([stage("a", first), stage("b", second, background=True)])
+    passed, ran = project.check([stage("a", first), stage("b", second, background=True)], signals=True)
     assert (passed, sorted(ran)) == (False, ["a", "a-ended", "b", "b-ended"])
 
 
-def test_a_check_under_nohup_outlives_its_terminal(signals):
+def test_a_check_under_nohup_outlives_its_terminal(project, signals):
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    check.stop_on_signals()
+    project.check([], signals=True)
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
 
 

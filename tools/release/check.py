@@ -18,7 +18,7 @@ from attrs import frozen
 
 from dida import __version__
 from tools.release.results import Attempt, Results
-from tools.release.stages import Stage, digest_of, stages_of
+from tools.release.stages import Stage, digest_of, git, stages_of
 
 ROOT = Path(__file__).parents[2]
 STAGE_TIMEOUT = 4 * 3600.0
@@ -55,12 +55,16 @@ class ReleaseCheck:
         self._folder = root / "build" / "release-check"
         self._folder.mkdir(parents=True, exist_ok=True)
         self._results = Results(self._folder / "results.json")
+        self._is_stopping = False
+
+    def stop(self) -> None:
+        """Make `run` end the stages that are running and start no more. A signal handler may call this."""
+        self._is_stopping = True
 
     def run(self, names: Sequence[str] = ()) -> bool:
         """Run the named stages, or all, and print the table. Return whether each of them has passed on these files."""
         chosen = [stage for stage in self._stages if not names or stage.name in names]
-        with suppress(KeyboardInterrupt):
-            self._run_stages(chosen)
+        self._run_stages(chosen)
         by_parts = {parts: digest_of(self._root, parts) for parts in {stage.reads for stage in self._stages}}
         digests = {stage.name: by_parts[stage.reads] for stage in self._stages}
         left = [name for name, digest in digests.items() if not self._results.has_passed(name, digest)]
@@ -76,7 +80,7 @@ class ReleaseCheck:
         waiting = list(stages)
         running: list[Running] = []
         try:
-            while waiting or running:
+            while (waiting or running) and not self._is_stopping:
                 for stage in list(waiting):
                     if any(each.stage.background == stage.background for each in running):
                         continue
@@ -130,14 +134,8 @@ class ReleaseCheck:
 
     def _commit(self) -> str:
         """Return the commit, with a note if the files differ from it."""
-
-        def git(*arguments: str) -> str:
-            return subprocess.run(
-                ["git", *arguments], cwd=self._root, capture_output=True, text=True, check=True
-            ).stdout
-
-        commit = git("rev-parse", "--short=8", "HEAD").strip()
-        return f"{commit} with uncommitted changes" if git("status", "--porcelain") else commit
+        commit = git(self._root, "rev-parse", "--short=8", "HEAD").strip()
+        return f"{commit} with uncommitted changes" if git(self._root, "status", "--porcelain") else commit
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
@@ -156,20 +154,14 @@ def _say(line: str) -> None:
     sys.stdout.flush()
 
 
-def stop_on_signals() -> None:
-    """Turn the first request to stop into KeyboardInterrupt. A second one would keep stages from being ended."""
+def stop_on_signals(check: ReleaseCheck) -> None:
+    """Make signals stop the check. The handlers raise nothing, since that could lose a stage that is just starting."""
     # A shell starts a background job with SIGINT ignored, and the stages would inherit that.
     numbers = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
         numbers.append(signal.SIGHUP)
-
-    def interrupt(*_: object) -> None:
-        for number in numbers:
-            signal.signal(number, lambda *_: None)
-        raise KeyboardInterrupt
-
     for number in numbers:
-        signal.signal(number, interrupt)
+        signal.signal(number, lambda *_: check.stop())
 
 
 def main() -> int:
@@ -181,13 +173,14 @@ def main() -> int:
     chosen = parser.parse_args().stages
     if unknown := sorted(set(chosen) - set(names)):
         sys.exit(f"there is no stage {unknown[0]}: choose STAGES from {', '.join(names)}")
-    stop_on_signals()
     with Path(__file__).open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             sys.exit(f"make release-check is already running in {ROOT}: wait for it, or use another clone")
-        return 0 if ReleaseCheck(ROOT, stages).run(chosen) else 1
+        check = ReleaseCheck(ROOT, stages)
+        stop_on_signals(check)
+        return 0 if check.run(chosen) else 1
 
 
 if __name__ == "__main__":

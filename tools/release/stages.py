@@ -43,33 +43,33 @@ def seeds_of(version: str) -> range:
 
 
 def stages_of(version: str) -> list[Stage]:
-    """Return the stages in their order. Those that are most likely to fail after a change come first."""
+    """Return the stages in their order. A fix repeats them, so those that CI does not resemble come first."""
     seeds = seeds_of(version)
     code = (Part.CODE,)
     everything = tuple(Part)
     return [
+        Stage("bugs", "make bugs"),
+        Stage("aged", "make chaos SCENARIO=aged"),
+        Stage("upgrade", "make chaos SCENARIO=upgrade"),
+        Stage("starved", "make chaos SCENARIO=starved"),
+        Stage("celery", "make celery", code),
+        Stage("newest-python", "make newest-python"),
+        Stage("secured", "make secured STRICT=1"),
+        Stage("test-release", "make test-release STRICT=1"),
+        Stage("ray", "make ray"),
+        Stage("lowest", "make lowest"),
+        Stage("newest-libraries", "make newest-libraries"),
+        Stage("databases", "make databases"),
+        Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py"),
+        Stage("manifests", "make manifests", code),
+        Stage("evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'"),
         Stage("ci", ".ci/run"),
+        Stage("parity-5.5", "make parity-5.5", everything),
         # Other stages run some of these tests too, but this one runs all that read a page.
         # Ruff checks the format of the pages' code blocks.
         Stage("documentation", "make lint test-docs STRICT=1", everything),
-        Stage("test-release", "make test-release STRICT=1"),
-        Stage("newest-libraries", "make newest-libraries"),
-        Stage("newest-python", "make newest-python"),
-        Stage("lowest", "make lowest"),
-        Stage("parity-5.5", "make parity-5.5", everything),
-        Stage("celery", "make celery", code),
-        Stage("databases", "make databases"),
-        Stage("ray", "make ray"),
-        Stage("secured", "make secured STRICT=1"),
-        Stage("manifests", "make manifests", code),
-        Stage("evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'"),
-        Stage("upgrade", "make chaos SCENARIO=upgrade"),
-        Stage("aged", "make chaos SCENARIO=aged"),
-        Stage("starved", "make chaos SCENARIO=starved"),
-        Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py"),
-        Stage("bugs", "make bugs"),
-        Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
         Stage("simulator-bugs", "make bugs BUGS=--simulator", code, background=True),
+        Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
     ]
 
 
@@ -85,10 +85,15 @@ def part_of(name: str) -> Part:
     return Part.CODE
 
 
+def git(root: Path, *arguments: str) -> str:
+    """Return the output of a git command. It has its own process group, so that Ctrl-C does not make it fail."""
+    command = ["git", *arguments]
+    return subprocess.run(command, cwd=root, capture_output=True, text=True, check=True, process_group=0).stdout
+
+
 def digest_of(root: Path, parts: Iterable[Part]) -> str:
     """Return a hash of these parts as they are on disk, committed or not. Ignored files are left out."""
-    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    names = subprocess.run(listing, cwd=root, capture_output=True, text=True, check=True).stdout.split("\0")
+    names = git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
     wanted = set(parts)
     digest = hashlib.sha256()
     for name in sorted(set(names)):
