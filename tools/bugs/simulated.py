@@ -22,17 +22,18 @@ from tools.bugs.transactions import TRANSACTION_BUGS
 MOST = 2000
 """Seeds within which each must be found."""
 BUGS = (
-    *REPLICATION_BUGS,
-    *DISK_BUGS,
-    *TRANSACTION_BUGS,
+    *PACK_BUGS,
+    *RELAY_BUGS,
+    *REFUSAL_BUGS,
+    *TASK_BUGS,
+    *SLOWNESS_BUGS,
     *LEDGER_BUGS,
     *SCHEDULER_BUGS,
-    *SLOWNESS_BUGS,
-    *TASK_BUGS,
-    *PACK_BUGS,
-    *REFUSAL_BUGS,
-    *RELAY_BUGS,
+    *TRANSACTION_BUGS,
+    *DISK_BUGS,
+    *REPLICATION_BUGS,
 )
+"""Those with the longest simulations come first, so that no process is left alone with one at the end."""
 
 
 class BrokenPatch(Exception):
