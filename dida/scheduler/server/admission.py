@@ -137,14 +137,21 @@ class Admission:
                     text = "not all workers have reported their runs yet: retry with the same id"
                     raise Unavailable(text)
                 await self._for_reports.wait(name, ends - self._now())
+        while True:
+            await self._wait_for_worker(request, ends)
+            if not self._workers.reachable or self._known(request) is not None or self._has_operators(request):
+                break
+            await self._ask_for_operators(request, ends)
+            if self._workers.reachable or request.durable:  # or else the last one has left while it was asked
+                break
+        answer = self._start(request)
+        return await answer if isinstance(answer, Deferred) else answer
+
+    async def _wait_for_worker(self, request: Run, ends: float) -> None:
         if not self._has_worker and self._known(request) is None:
             await self._for_worker.wait("", ends - self._now())
         while self._has_worker and not self._has_worker_for(request) and self._now() < ends:
             await self._for_worker.wait("", ends - self._now())
-        if self._workers.reachable and self._known(request) is None and not self._has_operators(request):
-            await self._ask_for_operators(request, ends)
-        answer = self._start(request)
-        return await answer if isinstance(answer, Deferred) else answer
 
     @property
     def _catalog(self) -> Catalog | BundleCatalog:

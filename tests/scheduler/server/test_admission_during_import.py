@@ -52,3 +52,18 @@ async def test_a_plain_run_or_an_unknown_name_needs_the_import(system, operator,
 async def test_a_task_that_the_new_code_lacks_is_refused_after_the_import(system):
     with pytest.raises(NoSuchOperator):
         await admit_after_restart(system, "move", durable=True, loading=False)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_waits_again_if_the_only_worker_leaves_while_it_is_asked(system):
+    worker = Listing()
+    scheduler = system.start(0, (system.node("w1", worker),))
+    workers = scheduler.workers
+    await until(lambda: "move" in scheduler.runs.catalog.ever)
+    await system.ask("run 1 misspelt")
+    scheduler.runs.catalog.on_unknown("w1")  # as after a new connection
+    reply = scheduler._admission.admit(Run("1", ("move",), deadline=60))
+    workers.leave("w1")
+    await workers.ask_for_operators()
+    workers.add("w1", next(iter(workers)).address)
+    assert isinstance(await reply, Ok)
