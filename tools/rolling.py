@@ -137,7 +137,11 @@ class Rolling:
     def _run(self) -> None:
         with Netcat(self.scheduler, timeout=DEADLINE * 3) as netcat:
             while not self._over.is_set():
-                run = netcat.ask("run chain CountOperator NoteOperator CountOperator NoteOperator").split()[1]
+                reply = netcat.ask("run chain CountOperator NoteOperator CountOperator NoteOperator")
+                if not reply.startswith("ok "):
+                    self.problems.append(reply[:500])
+                    return
+                run = reply.split()[1]
                 answer = netcat.ask(f'result {run} {{"timeout": 130, "deadline": 140}}')
                 if not answer.startswith("ok done "):
                     self.problems.append(answer[:500])
