@@ -35,7 +35,7 @@ def here(tmp_path):
     machine("init")
     (machine.folder / "operators/hold.py").write_text(HOLD)
     config = machine.folder / "dida.toml"
-    config.write_text(f"ports = {free_port()}\n{config.read_text()}\n[worker]\nprocesses = 2\ndrain = 5\n")
+    config.write_text(f"ports = {free_port()}\n{config.read_text()}\n[worker]\nprocesses = 2\n")
     yield machine
     machine.power_off()
 
@@ -69,6 +69,8 @@ def check_every_interruption(original, scratch, change):
 
 
 def test_from_one_storage_node_to_three_and_back_while_the_first_is_stale(here, tmp_path):
+    with (here.folder / "dida.toml").open("a") as file:
+        file.write("drain = 5\n")  # so that a stop interrupts the held steps
     here("up --detach")
     here("put early 1")
     here("down")
