@@ -205,4 +205,6 @@ class MariaDB(Server):
 
     def _options(self):
         cheap = ["--innodb-log-file-size=16M", "--innodb-flush-log-at-trx-commit=2", "--debug-no-sync"]
-        return ["--no-defaults", f"--datadir={self.folder}/data", "--skip-name-resolve", *cheap]
+        # A server that starts deletes all temporary tables in its tmpdir, even those of another server.
+        folders = [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
+        return ["--no-defaults", *folders, "--skip-name-resolve", *cheap]
