@@ -275,8 +275,25 @@ class Faults:
             at += pause * self.rng.random()
 
     def _halt_one(self, node: Node) -> None:
-        if node.name in self._halting:
+        if node.name not in self._halting:
+            return
+        if self._would_fork(node):
+            self.cluster.at(0.1, lambda: self._halt_one(node))
+        else:
             self.cluster.stop(node, self._drain)
+
+    def _would_fork(self, node: Node) -> bool:
+        """Return True if a node that the newest view lacks could go on alone after this one, and the plan forbids it.
+
+        Under `available`, a paused node cannot tell whether the others crashed, or first went on without it.
+        """
+        newest = self.cluster.newest_view()
+        if self.plan.majority or self.plan.forks or newest is None or self._dispensable(node):
+            return False
+        if node.replica is None or node.replica.context.view_name != newest.name:
+            return False
+        others = [(n, n.replica.context) for n in self.cluster.nodes.values() if n is not node and n.replica]
+        return any(other.paused or (its.view_name != newest.name and not its.leaves) for other, its in others)
 
     @property
     def _drain(self) -> float:

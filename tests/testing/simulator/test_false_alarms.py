@@ -58,3 +58,18 @@ def test_a_write_that_is_lost_with_both_holders_and_made_again_counts_once():
     versions = [entry.version for entry in runs.store_of(write.key).versions(write.key) if entry.value == write.asked]
     assert len(versions) == 1
     assert versions != [write.version]
+
+
+def test_a_shutdown_of_all_leaves_no_removed_node_to_go_on_alone():
+    simulation = simulation_of(0, replicas="2", disks="yes", halt="99", faults="0.5")
+    assert simulation.run() == []
+    cluster, faults = simulation.cluster, simulation.faults[0]
+    last, removed = cluster.nodes.values()
+    cluster.pause(removed)
+    assert cluster.run(cluster.now + 30, lambda: len(cluster.newest_view().members) == 1)
+
+    faults._halt()
+    assert not cluster.run(cluster.now + 30, lambda: last.replica is None)
+    cluster.resume(removed)
+    assert cluster.run(cluster.now + 30, lambda: last.replica is None)
+    assert simulation.wrong == []
