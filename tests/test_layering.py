@@ -44,6 +44,7 @@ TIME_OF_DAY = {
     "dida.services.node",  # status has it, so that clocks can be compared
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
+    "dida.client.run_calls",  # a delay may be a time of day
     "dida.celery.message",  # a task's eta is a time of day
     "dida.sql.oversight",  # the age of the oldest unsent row
     "dida.cli.outbox",  # --since may be a duration
@@ -84,6 +85,7 @@ DATES = {
     "dida.testing.client",
     "dida.protocols.wire.calendar",
     "dida.protocols.wire.settings",
+    "dida.protocols.wire.options",  # a delay may be a time of day
     "dida.cli.protect",
     "dida.protocols.security.authority",
     "dida.protocols.security.credentials",

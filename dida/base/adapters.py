@@ -47,6 +47,9 @@ ADAPTERS = (
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
 
+RESERVED_PREFIXES = ("dida.", "celery.")
+"""The names of built-in tasks begin like this."""
+
 PERIODIC_SENDER = "dida.celery.beat."
 """How the name of an operator begins that sends periodic tasks. Even a reserved worker runs it."""
 

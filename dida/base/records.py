@@ -25,6 +25,13 @@ def is_class_name(name: str) -> bool:
     return name.isidentifier() and not iskeyword(name)
 
 
+def is_function_name(name: str) -> bool:
+    """Return True if a decorated function can have that name, such as `send` or `mail.send`."""
+    if "." not in name:
+        return is_class_name(name)
+    return is_operator_name(name) and bool(re.fullmatch(r"(?!\d)\w+(\.\w+)+", name))
+
+
 def is_operator_name(name: str) -> bool:
     """Return True if an operator can have that name. The tasks of frameworks have names such as `shop.send-mail`."""
     return is_class_name(name) or bool(_TASK_NAME.fullmatch(name))

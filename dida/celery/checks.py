@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Container, Iterator
 from types import FunctionType
@@ -21,6 +20,7 @@ from dida.celery.refused_calls import refused_calls
 from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
+from dida.functions.signature import signature_of
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import LATEST
 
@@ -60,7 +60,7 @@ def _configures(function: object) -> bool:
     if type(function) is not FunctionType or {"conf", "config_from_object"}.isdisjoint(function.__code__.co_names):
         return False
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except (TypeError, ValueError):
         return False
     return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
@@ -13,10 +13,11 @@ from kombu.exceptions import OperationalError
 from dida.base.addresses import entry_address
 from dida.client.shared import TIMEOUT_IN_TASK as TIMEOUT_IN_TASK
 from dida.client.shared import Destination, shared_client
-from dida.errors import DidaError, UserError, plain
+from dida.errors import BadRequest, DidaError, UserError, plain
 from dida.functions.warnings import collector as collector
 from dida.protocols.clock import monotonic
 from dida.protocols.security.client import entry_urls
+from dida.protocols.wire.settings import as_seconds
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -42,6 +43,8 @@ def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: 
     except UserError as problem:
         raise ImproperlyConfigured(f"{setting}: {problem}") from None
     timeout = options.get("timeout") or TIMEOUT
+    with suppress(BadRequest):  # the next line says what is wrong
+        timeout = as_seconds(timeout, "timeout")
     if not (isinstance(timeout, int | float) and 0 < timeout <= 3600):
         raise ImproperlyConfigured(f"the timeout in the transport options of {setting} must be 0 to 3600 seconds")
     return Destination(urls, timeout, os.fspath(options.get("tls") or ""), options.get("token") or "", setting)

@@ -24,6 +24,7 @@ from dida.celery.worker import worker_of
 from dida.client.lowlevel import offer_operators
 from dida.client.sync import Client
 from dida.errors import InvalidValue, UserError
+from dida.functions.call_shapes import CallRule
 from dida.functions.context import Context
 from dida.functions.definition import Definition
 from dida.functions.encoding import Codec
@@ -133,17 +134,17 @@ class _TaskSignature:
         except (TypeError, ValueError) as problem:
             raise InvalidValue(f"invalid arguments of {task.name}: {problem}") from None
 
-    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
-        return Bound({"input": Input(expanded(text), form)})
+    def bind(self, text: str, form: str = "", defaults: str = "", rule: CallRule | None = None) -> Bound:
+        return Bound({"input": (expanded(text), form, rule)})
 
-    def call(self, values: Mapping[str, Input], context: Context) -> str:
-        text, form = values["input"]
+    def call(self, bound: Bound, context: Context) -> str:
+        text, form, rule = bound.values["input"]
         is_output = context.position and context.attempt == 1
         if text.startswith(PREFIX) and not (form or is_output):
             message = TaskMessage.decode(text)
             apply_setups(self._task.app, message)
         else:
-            arguments = Arguments(*json.loads(text)) if form == FORM else self._parameters.read(text, form)
+            arguments = Arguments(*json.loads(text)) if form == FORM else self._parameters.read(text, form, rule)
             message = message_for(self._task, arguments, str(context.uuid()))
         if (step := current_step.get()) is not None:
             current_step.set(TaskStep(step.mark, self._task, context))

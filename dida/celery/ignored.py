@@ -95,7 +95,7 @@ def harmless_settings(conf: Any) -> Iterator[str]:
 def operator_options(tasks: list[Any]) -> dict[str, list[Any]]:
     """Return the tasks that have each option of `dida.operator`. Celery accepts any option, as a mere attribute."""
     found: dict[str, list[Any]] = {}
-    for option in sorted(Options.__annotations__.keys() - {"name"}):
+    for option in sorted(Options.__annotations__.keys() - {"name", "queue", "priority"}):  # Celery has these too
         for task in tasks:
             value = inspect.getattr_static(task, option, None)
             if option == "rate" and not isinstance(value, str):  # such as a task's own rate of interest

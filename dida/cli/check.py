@@ -95,7 +95,9 @@ def _suggest_settings(project: Project, app: App, found: Manifest, file: Path) -
         warn(f"note: {file}: each pool process imports the application: set fork = true in {APP} to import it once")
     has_durable_code = app.adapters() or found.flows or found.sql_steps or found.failure_hooks
     has_durable_runs = bool(has_durable_code or project.queues or project.schedules or "drain" in project.worker)
-    if changes := what_would_change(app, bool(project.schedules), has_durable_runs and project.cluster is None):
+    changes = what_would_change(app, bool(project.schedules), has_durable_runs and project.cluster is None)
+    changes += found.changes
+    if changes:
         warn(f'note: {file}: set defaults = "{LATEST}" in {APP}, so that {"; ".join(changes)}')
 
 

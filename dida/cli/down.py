@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.cli.connection import system
+from dida.cli.inputs import Seconds
 from dida.cli.output import CONSOLE, say, warn
 from dida.errors import DidaError, Unavailable, plain
 from dida.machine.project.files import StateFolder
@@ -36,7 +37,7 @@ MAX_COUNTED = 10_000
 @click.command()
 @click.option(
     "--wait",
-    type=click.FloatRange(0),
+    type=Seconds(0),
     is_flag=False,
     flag_value=600.0,
     metavar="[SECONDS]",

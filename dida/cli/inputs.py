@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
+from typing import Any
 
 import click
 
 from dida.base.text import decode_text
 from dida.cli.output import FORMS
-from dida.errors import UserError
+from dida.errors import BadRequest, UserError
 
 CHUNK = 2**20
 MAX_INPUT = 2**28
@@ -43,6 +45,17 @@ class TakesValues(TakesNumbers):
     """A command whose arguments may be any text that begins with one minus sign, apart from its own options."""
 
     argument = re.compile(rf"-(?!-|h$|o({'|'.join(FORMS)})?$)")
+
+
+class Seconds(click.FloatRange):
+    """A number of seconds, which may also be written as `5m`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        from dida.protocols.wire.settings import as_seconds  # a command's help does without
+
+        with suppress(BadRequest):  # click says what is wrong
+            value = as_seconds(value, "duration")
+        return super().convert(value, param, ctx)
 
 
 def read_input(file: str, limit: int) -> bytes:

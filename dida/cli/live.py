@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.inputs import TakesNumbers, argument_text
+from dida.cli.inputs import Seconds, TakesNumbers, argument_text
 from dida.cli.output import as_table, displayed, emit, warn
 from dida.cli.runs import FAILED, run_named, whole_id
 from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, plain
@@ -98,7 +98,7 @@ def _emit_log_line(form: str, line: LogLine) -> None:
 @click.command()
 @click.argument("run")
 @click.option("--after", type=click.IntRange(0), default=0, help="begin after this offset (default 0)")
-@click.option("--timeout", type=click.FloatRange(0), help="stop if no item comes for this many seconds")
+@click.option("--timeout", type=Seconds(0), help="stop if no item comes for this many seconds")
 @asks
 def stream(run: str, after: int, timeout: float | None, url: str | None, form: str) -> None:
     """Print the items that a run emits, until it ends (verb: stream)."""
@@ -148,7 +148,7 @@ def published(run: str, name: str | None, url: str | None, form: str) -> None:
 @click.argument("name")
 @click.argument("value", default="null")
 @click.option("--key", "--idempotency-key", "key", help="idempotency key: repeating the command gets the same reply")
-@click.option("--timeout", type=click.FloatRange(0), default=60.0, help="seconds to wait for the reply (default 60)")
+@click.option("--timeout", type=Seconds(0), default=60.0, help="seconds to wait for the reply (default 60)")
 @asks
 def ask(run: str, name: str, value: str, key: str | None, timeout: float, url: str | None, form: str) -> None:
     """Send a request to a flow and print its reply (verb: ask).

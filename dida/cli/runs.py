@@ -14,7 +14,7 @@ from msgspec.inspect import BoolType, DictType, FloatType, IntType, UnionType, t
 
 from dida.base.platforms import WINDOWS
 from dida.cli.connection import F, asks, system
-from dida.cli.inputs import MAX_INPUT, TakesNumbers, argument_text, input_name, read_input
+from dida.cli.inputs import MAX_INPUT, Seconds, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import (
     NO_SUCH_RUN,
@@ -71,7 +71,7 @@ def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
         case IntType():
             settings = {"type": int}
         case FloatType(ge=least) if option.metavar != "DURATION":
-            settings = {"type": click.FloatRange(least)}
+            settings = {"type": Seconds(least)}
         case DictType():
             settings = {"multiple": True, "callback": _pairs}
     flag = option.flag or f"--{name.replace('_', '-')}"
@@ -87,7 +87,7 @@ def with_run_options(scope: type, hidden: tuple[str, ...] = ()) -> Callable[[F],
 
 with_waiting = _options(
     click.option("--detach", is_flag=True, help="print the run's id without waiting"),
-    click.option("--timeout", type=click.FloatRange(0), help="stop waiting after this many seconds; the run continues"),
+    click.option("--timeout", type=Seconds(0), help="stop waiting after this many seconds; the run continues"),
 )
 with_history_filters = _options(
     click.option("--queue", help="filter by queue"),
@@ -183,13 +183,21 @@ def run(
 ) -> None:
     """Run a chain of OPERATORS and print its output (verb: run).
 
-    INPUT can be `-` for standard input, or `@FILE`.
+    INPUT can be `-` for standard input, or `@FILE`. For a task that needs no input, give only its name.
     """
-    chain, application = chain_of(operators, app)
+    from dida.base.records import is_operator_name
+    from dida.client.lowlevel import run_without_arguments
+
+    has_only_name = not operators and app is None and is_operator_name(input)
+    chain, application = chain_of([input] if has_only_name else operators, app)
     starting = stretched(STARTING)
     with system(url, deadline=starting if timeout is None else min(starting, max(1.0, timeout))) as d:
         try:
-            started = d.options(wait_parked=False, **options).run(argument_text(input), chain, key, application)
+            client = d.options(wait_parked=False, **options)
+            if has_only_name:
+                started = run_without_arguments(client, input, key)
+            else:
+                started = client.run(argument_text(input), chain, key, application)
         except (BadRequest, NoSuchOperator) as problem:
             if operators and _is_swapped(d, input, operators[-1]):
                 raise DidaError(problem.code, *problem.words[:-1], f"{problem.words[-1]}; {INPUT_FIRST}") from None
@@ -461,7 +469,7 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
 @click.command()
 @click.argument("run", required=False)
 @click.option("--key", "--idempotency-key", "key", help="show the run that has this idempotency key")
-@click.option("--wait", type=click.FloatRange(0), default=0.0, help="seconds to wait for it to finish (default 0)")
+@click.option("--wait", type=Seconds(0), default=0.0, help="seconds to wait for it to finish (default 0)")
 @asks
 def show(run: str | None, key: str | None, wait: float, url: str | None, form: str) -> None:
     """Show a run's steps, records and output (verb: result).

@@ -48,7 +48,7 @@ worker-nodes = 1
 #
 # [schedules.morning]
 # cron = "0 8 * * *"
-# input = "Ada"
+# input = "Ada"  # leave it out if the task needs none
 # operators = ["welcome"]
 """
 _EARLIER_TEMPLATES = {
@@ -57,6 +57,7 @@ _EARLIER_TEMPLATES = {
     "bb75ac8e5a79f942": "",  # 0.4.0
     "193dbe08efc16499": "",  # 0.5.0
     "b8dbcafe3a7a507f": "0.6",
+    "4c669be3325af716": "0.7",
 }
 """The digest of each earlier release's SETTINGS, and the `defaults` that it wrote."""
 

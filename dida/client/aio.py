@@ -35,6 +35,7 @@ from dida.protocols.security.pinning import HandshakeTimeout
 from dida.protocols.security.proofs import token_for
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Auth, Error, Reply, Request
+from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
 
@@ -275,7 +276,7 @@ def drive_beside(blocking: Driver, talk: Conversation) -> Drive:
 
 
 async def connect(
-    *urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
+    *urls: str, deadline: Duration = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
     """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
 

@@ -166,7 +166,7 @@ class Client(BaseClient, Awaited):
         operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
-        deadline: float | None = None,
+        deadline: Duration | None = None,
     ) -> Awaitable[Run]:
         """Start a run. `key` is an idempotency key: repeating it returns the same run.
 
@@ -185,7 +185,7 @@ class Client(BaseClient, Awaited):
         operators: Sequence[Operator],
         at_once: int = DEFAULT_CONCURRENCY,
         application: str = "",
-        deadline: float | None = None,
+        deadline: Duration | None = None,
         *,
         concurrency: int | None = None,
     ) -> AsyncIterator[Outcome]:

@@ -32,6 +32,7 @@ from dida.errors import DidaError, UserError
 from dida.functions.storage import AsyncStorage, ListableStorage, Storage
 from dida.interfaces import IStorage
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Request
+from dida.protocols.wire.settings import Duration, as_seconds
 
 MARGIN = 2.0
 """Time that a blocking call waits past its deadline for the error from the reactor, in seconds."""
@@ -112,13 +113,14 @@ class Client(BlockingStorage, ListableStorage):
         self.close()
 
 
-def connect(*urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
+def connect(*urls: str, deadline: Duration = DEFAULT_DEADLINE) -> Client:
     """Connect to the storage. `urls` are URLs, or R=ID@URL; `deadline` is the timeout for one call, in seconds."""
     from twisted.python.threadable import isInIOThread
 
     if not urls:
         raise UserError("missing storage node: write connect('localhost:5001')")
     members = [_member(number, url) for number, url in enumerate(urls, 1)]
+    deadline = as_seconds(deadline, "deadline")
     running = _running_reactor(deadline)
     if isInIOThread():
         raise UserError("connect() blocks, and this is the reactor's thread: use dida.client.StorageClient")

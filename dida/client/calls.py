@@ -79,12 +79,12 @@ def start_encoded(
 ) -> Call[Started]:
     """Start a run with what `encode_call` has returned."""
     text = yield from talk.stored(input.text)
-    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form))
+    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form, shape=input.shape))
     run.result = result
     return run
 
 
-def value(talk: Conversation, run: Started, timeout: float | None) -> Call[Any]:
+def value(talk: Conversation, run: Started, timeout: Duration | None) -> Call[Any]:
     """Wait for a run and decode its output."""
     if (outcome := (yield from talk.ended(run, timeout))).reason:
         raise RunFailed(outcome)
@@ -130,7 +130,7 @@ class BaseRun(Generic[R]):
         return self._started.id
 
     @driven
-    def outcome(self, timeout: float | None = 60.0, *, fetch: bool = True) -> Call[Outcome]:
+    def outcome(self, timeout: Duration | None = 60.0, *, fetch: bool = True) -> Call[Outcome]:
         """Wait for the run to succeed or fail. Raises `TimedOut` after `timeout` seconds (None: no limit).
 
         Without `fetch`, a large output is not read from the blob store, and the outcome has its reference.
@@ -138,12 +138,12 @@ class BaseRun(Generic[R]):
         return (self._talk.result if fetch else self._talk.ended)(self._started, timeout)
 
     @driven
-    def result(self, timeout: float | None = 60.0) -> Call[Outcome]:
+    def result(self, timeout: Duration | None = 60.0) -> Call[Outcome]:
         """Wait for the run to succeed. Raises `RunFailed`, or `TimedOut` after `timeout` seconds (None: no limit)."""
         return self._talk.success(self._started, timeout)
 
     @driven
-    def value(self, timeout: float | None = None) -> Call[R]:
+    def value(self, timeout: Duration | None = None) -> Call[R]:
         """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
         return value(self._talk, self._started, timeout)
 

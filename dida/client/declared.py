@@ -109,14 +109,17 @@ class Declared:
         from_files = (each for each in client.schedules() if not (each.manual or application_of(each.declared_by)))
         return [each.name for each in from_files if each.name not in self.schedules]
 
-    def _framework_queues(self, client: Client) -> set[str]:
-        """Return the queues that the settings of the workers' code name."""
-        operators = client.operators() if self._has_framework else []
-        return {name for operator in operators for name in operator.queues or ()}
+    def _queues_in_code(self, client: Client) -> set[str]:
+        """Return the queues that the workers' tasks and their framework's settings name."""
+        return {name for operator in client.operators() for name in operator.queues or ()}
 
     def _create_named_queues(self, client: Client) -> list[str]:
         """Create the missing queues that only a framework or a reserved worker names, and return a line for each."""
-        if not (named := self._framework_queues(client) | self._reserved.keys()):
+        named = set(self._reserved)
+        scheduled = {each["queue"] for each in self.schedules.values() if each.get("queue")}
+        if self._has_framework or scheduled - self.queues.keys():  # the leader may not have created a task's queue yet
+            named |= self._queues_in_code(client)
+        if not named:
             return []
         missing = sorted(named - self.queues.keys() - {each.name for each in client.queues() if not each.undeclared})
         for name in missing:
@@ -166,7 +169,7 @@ class Declared:
         """Return the same for the code that the workers run."""
         if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
             return []
-        named = self._framework_queues(client)
+        named = self._queues_in_code(client)
         if self._has_framework and not named:  # Celery always names a queue, so no worker has imported the code
             return []
         return self.doubts_about_queues(named)

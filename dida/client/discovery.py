@@ -35,6 +35,7 @@ from dida.protocols.wire.messages import (
     System,
     expect_ok,
 )
+from dida.protocols.wire.settings import Duration, as_seconds
 from dida.protocols.wire.whole import KnownNodes
 
 if TYPE_CHECKING:
@@ -73,11 +74,11 @@ class Discovery:
     """The state of a conversation, and the calls that find its nodes. `deadline` is the seconds for one call."""
 
     def __init__(
-        self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: float = DEFAULT_DEADLINE
+        self, urls: Iterable[str] | None, session: str, now: Callable[[], float], deadline: Duration = DEFAULT_DEADLINE
     ) -> None:
         """`urls`: of one or more nodes, whichever they are. `session`: a name that no other client has. `now`: a clock
         that does not go back, in seconds."""
-        self.deadline = deadline
+        self.deadline = as_seconds(deadline, "deadline")
         self.probe_time = FIND
         """Seconds for one node to say what it knows of the system, or of itself."""
         self.seen = CausalContext()

@@ -22,12 +22,14 @@ from dida.client.outcomes import Started
 from dida.client.shared import Destination, follow_system, shared_client, test_client
 from dida.client.sync import Client, Driver, Run
 from dida.client.task_options import current_options
-from dida.errors import UserError
+from dida.errors import DidaError, NoSuchRun, UserError
 from dida.functions.definition import definition_of, encode_call, name_of
 from dida.functions.large import in_thread
 from dida.functions.origin import on_direct_call
+from dida.functions.warnings import warn
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import merged_options
+from dida.protocols.wire.run_ids import LENGTH, is_run_id, is_whole_id
 
 if TYPE_CHECKING:
     from dida.client import awaited
@@ -105,8 +107,30 @@ def _find(function: Function, options: Sequence[Mapping[str, Any]], run: str | N
     with _connected(f"find a run of {name_of(function)}") as client:
         talk, drive = reduce(calls.with_options, options, client._talk), client._drive
         started = Started(run or "") if key is None else drive(talk.with_key(key))
+        drive(_check_found(talk, started.id, name_of(function)))
     started.result = result
     return talk, drive, started
+
+
+def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
+    """Raise NoSuchRun for an id that is not whole, and warn if the run belongs to another task."""
+    is_long = isinstance(id, str) and is_run_id(id) and len(id.partition("-")[2]) >= LENGTH
+    try:
+        status = yield from talk.progress(id, 0.0, fetch=False)
+    except NoSuchRun:
+        if is_run_id(id) and not is_long:  # it may stand for a run a moment later
+            raise NoSuchRun(id) from None
+        return
+    except DidaError:
+        if is_long:
+            return  # the run's methods wait for the system, or raise the same
+        raise
+    if not is_whole_id(id, status["run"]):
+        raise NoSuchRun(id)
+
+    operators = [step["operator"] for step in status.get("steps", ())] + list(status.get("remaining", ()))
+    if operators and task not in operators:
+        warn(f"{task}.find has found a run of {' '.join(operators)}: use the find of that task, or of a client")
 
 
 def _connected(action: str) -> AbstractContextManager[Client]:

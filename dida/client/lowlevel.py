@@ -12,10 +12,11 @@ from dida.blobs.references import Packed
 from dida.client.run_calls import Operator, with_options
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.runs import Run
+from dida.protocols.wire.runs import EMPTY_SHAPE, Run
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
+    from dida.client import sync
     from dida.client.sync import Client
 
 
@@ -50,6 +51,14 @@ def run_request(client: Client, input: str, operator: str, key: str | None = Non
     """Build the request for a run of one step, with these options and the client's. `key` is its idempotency key."""
     talk = with_options(client._talk, options) if options else client._talk
     return talk.request(input, [operator], key, "")
+
+
+def run_without_arguments(client: Client, operator: str, key: str | None) -> sync.Run:
+    """Start a run that fails if its function needs an argument. An empty input could be taken for an empty string."""
+    from dida.client import sync
+
+    request = client._talk.request("", [operator], key, "", form="named", shape=EMPTY_SHAPE)
+    return sync.Run(client._talk, client._drive, client._drive(client._talk.start(request)))
 
 
 def store_input(client: Client, input: str) -> str:

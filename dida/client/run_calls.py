@@ -29,7 +29,9 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
+from dida.functions.atomic_sends import check_send
 from dida.functions.origin import awaiting_run, sending, sql_body, with_origin
+from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.declarations import UNDECLARED_QUEUE
 from dida.protocols.wire.durable import Tree
@@ -38,7 +40,7 @@ from dida.protocols.wire.messages import (
     DEFAULT_DEADLINE,
     Ok,
 )
-from dida.protocols.wire.options import RunOptions, merged_options, sent
+from dida.protocols.wire.options import RunOptions, members_at, merged_options, sent
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
     DONE,
@@ -51,7 +53,7 @@ from dida.protocols.wire.runs import (
     Run,
     is_outbox_run,
 )
-from dida.protocols.wire.settings import build
+from dida.protocols.wire.settings import Duration, as_seconds, build
 from dida.protocols.wire.texts import plain
 
 _Talk = TypeVar("_Talk", bound="RunCalls")
@@ -99,12 +101,12 @@ def _is_flow(operator: Operator) -> bool:
     return bool(getattr(definition, "is_flow", False))
 
 
-def _call_info(operators: Sequence[Operator], form: str) -> CallInfo | None:
+def _call_info(operators: Sequence[Operator], form: str, shape: str) -> CallInfo | None:
     if not any(map(callable, operators)):
-        return CallInfo(form) if form else None
+        return CallInfo(form, shape=shape) if form else None
     from dida.functions.definition import call_info  # slow to import, and the CLI does without
 
-    return call_info(operators, form)
+    return call_info(operators, form, shape)
 
 
 class RunCalls(BlobCalls):
@@ -125,13 +127,16 @@ class RunCalls(BlobCalls):
         key: str | None,
         application: str,
         wait: float = 0.0,
-        deadline: float | None = None,
+        deadline: Duration | None = None,
         form: str = "",
+        shape: str = "",
     ) -> Run:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
-        one. `deadline`: for the whole run, in seconds. `form`: how a function's arguments were encoded."""
+        one. `deadline`: for the whole run, in seconds. `form` and `shape` are those of `CallInfo`."""
         key = self.options.get("key") if key is None else key
-        options = {name: value for name, value in self.options.items() if name in _SENT}
+        options = {name: value for name, value in members_at(self.options, time_of_day()).items() if name in _SENT}
+        if deadline is not None:
+            deadline = as_seconds(deadline, "deadline")
         given = {"application": application, "run_deadline": deadline}
         options |= {name: as_base_type(value) for name, value in given.items() if value}
         if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
@@ -156,13 +161,13 @@ class RunCalls(BlobCalls):
             retry=key is not None,
             wait=wait,
             traceparent=current_traceparent(),
-            call=with_origin(_call_info(operators, form)),
+            call=with_origin(_call_info(operators, form, shape)),
             client=self._ids.session if self.seen.after and not self._shared else "",
             **options,
         )
 
     def run(
-        self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: float | None
+        self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: Duration | None
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
         check_outside_sql_step()
@@ -179,6 +184,7 @@ class RunCalls(BlobCalls):
         Otherwise a request that is sent again counts as having an idempotency key, and its run may get a longer id.
         `is_resent` says that a scheduler has accepted the request before.
         """
+        check_send(request, has_key=request.retry)
         # A wait for the outcome is the caller's own time.
         with nullcontext(0.0) if request.wait else sending.get()() as patience:
             return (yield from self._start(request, hopeless, keep_id, is_resent, deadline_with(self, patience)))
@@ -242,21 +248,21 @@ class RunCalls(BlobCalls):
     def _pcs_of_leader(self) -> list[Address]:
         return [pcs for leader in self.nodes.schedulers[:1] for pcs in pcs_beside(self.nodes, leader)]
 
-    def result(self, run: Started, timeout: float | None) -> Call[Outcome]:
+    def result(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
         """Return the outcome of `ended` with its whole output."""
         outcome = yield from self.ended(run, timeout)
         if PREFIX not in outcome.output:
             return outcome
         return replace(outcome, output=(yield from self.output_of(outcome)))
 
-    def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
+    def ended(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
         """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
         scheduler has replied by then. With None it waits as long as the run takes.
 
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
         with awaiting_run.get()():
-            return (yield from self._ended(run, timeout))
+            return (yield from self._ended(run, None if timeout is None else as_seconds(timeout, "timeout")))
 
     def _ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         ends = self._now() + (FOREVER if timeout is None else timeout)
@@ -360,7 +366,7 @@ class RunCalls(BlobCalls):
         """Wait a moment before looking at a run again."""
         yield Pause(0.25)
 
-    def success(self, run: Started, timeout: float | None) -> Call[Outcome]:
+    def success(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
         """Do the same; raise RunFailed if the run has failed."""
         outcome = yield from self.result(run, timeout)
         if outcome.reason:
@@ -372,7 +378,7 @@ class RunCalls(BlobCalls):
         input: str,
         operators: Sequence[Operator],
         application: str = "",
-        deadline: float | None = None,
+        deadline: Duration | None = None,
         key: str | None = None,
     ) -> Call[Outcome]:
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""

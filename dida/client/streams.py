@@ -12,6 +12,7 @@ from dida.client.conversation import Call, Conversation, Operator
 from dida.client.outcomes import Outcome
 from dida.errors import BadRequest, DidaError, Unavailable, Untrusted
 from dida.functions.encoding import encode
+from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
 Mapped = Outcome | DidaError | None
@@ -41,7 +42,7 @@ class Map:
     """One run per input. After an error nothing more is submitted, and the runs that started are still reported."""
 
     def __init__(
-        self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: float | None
+        self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: Duration | None
     ) -> None:
         check_map_options(talk.options)
         self._talk = talk

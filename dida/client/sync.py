@@ -165,7 +165,7 @@ class Client(BaseClient, driver.Blocking):
         operators: Sequence[Operator],
         key: str | None = None,
         application: str = "",
-        deadline: float | None = None,
+        deadline: Duration | None = None,
     ) -> Run:
         """Start a run without waiting for it. An input that is not a `str` is sent as JSON.
 
@@ -180,7 +180,7 @@ class Client(BaseClient, driver.Blocking):
         operators: Sequence[Operator],
         at_once: int = DEFAULT_CONCURRENCY,
         application: str = "",
-        deadline: float | None = None,
+        deadline: Duration | None = None,
         *,
         concurrency: int | None = None,
     ) -> Iterator[Outcome]:
@@ -255,7 +255,9 @@ class Client(BaseClient, driver.Blocking):
         self.close()
 
 
-def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None) -> Client:
+def connect(
+    *urls: str, deadline: Duration = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
+) -> Client:
     """Connect to a system through any of its nodes.
 
     Without a URL it uses `DIDA_URL`, the system of the project in the working directory, or the one in the profile.
@@ -276,7 +278,7 @@ def connect(*urls: str, deadline: float = DEFAULT_DEADLINE, tls: str | None = No
 
 
 def unconnected(
-    urls: Sequence[str], deadline: float = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
+    urls: Sequence[str], deadline: Duration = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
     """Return a client that has not asked any node yet."""
     found = locate(urls, tls, token=token)

@@ -30,6 +30,7 @@ from dida.protocols.endpoints import connectProtocol
 from dida.protocols.links import CONNECT_TIMEOUT, LinkListener, OneRequest, ReconnectingClient
 from dida.protocols.security.client import Access, entry_urls
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Auth, Reply
+from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
 
@@ -110,7 +111,7 @@ class Connections(Driver, LinkListener):
         await DeferredList([link.stop() for link in links.values()])
 
 
-async def connect_system(reactor: Any, *urls: str, deadline: float = DEFAULT_DEADLINE) -> Client:
+async def connect_system(reactor: Any, *urls: str, deadline: Duration = DEFAULT_DEADLINE) -> Client:
     """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
 
     Without a URL it uses `DIDA_URL`. Raises unavailable if no node replies.

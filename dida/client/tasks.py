@@ -97,9 +97,10 @@ class Enqueuer(Generic[F_co]):
     @overload
     def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> Run[R]: ...
     def find(self, run: str | None = None, *, key: str | None = None) -> Any:
-        """Return an earlier run by its id, or by its idempotency key. Its value has the function's result type.
+        """Return an earlier run by its whole id, or by its idempotency key. Its value has the function's result type.
 
-        An unknown key raises `NoSuchRun`. With an unknown id, the methods of the run do.
+        An unknown key or a short id raises `NoSuchRun`. With any other unknown id, the methods of the run do.
+        A run of another task gives a warning.
         """
         return _client().find(self._function, self._options, run, key)
 
@@ -153,6 +154,7 @@ class TaskDefinition(Definition):
     """A decorated task."""
 
     decorator = "dida.task"
+    is_task = True
     has_default_timeout = False
     is_submitted_durably = True
 

@@ -29,6 +29,7 @@ from dida.functions.origin import on_direct_call, sql_body
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.run_ids import is_whole_id
 from dida.protocols.wire.runs import is_outbox_run
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.settings import build
@@ -230,8 +231,7 @@ def _run_of_result(client: Client, id: str) -> RunStatus | None:
     run = _status(client, name)
     if run is None and (joined := joined_run(client, id)):
         return _status(client, joined)
-    # DIDA takes abbreviations, which anybody could guess. An outbox row's id may stand for the run that it has joined.
-    return run if run is not None and (run.run == name or is_outbox_run(name)) else None
+    return run if run is not None and is_whole_id(name, run.run) else None
 
 
 def _with_large_values(client: Client, run: RunStatus) -> RunStatus:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -13,9 +13,10 @@ from django.conf import settings
 from dida.base import decoding
 from dida.base.addresses import entry_address
 from dida.client.shared import Destination, shared_client
-from dida.errors import UserError
+from dida.errors import BadRequest, UserError
 from dida.machine.project.config import NonEmpty, known_settings
 from dida.protocols.security.client import entry_urls
+from dida.protocols.wire.settings import as_seconds
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -47,6 +48,9 @@ def read_options(given: Mapping[str, Any]) -> Options:
         table["url"] = [table["url"]]
     if isinstance(table.get("tls"), os.PathLike):
         table["tls"] = os.fspath(table["tls"])
+    if "timeout" in table:
+        with suppress(BadRequest):  # the conversion says what is wrong
+            table["timeout"] = as_seconds(table["timeout"], "timeout")
     try:
         options = decoding.convert(table, Options, strict=False)
     except msgspec.ValidationError as problem:

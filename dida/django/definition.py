@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 from typing import Any, cast
 
@@ -19,8 +19,9 @@ from dida.django.calling import body_of
 from dida.django.registry import given_name, operator_name
 from dida.django.results import local_time, new_result, note_class, task_error, update, worker_ids
 from dida.errors import InvalidValue, UserError, shown
+from dida.functions.call_shapes import CallRule
 from dida.functions.context import BaseContext, link_of_context
-from dida.functions.definition import Definition, Stop
+from dida.functions.definition import Definition, Stop, task_queue_of
 from dida.functions.encoding import codec
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.hidden_logs import hiding_errors
@@ -29,18 +30,23 @@ from dida.functions.output import output_of
 from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
 from dida.protocols.wire.defaults import Defaults
+from dida.protocols.wire.options import TaskQueue
 
 
 class TaskDefinition(Definition):
     """It takes the place, and the options, of a `@dida.operator` beneath `@task`. `worker` is this worker's id."""
+
+    is_task = True
 
     def __init__(self, task: Any, worker: str, defaults: Defaults) -> None:
         super().__init__(task.func, {"name": operator_name(task)})
         self.task = task
         self.has_default_timeout = not defaults.django_tasks_have_no_time_limit
         self.replaces: Definition | None = getattr(task.func, "__dida__", None)
-        self.options |= self.replaces.options if self.replaces else {}
         self._worker = worker
+        if self.replaces is not None:
+            for name in ("options", "label", "expected", "on_failure", "rate", "sensitive"):
+                setattr(self, name, getattr(self.replaces, name))
 
     @property
     def signals(self) -> _Signals:
@@ -52,6 +58,10 @@ class TaskDefinition(Definition):
             raise UserError(f"{self.name} is both a task and a flow: remove @task, and submit it with dida.connect")
         if self.replaces and (self.options.get("atomic") or "ctx" in signature_of(self.function).parameters):
             raise UserError(f"the task {self.name} cannot use ctx or atomic: remove @task, or use takes_context=True")
+        if task_queue_of(self.replaces) != TaskQueue():
+            raise UserError(
+                f"Django sets the queue and priority of {self.name}: write @task(queue_name=..., priority=...)"
+            )
         return cast(Signature, _TaskSignature(self.task, self.name, self._worker))
 
 
@@ -71,13 +81,13 @@ class _TaskSignature:
     def references(self, text: str) -> list[Reference]:
         return []
 
-    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+    def bind(self, text: str, form: str = "", defaults: str = "", rule: CallRule | None = None) -> Bound:
         text = expanded(text)
         call = None if form else enqueued_call(text)
         if call and call.django_task != self._task.module_path and not given_name(self._task):
             meant, path = shown(call.django_task), self._task.module_path
             raise InvalidValue(f"the call means the task {meant}, but {self._name} is {path}: rename one")
-        return Bound({"call": call or TaskCall(*self._parameters.read(text, form))})
+        return Bound({"call": call or TaskCall(*self._parameters.read(text, form, rule))})
 
     def result_of(self, call: TaskCall, context: BaseContext) -> Any:
         """Return the `TaskResult` of an attempt that begins now."""
@@ -88,8 +98,8 @@ class _TaskSignature:
         update(result, status=self._library.Status.RUNNING)
         return result
 
-    def call(self, values: Mapping[str, TaskCall], context: BaseContext) -> Any:
-        call, running = values["call"], _running.get()
+    def call(self, bound: Bound, context: BaseContext) -> Any:
+        call, running = bound.values["call"], _running.get()
         running.result = self.result_of(call, context)
         running.is_sensitive = link_of_context(context).is_sensitive
         args = [self._library.TaskContext(task_result=running.result)] * self._task.takes_context + call.args

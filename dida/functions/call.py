@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import chain, count
 from typing import Any
@@ -11,6 +11,8 @@ from dida.base.conflicts import IN_LINE
 from dida.base.versions import Version
 from dida.blobs.references import MAX_INLINE, SETTING, Packed
 from dida.errors import DidaError, InvalidValue
+from dida.functions.atomic_sends import atomic_body
+from dida.functions.call_shapes import CallRule
 from dida.functions.context import AsyncContext, Context
 from dida.functions.decisions import sql_attempt
 from dida.functions.defaults import KeepDefaults
@@ -19,7 +21,7 @@ from dida.functions.exception_groups import leaves
 from dida.functions.large import at_once, in_thread, is_small, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
-from dida.functions.signature import Signature
+from dida.functions.signature import Bound, Signature
 from dida.functions.sql_step import NO_STATE, SqlStep, current_step, sql_body
 from dida.functions.state import AsyncState, awaitable, finish
 from dida.functions.storage import Storage
@@ -71,26 +73,25 @@ class FunctionCall:
             sql_body.set(None)
         return step
 
-    async def _arguments(self, storage: Caller, text: str) -> Iterator[Mapping[str, Any]]:
+    async def _arguments(self, storage: Caller, text: str) -> Iterator[Bound]:
         """Return the arguments for each run of the body. Generated defaults are the same in every attempt."""
-        bind = partial(self._signature.bind, text, self._link.form)
-        values, defaults = await self._blocking(bind) if type(text) is Packed else bind()
-        kept = defaults and await storage(KeepDefaults(defaults))
-        again = (self._signature.bind(text, self._link.form, kept).values for _ in count())
-        return chain([values], again) if kept == defaults else again
+        rule = CallRule(self._link.shape, self._definition.defaults.calls_arrive_as_written)
+        bind = partial(self._signature.bind, text, self._link.form, rule=rule)
+        first = await self._blocking(bind) if type(text) is Packed else bind()
+        kept = first.defaults and await storage(KeepDefaults(first.defaults))
+        again = (bind(kept) for _ in count())
+        return chain([first], again) if kept == first.defaults else again
 
     async def _encoded(self, result: object, limit: int = MAX_INLINE) -> str:
         """Large bytes are hashed off the event loop. Other values stay on it, so that no task changes them."""
         encode = partial(self._signature.result.encode_large, result, "result", limit)
         return await self._blocking(encode) if type(result) is bytes and len(result) > MAX_INLINE else encode()
 
-    def _call(
-        self, context: type[Context | AsyncContext], arguments: Iterator[Mapping[str, Any]], state: AsyncState | None
-    ) -> Any:
-        values = next(arguments)
+    def _call(self, context: type[Context | AsyncContext], arguments: Iterator[Bound], state: AsyncState | None) -> Any:
+        bound = next(arguments)
         if not self._signature.has_context:
-            return self._signature.call(values)
-        return self._signature.call(values, self._context(context, state))
+            return self._signature.call(bound)
+        return self._signature.call(bound, self._context(context, state))
 
     def _context(self, context: type[Context | AsyncContext], state: AsyncState | None) -> Context | AsyncContext:
         call = self._storage.call if context is AsyncContext else awaitable(self._storage.call)
@@ -111,10 +112,13 @@ class FunctionCall:
         async def body(tx: AsyncTransaction) -> tuple[str, bool]:
             nonlocal read
             read = tx.checks
+            atomic_body.set(self._definition.defaults)
             try:
                 output, stop = await self._encoded(await call(tx), MAX_ATOMIC_OUTPUT), False
             except Stop as end:
                 output, stop = end.output, True
+            finally:
+                atomic_body.set(None)
             if not is_small(self._link, output, MAX_ATOMIC_OUTPUT):
                 output = await self._blocking(partial(stored, self._link, output, MAX_ATOMIC_OUTPUT))
             if len(output.encode()) > MAX_ATOMIC_OUTPUT:

@@ -13,9 +13,10 @@ from functools import cached_property, wraps
 from types import FunctionType
 from typing import Any, Literal, TypedDict, TypeVar, Unpack, overload
 
-from dida.base.adapters import ADAPTERS
-from dida.base.records import is_class_name, label_problem
+from dida.base.adapters import ADAPTERS, RESERVED_PREFIXES
+from dida.base.records import is_class_name, is_function_name, label_problem
 from dida.errors import BadRequest, InvalidValue, NonRetryable, UserError
+from dida.functions.call_shapes import shape_of
 from dida.functions.encoding import Codec, codec, encode
 from dida.functions.exception_groups import leaves
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
@@ -24,12 +25,15 @@ from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.origin import on_direct_call as on_direct_call
 from dida.functions.signature import Input, Signature, encode_untyped
+from dida.protocols.wire.defaults import Defaults
+from dida.protocols.wire.options import ScheduleOptions, TaskQueue, to_members
 from dida.protocols.wire.runs import CallInfo
-from dida.protocols.wire.settings import MAX_RATE, parse_rate
+from dida.protocols.wire.settings import MAX_RATE, Duration, as_seconds, parse_rate
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 PATH_PARTS = 4
+DURATION_OPTIONS = ("timeout", "backoff", "max_backoff")
 
 registered: ContextVar[list[object] | None] = ContextVar("registered", default=None)
 """Set while an application is imported. It collects what the decorators declare."""
@@ -47,12 +51,14 @@ class Options(TypedDict, total=False):
     name: str
     atomic: bool
     inline: bool
-    timeout: float
+    queue: str
+    priority: int
+    timeout: Duration
     retries: int
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     expected: type[BaseException] | tuple[type[BaseException], ...]
-    backoff: float
-    max_backoff: float
+    backoff: Duration
+    max_backoff: Duration
     on_failure: Callable[..., Any]
     rate: float | str
     sensitive: bool
@@ -74,15 +80,17 @@ def operator(**options: Unpack[Options]) -> Callable[[F], F]: ...
 def operator(function: Any = None, /, **options: Any) -> Any:
     """Make a function an operator. It remains an ordinary function that you can call and test.
 
-    :param name: the operator's name; by default the function's.
+    :param name: the operator's name; by default the function's. It may contain dots.
+    :param queue: the queue of its durable runs, unless a run names another. Loading the application creates it.
+    :param priority: the priority of its durable runs, unless a run has its own.
     :param atomic: run the step as one transaction over ``ctx.state``. The body may run several times.
     :param inline: has no effect, and is accepted for programs that were written for release 0.3.
-    :param timeout: seconds for one attempt, or ``math.inf``; by default the worker's ``--operator-timeout``.
+    :param timeout: a duration for one attempt, or ``math.inf``; by default the worker's ``--operator-timeout``.
     :param retries: how often a failed attempt is repeated.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param expected: the exceptions that are refusals, and not faults. They fail the run, but are not retried unless
         ``retry_on`` names them, and ``dida failures``, bulk retries and the alert leave them out.
-    :param backoff: seconds before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
+    :param backoff: the pause before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
     :param on_failure: a function that is queued with a `Failure` when the step has failed for good. It makes the
         operator's runs durable.
     :param rate: the most starts across the cluster, retries included: a number per second, or a text such as
@@ -164,12 +172,46 @@ def _starts_per_second(rate: object, name: str) -> float:
     return float(number)
 
 
+def _check_name(name: str) -> None:
+    if not is_function_name(name):
+        raise TypeError(f"invalid operator name {name!r}: use letters, digits and underscores, with dots between words")
+    if name.startswith(RESERVED_PREFIXES):
+        raise TypeError(f"invalid operator name {name!r}: it could be taken for a built-in task, so begin it otherwise")
+
+
+def _seconds(duration: Duration, what: str) -> float:
+    """Return the value of an option that is a duration. Raises TypeError."""
+    try:
+        return as_seconds(duration, what)
+    except BadRequest as problem:
+        raise TypeError(problem.words[0]) from None
+
+
+def _task_queue(queue: object, priority: object, name: str) -> TaskQueue:
+    """Return the values of the options `queue` and `priority`. Raises TypeError."""
+    if queue is None and priority is None:
+        return TaskQueue()
+    from dida.protocols.wire.declarations import is_queue_name  # slow to import
+
+    try:
+        declared = TaskQueue(**to_members({"queue": queue, "priority": priority}, ScheduleOptions))
+    except BadRequest as problem:
+        raise TypeError(f"{name} has an {problem.words[0]}") from None
+    if queue is not None and not is_queue_name(declared.queue):
+        raise TypeError(f"{name} has an invalid queue {queue!r}: use up to 100 letters, digits and _.:-")
+    return declared
+
+
 class Definition:
     """A decorated function. Its annotations are resolved on first use, when all that they name exists."""
 
     decorator = "dida.operator"
     """What errors call the decorator."""
+    defaults = Defaults()
+    """The behaviour that its project has chosen. Loading the application sets it, so a sender does not know it."""
     is_flow = False
+    is_task = False
+    """True for `@dida.task` and Django's `@task`."""
     is_submitted_durably = False
     """True if `submit` makes its run durable unless the client's options say otherwise."""
     has_default_timeout = True
@@ -193,8 +235,10 @@ class Definition:
         self.function = self.watched = function
         self.options = dict(options)
         self.name: str = self.options.pop("name", function.__name__)
-        if not is_class_name(self.name):
-            raise TypeError(f"invalid operator name {self.name!r}: use letters, digits and underscores")
+        _check_name(self.name)
+        self.task_queue = _task_queue(self.options.pop("queue", None), self.options.pop("priority", None), self.name)
+        for option in self.options.keys() & DURATION_OPTIONS:
+            self.options[option] = _seconds(self.options[option], f"{option} of {self.name}")
         self.atomic = bool(self.options.get("atomic"))
         self.sql: Any = mark_of(function)
         """The mark of `@db.transaction` if this is an SQL step, and otherwise None."""
@@ -209,7 +253,7 @@ class Definition:
         self.options["retry_on"] = _exceptions(self.options.get("retry_on", BaseException), f"retry_on of {self.name}")
         self.expected = _exceptions(self.options.pop("expected", ()), f"expected of {self.name}")
         if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
-            raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds")
+            raise TypeError(f"backoff and max_backoff of {self.name} must be numbers of seconds, or durations")
         if not isinstance(self.options.get("inline", False), bool):
             raise TypeError(f"inline of {self.name} must be True or False, not {self.options['inline']!r}")
         if asked := {name: self.options.pop(name) for name in (*STANDARD, "resources") if name in self.options}:
@@ -233,9 +277,9 @@ class Definition:
 
     @cached_property
     def may_run_ahead(self) -> bool:
-        """True if it is atomic, and can run in the process of the flow that calls it. Only the leader keeps a rate."""
+        """True if it is atomic, and can run in the process of the flow that calls it. Only the leader keeps limits."""
         elsewhere = self.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
-        return self.atomic and not elsewhere and not self.rate
+        return self.atomic and not elsewhere and not self.rate and not self.task_queue.queue
 
     @cached_property
     def signature(self) -> Signature:
@@ -272,6 +316,7 @@ class Definition:
             return await result if inspect.isawaitable(result) else result
 
         other = copy(self)
+        other.on_failure = self.on_failure  # `copy` leaves out what `__getstate__` does
         other.function = awaited if inspect.iscoroutinefunction(self.function) else outer
         return other
 
@@ -285,6 +330,7 @@ class Definition:
             "signature": self.signature.text,
             "summary": (inspect.getdoc(self.function) or "").partition("\n")[0],
             "schema": {"input": self.signature.schema, "output": self.signature.result.schema},
+            **({"queues": [self.task_queue.queue]} if self.task_queue.queue else {}),
         }
 
 
@@ -305,6 +351,16 @@ def failure_hook_of(target: Target | None) -> str:
 def rate_of(target: Target | None) -> float:
     """Return an operator's starts per second, or 0. A class has none, whatever its attribute `rate` may mean."""
     return target.rate if isinstance(target, Definition) else 0.0
+
+
+def task_queue_of(target: Target | None) -> TaskQueue:
+    """Return the queue and the priority that an operator declares. A class declares none."""
+    return target.task_queue if isinstance(target, Definition) else TaskQueue()
+
+
+def task_queues_in(targets: Mapping[str, Target | None]) -> dict[str, TaskQueue]:
+    """Return the queue and the priority of those operators that declare either."""
+    return {name: declared for name, target in targets.items() if (declared := task_queue_of(target)) != TaskQueue()}
 
 
 def is_sensitive(target: object) -> bool:
@@ -388,11 +444,11 @@ def _end_of(path: str) -> str:
     return "/".join(path.split(os.sep)[-PATH_PARTS:]).encode(errors="replace").decode()[-200:]
 
 
-def call_info(targets: Sequence[object], form: str = "") -> CallInfo | None:
+def call_info(targets: Sequence[object], form: str = "", shape: str = "") -> CallInfo | None:
     """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
     files = {name_of(each): file for each in targets if (file := file_of(each))}
     sensitive = any(map(is_sensitive, targets))
-    return CallInfo(form, files, sensitive=sensitive) if form or files or sensitive else None
+    return CallInfo(form, files, sensitive=sensitive, shape=shape) if form or files or sensitive else None
 
 
 def encode_call(
@@ -402,7 +458,9 @@ def encode_call(
     if not isinstance(target, str | type):
         definition = definition_of(target)
         signature = definition.legacy_signature if legacy else definition.signature
-        return signature.encode(args, kwargs), signature.result
-    if args and kwargs:
+        input, result = signature.encode(args, kwargs), signature.result
+    elif args and kwargs:
         raise InvalidValue(f"to call {name_of(target)} by name, give its arguments all by position or all by keyword")
-    return encode_untyped(args, kwargs, legacy), codec(str if isinstance(target, type) else Any, legacy)
+    else:
+        input, result = encode_untyped(args, kwargs, legacy), codec(str if isinstance(target, type) else Any, legacy)
+    return Input(input.text, input.form, "" if legacy else shape_of(args, kwargs)), result

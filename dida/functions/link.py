@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 from dida.functions.warnings import add_warning, collector
 from dida.protocols.wire.results import AttemptId, PutResult
 
-LinkArguments = tuple[int, float, float, str, int, str, str, int]
+LinkArguments = tuple[int, float, float, str, int, str, str, int, str]
 """The arguments of `StepLink`, as a worker sends them."""
 
 key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")
@@ -54,6 +54,7 @@ class StepLink:
         caller: str = "",
         blobs: str = "",
         room: int = 0,
+        shape: str = "",
     ) -> None:
         self.room = room
         """The bytes that are left for the step's output on its run's line; 0 if no output may go to the store."""
@@ -71,6 +72,8 @@ class StepLink:
         """The time of a schedule that the run stands for; 0 if it has none."""
         self.form = form
         """How the step's input was encoded (`dida.functions.signature`)."""
+        self.shape = shape
+        """How its call was written (`dida.functions.call_shapes`)."""
         self.operator = ""
         self.key_suffix = ""
         self.previous_output = ""

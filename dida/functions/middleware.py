@@ -12,6 +12,7 @@ from dida.functions.context import AsyncContext, BaseContext, Context
 from dida.functions.definition import Stop, register
 from dida.functions.live import Wait
 from dida.functions.retry import requested_wait
+from dida.functions.signature import signature_of
 
 M = TypeVar("M", bound=Callable[..., Iterator[Any] | AsyncIterator[Any]])
 A = TypeVar("A", bound=Callable[[Context, Exception], object])
@@ -43,7 +44,7 @@ class Middleware:
         name = getattr(function, "__name__", "name")
         if not (self.asynchronous or inspect.isgeneratorfunction(function)):
             raise TypeError(f"dida.middleware needs a generator: put yield in {name} where the step is to run")
-        self._parameters = len(inspect.signature(function).parameters)
+        self._parameters = len(signature_of(function).parameters)
         if self._parameters > 1:
             raise TypeError(f"the middleware {name} has too many parameters: write {name}() or {name}(ctx)")
         decorator: Any = asynccontextmanager if self.asynchronous else contextmanager
@@ -76,7 +77,7 @@ class AbortHook:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"dida.on_abort needs an ordinary function: remove yield from {name}")
         try:
-            inspect.signature(function).bind(None, None)
+            signature_of(function).bind(None, None)
         except TypeError:
             raise TypeError(f"dida.on_abort passes two arguments: write {name}(ctx, error)") from None
 

@@ -7,20 +7,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from inspect import Parameter
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from dida.functions.call_shapes import WRAPPER_WARNING, CallRule, is_wrapped
+from dida.functions.call_shapes import Arguments as Arguments
 from dida.functions.encoding import codec
 from dida.functions.signature import Signature, signature_of
+from dida.functions.warnings import warn
 
 JSON_TYPES = (str, int, float, bool, NoneType, list, dict, Any, Union, UnionType)
 VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-
-
-class Arguments(NamedTuple):
-    """The arguments of one call."""
-
-    args: list[Any]
-    kwargs: dict[str, Any]
 
 
 class Parameters:
@@ -30,6 +26,7 @@ class Parameters:
         declared = list(signature_of(function).parameters.values())[skipped:]
         self._declared = inspect.Signature([each.replace(annotation=_json_type(each, function)) for each in declared])
         self._signature: Signature | None = None
+        self._is_wrapped = is_wrapped(function)
         self.text, self.schema = f"{self._declared} -> Any", dict[str, Any]()
         if not any(each.kind in VARIABLE for each in declared):
 
@@ -41,7 +38,7 @@ class Parameters:
             self._signature = Signature(stand_in, name, has_context=True)
             self.text, self.schema = self._signature.text, self._signature.schema
 
-    def read(self, text: str, form: str = "") -> Arguments:
+    def read(self, text: str, form: str = "", rule: CallRule | None = None) -> Arguments:
         """Return the arguments that a plain input stands for. Raises InvalidValue if it does not fit."""
         if self._signature is None:
             return _read_variable(text, form)
@@ -49,7 +46,16 @@ class Parameters:
         given = {name: value for name, value in values.items() if value is not self._declared.parameters[name].default}
         bound = self._declared.bind_partial()
         bound.arguments.update(given)
-        return Arguments(list(bound.args), bound.kwargs)
+        by_position = Arguments(list(bound.args), bound.kwargs)
+
+        written = self._signature.written_call(text, form, rule.shape) if rule else None
+        if rule is None or written is None:
+            return by_position
+        if rule.as_written:
+            return written
+        if self._is_wrapped and written != by_position:
+            warn(WRAPPER_WARNING)
+        return by_position
 
 
 def _read_variable(text: str, form: str) -> Arguments:

@@ -37,7 +37,16 @@ from dida.blobs.references import (
     value_reference,
 )
 from dida.errors import InvalidValue, UserError
-from dida.functions.annotations import type_name
+from dida.functions.annotations import is_model, reachable, type_name
+from dida.functions.call_shapes import (
+    UNSET_WARNING,
+    WRAPPER_WARNING,
+    Arguments,
+    CallRule,
+    Shape,
+    is_wrapped,
+    read_shape,
+)
 from dida.functions.comparison import identical
 from dida.functions.context import BaseContext
 from dida.functions.defaults import defaults_text, read_defaults
@@ -45,6 +54,8 @@ from dida.functions.encoding import Codec, codec, encode
 from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
+from dida.functions.signature_advice import SUPPLIED, USE_WRAPS, annotation_problem, check_not_method_call
+from dida.functions.unset_fields import restore_unset
 from dida.functions.warnings import warn
 
 _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -56,6 +67,7 @@ class Input(NamedTuple):
 
     text: str
     form: str = ""
+    shape: str = ""
 
 
 class Bound(NamedTuple):
@@ -63,12 +75,16 @@ class Bound(NamedTuple):
 
     values: dict[str, Any]
     defaults: str = ""
+    written: Arguments | None = None
+    """The arguments as their sender wrote them, if that applies and makes a difference."""
 
 
 class _Argument(NamedTuple):
     text: str
     form: str
     """`text`, `json`, `member` for a part of a JSON object or array, or empty if it is not known."""
+    is_named: bool = False
+    """True for a member of a JSON object."""
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -113,10 +129,13 @@ class Signature:
         self._codecs: dict[str, Codec] = {}
         self._fields: dict[str, Any] = {}
         """The parameters whose default is a `pydantic.Field`."""
-        self._parameters = {each.name: self._declare(each) for each in parameters[self.has_context :]}
+        self._is_wrapped = is_wrapped(function)
+        self._supplied: dict[str, str] = {}
+        """The parameters that only a decorator can supply, each with the reason why it cannot be sent."""
+        self._parameters: dict[str, Parameter] = {}
+        self._signature = declared.replace(parameters=self._declare_all(parameters[self.has_context :]))
         self._first = next(iter(self._parameters), "")
         self._positional = [name for name, each in self._parameters.items() if each.kind is not each.KEYWORD_ONLY]
-        self._signature = declared.replace(parameters=parameters[self.has_context :])
         result, self.result = self._resolve(declared.return_annotation, "the result", is_result=True)
         shown = (
             f"{name}: {type_name(self._hints[name])}" + ("" if each.default is each.empty else f" = {each.default!r}")
@@ -130,10 +149,30 @@ class Signature:
             return first.name == "ctx" or kind.removeprefix("dida.") in ("Context", "AsyncContext")
         return first.name == "ctx" or (isinstance(kind, type) and issubclass(kind, BaseContext))
 
+    def _declare_all(self, parameters: list[Parameter]) -> list[Parameter]:
+        """Resolve the parameters, and return those that a sender can give."""
+        sendable = []
+        for each in parameters:
+            if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
+                raise UserError(f"{self.name} has the parameter {each}, which is not supported: {USE_WRAPS}")
+            may_be_supplied = each.kind is each.KEYWORD_ONLY or each.default is not each.empty
+            # After a parameter that is left out, a positional argument would go to that one.
+            parameter = each.replace(kind=each.KEYWORD_ONLY) if self._supplied else each
+
+            try:
+                self._parameters[each.name] = self._declare(parameter)
+            except UserError as problem:
+                if not self._is_wrapped or each.kind is each.POSITIONAL_ONLY or is_field_info(each.default):
+                    raise
+                if not may_be_supplied:
+                    raise UserError(f"{problem}; {SUPPLIED}") from None
+                self._supplied[each.name] = str(problem)
+            else:
+                sendable.append(parameter)
+        return sendable
+
     def _declare(self, parameter: Parameter) -> Parameter:
         name, default = parameter.name, parameter.default
-        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            raise UserError(f"{self.name} has the parameter {parameter}, which is not supported: name each parameter")
         if not is_field_info(default):
             self._hints[name], self._codecs[name] = self._resolve(parameter.annotation, f"parameter {name}")
             return parameter
@@ -154,7 +193,13 @@ class Signature:
             with_limits = Annotated[(hint, *field.metadata)] if field and field.metadata else hint
             return hint, Codec(with_limits, self._legacy, is_result)
         except Exception as problem:  # noqa: BLE001 - an annotation is the user's code
-            raise UserError(f"unsupported annotation of {what} of {self.name}: {problem}") from None
+            raise UserError(f"unsupported annotation of {what} of {self.name}: {annotation_problem(problem)}") from None
+
+    @property
+    def may_notice_shape(self) -> bool:
+        """True if the function has a decorator or a Pydantic model, which can tell how a call was written."""
+        hints = (base for hint in self._hints.values() for base, _ in reachable(hint))
+        return (self._is_wrapped and bool(self._parameters)) or any(map(is_model, hints))
 
     @cached_property
     def schema(self) -> dict[str, Any]:
@@ -189,10 +234,12 @@ class Signature:
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Input:
         """Return the input for a call. Raises InvalidValue if the arguments do not fit."""
+        if self._first in ("self", "cls"):
+            check_not_method_call(self._function, self._signature, args, kwargs)
         try:
             given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as problem:
-            raise self._mismatch(str(problem)) from None
+            raise self._mismatch("; ".join([str(problem), *self._advice_on(problem)])) from None
         self._require(given)
         if len(self._parameters) > 1:
             if self._legacy and self._legacy_input is not None:
@@ -213,6 +260,11 @@ class Signature:
                 raise
             return Input("", "named")  # a default need not fit its annotation
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
+
+    def _advice_on(self, mismatch: TypeError) -> list[str]:
+        if self._legacy or not self._is_wrapped:
+            return []
+        return [SUPPLIED] if str(mismatch).startswith("missing") else list(self._supplied.values())
 
     def _member(self, name: str, value: Any) -> str:
         if self._codecs[name].is_bytes and (large := pack_bytes(value, self._what(name))):
@@ -248,7 +300,7 @@ class Signature:
             if each.default is each.empty and name not in given:
                 raise self._mismatch(f"missing required field `{name}`")
 
-    def bind(self, text: str, form: str = "", defaults: str = "") -> Bound:
+    def bind(self, text: str, form: str = "", defaults: str = "", rule: CallRule | None = None) -> Bound:
         """Decode an input, with the `defaults` that were recorded for it. Raises InvalidValue if it does not fit."""
         arguments, values = self._decode(opened(text), "" if self._legacy else form)
         if form == FAILURE_FORM and self._codecs[self._first].is_untyped:
@@ -264,7 +316,58 @@ class Signature:
             else:
                 continue
             generated |= {name: found} if found else {}
-        return Bound(values, defaults or defaults_text(generated))
+        written = self._as_written(arguments, values, form, rule) if rule else None
+        return Bound(values, defaults or defaults_text(generated), written)
+
+    def _as_written(
+        self, arguments: Mapping[str, _Argument], values: dict[str, Any], form: str, rule: CallRule
+    ) -> Arguments | None:
+        """Return the call that the sender wrote, or None if the function is to get all its arguments by position."""
+        if self._legacy or _is_from_older_release(form, rule.shape):
+            return None
+
+        shape = read_shape(rule.shape)
+        positional, keywords = _names_as_written(arguments, form, shape)
+        given = [*positional, *keywords]
+        has_unset = bool(shape.unset) and len(given) == shape.positional + len(shape.keywords)
+        if not (self._is_wrapped or has_unset or len(given) < len(arguments)):
+            return None
+
+        written = self._arranged(positional, keywords, values)
+        if rule.as_written:
+            if has_unset:
+                restore_unset([values[name] for name in given], shape.unset)
+            return written
+
+        is_same_call = len(written.args) == len(self._positional) and len(given) == len(values)
+        if self._is_wrapped and not is_same_call:
+            warn(WRAPPER_WARNING)
+        if has_unset:
+            warn(UNSET_WARNING)
+        return None
+
+    def written_call(self, text: str, form: str, shape: str) -> Arguments | None:
+        """Return an input's arguments as they were written, or None if that is unknown. Raises InvalidValue."""
+        if _is_from_older_release(form, shape):
+            return None
+        arguments, values = self._decode(opened(text), form)
+        defaults = {name: self._default(name, None)[0] for name in self._parameters if name not in values}
+        return self._arranged(*_names_as_written(arguments, form, read_shape(shape)), values | defaults)
+
+    def _arranged(self, positional: list[str], keywords: list[str], values: Mapping[str, Any]) -> Arguments:
+        """Fit a call to the parameters, which may have moved since it was written.
+
+        The default of a `pydantic.Field` is always passed, since the function would otherwise get the field itself.
+        """
+        names = [*positional, *keywords, *self._fields]
+        by_position: list[str] = []
+        for count, name in enumerate(self._positional, 1):
+            needs_position = name in names and self._parameters[name].kind is Parameter.POSITIONAL_ONLY
+            if needs_position or positional[:count] == self._positional[:count]:
+                by_position = self._positional[:count]
+
+        by_keyword = {name: values[name] for name in names if name not in by_position}
+        return Arguments([values[name] for name in by_position], by_keyword)
 
     def _default(self, name: str, recorded: str | None) -> tuple[Any, str | None]:
         """Return the default of a parameter, and its JSON if a factory has generated it."""
@@ -297,7 +400,9 @@ class Signature:
         if argument.text == input:
             return _Argument(input, "")
         reference = value_reference(argument.text.strip('"')) if self._codecs[name].is_bytes else None
-        return _Argument(packed(str(reference), input.contents), "") if reference in input.contents else argument
+        if reference not in input.contents:
+            return argument
+        return argument._replace(text=packed(str(reference), input.contents), form="")
 
     def _readings(self, text: str, form: str) -> list[Callable[[], dict[str, _Argument]]]:
         """Return the ways to read an input, best first. All but a known signature's may be read as without a form."""
@@ -346,7 +451,8 @@ class Signature:
     def _spread(self, text: str) -> dict[str, _Argument]:
         try:
             if not text.lstrip().startswith("["):
-                return {name: _Argument(str(raw, "utf-8"), "member") for name, raw in _read_object(text).items()}
+                members = _read_object(text).items()
+                return {name: _Argument(str(raw, "utf-8"), "member", is_named=True) for name, raw in members}
             items = _read_array(to_json(codec(list, True).decode(text, "input"), "input") if self._legacy else text)
         except RecursionError:
             raise self._mismatch(TOO_DEEP) from None
@@ -358,7 +464,7 @@ class Signature:
         return {name: _Argument(str(raw, "utf-8"), "member") for name, raw in pairs}
 
     def _value(self, name: str, argument: _Argument, strict: bool) -> Any:
-        decoder, (text, form), what = self._codecs[name], argument, f"input for {name}"
+        decoder, (text, form, _), what = self._codecs[name], argument, f"input for {name}"
         if form == "text":
             return decoder.decode_string(text, what)
         is_alone = len(self._parameters) == 1 and form == "json" and not strict
@@ -372,10 +478,31 @@ class Signature:
             why, _, path = problem.words[0].partition(" - at `$")
             raise InvalidValue(f"{why} - at `$.{name}{path or '`'}") from None
 
-    def call(self, values: Mapping[str, Any], *context: object) -> Any:
-        """Call the function with the values that `bind` has returned."""
-        named = dict(values)
+    def call(self, bound: Bound, *context: object) -> Any:
+        """Call the function with what `bind` has returned."""
+        if bound.written is not None:
+            return self._function(*context, *bound.written.args, **bound.written.kwargs)
+        named = dict(bound.values)
         return self._function(*context, *[named.pop(name) for name in self._positional], **named)
+
+
+def _is_from_older_release(form: str, shape: str) -> bool:
+    return not shape and form not in ("", FAILURE_FORM)
+
+
+def _names_as_written(arguments: Mapping[str, _Argument], form: str, shape: Shape) -> tuple[list[str], list[str]]:
+    """Return the parameters that a sender gave by position, and those that it gave by keyword."""
+    names = list(arguments)
+    had_signature = form == "named" or (":" in form and form != FAILURE_FORM)
+    if not had_signature:
+        keywords = [name for name in names if arguments[name].is_named]
+        return [name for name in names if name not in keywords], keywords
+
+    positional = names[: shape.positional]
+    keywords = names[shape.positional :][: len(shape.keywords)]  # the text may also have an only parameter's default
+    if set(keywords) == set(shape.keywords):
+        keywords = list(shape.keywords)
+    return positional, keywords
 
 
 class _Generated:

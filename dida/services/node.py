@@ -6,6 +6,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import wraps
 from typing import Any, cast
 
@@ -18,7 +19,7 @@ from twisted.python.failure import Failure
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress, host_and_port, node_id
-from dida.errors import UserError
+from dida.errors import BadRequest, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.exposition import Exposition
 from dida.protocols.lines import LineServerFactory, NodeCommands
@@ -26,6 +27,7 @@ from dida.protocols.slowdown import stretched
 from dida.protocols.tls import secured
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DRAIN, Ok, Status
+from dida.protocols.wire.settings import parse_duration
 from dida.services import security
 from dida.services.logs import log_format
 from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
@@ -41,13 +43,16 @@ READY_INTERVAL = 0.05
 
 
 def number(least: float, most: float, unit: str, kind: type[int] | type[float] = int) -> Callable[[str], float]:
-    """A coercion to a number in a range, for an option."""
+    """A coercion to a number in a range, for an option. Seconds may also be written as `5m`."""
 
     def coerce(text: str) -> float:
         try:
             value = kind(text)
         except ValueError:
             value = kind(-1)
+            if unit == "seconds":
+                with suppress(BadRequest):
+                    value = parse_duration(text, "duration")
         if not least <= value <= most:
             raise ValueError(f"invalid number {text!r}: expected {unit} from {least} to {most}")
         return value

@@ -13,11 +13,12 @@ from dida.blobs.references import MAX_VALUE, expanded
 from dida.client.lowlevel import ask_leader, offer_operators, store_input
 from dida.client.shared import submit, test_client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
+from dida.functions.atomic_sends import check_send
 from dida.functions.origin import on_direct_call, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.grammar import SURROGATES
-from dida.protocols.wire.options import SingleRunOptions, merged_options
+from dida.protocols.wire.options import SingleRunOptions, members_at, merged_options
 from dida.protocols.wire.runs import OUTBOX_KEY, Run
 from dida.protocols.wire.settings import build
 from dida.sql.envelope import Envelope
@@ -69,7 +70,7 @@ class Sender:
         if on_direct_call.get() is not None:
             raise UserError(f"a flow would submit {name} again at every replay: write await flow.call(...)")
         input, _ = encode_call(fn, args, kwargs)
-        envelope = envelope_for(input.text, name, {**self._members, "call": call_info([fn], input.form)})
+        envelope = envelope_for(input.text, name, {**self._members, "call": call_info([fn], input.form, input.shape)})
         client = test_client()
         if client is not None:
             offer_operators(client, [fn])
@@ -92,7 +93,9 @@ def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_
         raise BadRequest(SURROGATES) from None
     if size > MAX_VALUE:
         raise InvalidValue(f"the input has {size:,} bytes, more than {MAX_VALUE >> 20} MiB: pass a dida.Blob")
+    members = members_at(members, time_of_day())
     request = build(Run, input=whole, operator=(operator,), id=new_key(), traceparent=current_traceparent(), **members)
+    check_send(request, has_key=False)
     start_at = time_of_day() + members["delay"] if members.get("delay") else 0.0
     return Envelope(replace(request, durable=True, delay=0.0, call=with_origin(request.call)), start_at, creates_queue)
 

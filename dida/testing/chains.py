@@ -25,6 +25,7 @@ from dida.functions.large import loaded
 from dida.functions.live import RecordOnce
 from dida.functions.output import NotAnOutput
 from dida.protocols.wire.chains import Ended, Execute, Failed
+from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.records import Assignment, Meta, Step, steps
 from dida.testing.app import app_for
@@ -35,7 +36,7 @@ from dida.testing.memory import MemoryStorage, driven
 from dida.testing.worker import Crash, LocalWorkers, Meanwhile, Surroundings
 from dida.worker.core import effects
 from dida.worker.runner import policy
-from dida.worker.runner.code.app import as_bound
+from dida.worker.runner.code.app import AppCode, as_bound
 from dida.worker.runner.failures import UnawaitedCalls
 
 __all__ = ["Crash", "Execution", "MemoryStorage", "NotDeterministic", "every_crash", "execute_chain", "run_chain"]
@@ -199,9 +200,13 @@ def operator_for(target: Target, folder: str) -> policy.Operator:
     return policy.operator_of(target, None, app.hooks(target) if app else hooks_of_folder(folder))
 
 
-def given_target(operator: Callable[..., object]) -> Target:
-    """Return a class as it is, and the definition of a function."""
-    return operator if isinstance(operator, type) else as_bound(definition_of(operator)).checked()
+def given_target(operator: Callable[..., object], app: AppCode | None) -> Target:
+    """Return a class as it is, and the definition of a function. It gets the application's defaults."""
+    if isinstance(operator, type):
+        return operator
+    definition = as_bound(definition_of(operator))
+    definition.defaults = defaults_of(app.app if app else None)
+    return definition.checked()
 
 
 def target_of(operator: Operator, folder: str) -> Target:
@@ -211,7 +216,7 @@ def target_of(operator: Operator, folder: str) -> Target:
     """
     app = app_for(folder)
     if not isinstance(operator, str):
-        return given_target(operator)
+        return given_target(operator, app)
     if app is not None:
         return app.find(operator)
     for module in imported_files(folder).modules():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Sequence
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from warnings import warn
@@ -31,6 +30,7 @@ from dida.protocols.wire.logs import ReadLogs
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, Status, System, form_of
 from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
+from dida.protocols.wire.settings import Duration, as_seconds
 from dida.protocols.wire.whole import whole
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs.run_view import RunView, result, still_running
@@ -72,11 +72,11 @@ class LocalClient(Client):
         super().__init__(_Conversation(system), drive=system)
         self.system = system
 
-    def advance(self, seconds: float | timedelta) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Let virtual time pass, so that timers fire and schedules run."""
         with self.system.lock.held():
             self.system.outbox.relay()
-            self.system.durable.advance(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
+            self.system.durable.advance(as_seconds(seconds, "duration"))
 
     def close(self) -> None:
         entered[:] = [each for each in entered if each.system is not self.system]
@@ -105,8 +105,8 @@ class _Conversation(Conversation):
     def await_news(self, run: str) -> Call[None]:
         yield from self.ended(Started(run), None)  # time passes only on request
 
-    def ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
-        if timeout != 0:
+    def ended(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
+        if timeout is None or as_seconds(timeout, "timeout") != 0:
             yield Compute(partial(self._system.wait, run.id))  # outside the conversation, which its steps may use
         try:
             return (yield from super().ended(run, 0))

@@ -14,18 +14,29 @@ from weakref import WeakKeyDictionary
 
 from dida.base.addresses import NodeAddress
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
-from dida.functions.definition import Definition, Target, file_of, is_sensitive, is_sql_step, name_of, rate_of
+from dida.functions.definition import (
+    Definition,
+    Target,
+    file_of,
+    is_sensitive,
+    is_sql_step,
+    name_of,
+    rate_of,
+    task_queue_of,
+)
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.large import fetch, save
 from dida.functions.flows.replay import Replay
 from dida.functions.flows.sessions import Sessions
 from dida.functions.warnings import NO_RECEIPT
 from dida.protocols.wire.chains import Defaults, Ended, Execute, Failed
+from dida.protocols.wire.defaults import SET_LATEST
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Emit, Once
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
+from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.scheduler.core import effects
@@ -72,7 +83,8 @@ class LocalCatalog(Catalog):
         self.threads["w1"] = THREADS
         self.has_rates = True  # no worker lists them, so `rate_of` must always be asked
         self.blobs = local_blobs()
-        self.is_app = app_for(folder) is not None
+        self._app = app_for(folder)
+        self.is_app = self._app is not None
         self._folder = folder
         self._found: dict[str, Target | None] = {}
         own_logs.add_roots([str(Path(folder).absolute().parent)])
@@ -102,7 +114,7 @@ class LocalCatalog(Catalog):
         rivals = self._by_file.get(name, {})
         given = rivals[file] if len(rivals) > 1 and file in rivals else self.given.get(name, name)
         if not isinstance(given, str):  # this needs no search for the project
-            return given_target(given)
+            return given_target(given, self._app)
         return target_of(given, self._folder)
 
     def operator(self, name: str, file: str) -> policy.Operator:
@@ -123,6 +135,13 @@ class LocalCatalog(Catalog):
 
     def rate_of(self, operator: str) -> float:
         return rate_of(self._find(operator))
+
+    def task_queue(self, name: str, code: str) -> TaskQueue | None:
+        target = self._find(name)
+        return None if target is None else task_queue_of(target)
+
+    def named_queues(self) -> set[str]:
+        return {each.queue for each in self._app.task_queues().values() if each.queue} if self._app else set()
 
     def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
         names = [*operators, *(call.carries if call else ())]
@@ -355,10 +374,17 @@ class LocalScheduler:
             for level, text in self._printed[replay].take_lines():
                 self.log(turn.root, turn.run, turn.flow, 0, level, text)
             known = self.ledger.job(turn.run).warnings
-            self.warnings += (text for text in reply.warnings if text not in known and NO_RECEIPT not in text)
+            self.warn(text for text in reply.warnings if text not in known)
             self._catalog.add(replay.targets)
         self._close_evicted()
         return None if reply is None else unstructure(reply)
+
+    def warn(self, texts: Iterable[str]) -> None:
+        """Pass a run's warnings on to the test, except those that it could do nothing about."""
+        for text in texts:
+            needs_app = SET_LATEST in text and not self._catalog.is_app
+            if not (needs_app or NO_RECEIPT in text):
+                self.warnings.append(text)
 
     def _begin(self, turn: Turn) -> Replay:
         definition = self._catalog.target(turn.flow, turn.file)
@@ -451,8 +477,7 @@ class _ForRun(Surroundings):
     def report(self, message: Request) -> None:
         self._catalog.refresh()
         if isinstance(message, Ended):
-            texts = (text for step in message.chain for text in step.warnings)
-            self._scheduler.warnings += (text for text in texts if NO_RECEIPT not in text)
+            self._scheduler.warn(text for step in message.chain for text in step.warnings)
         elif isinstance(message, Failed) and message.traceback and not message.postponement:
             # pytest shows it if the test fails. The empty context keeps it out of the output of the task's sender.
             contextvars.Context().run(sys.stderr.write, f"{message.traceback}\n")

@@ -18,7 +18,7 @@ SOLO = 'app.conf.worker_pool = "solo"\n'
     [
         (THREAD, "fork = true", "batcher from threading"),
         (THREAD, 'include = ["../locale"]', "dida deploy would fail"),
-        (SOLO, 'defaults = "0.5"', 'set defaults = "0.7"'),
+        (SOLO, 'defaults = "0.5"', 'set defaults = "0.8"'),
     ],
 )
 def test_check_only_warns_and_recommends_no_harmful_fork(tmp_path, monkeypatch, more, setting, expected):

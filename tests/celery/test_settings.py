@@ -37,7 +37,7 @@ def application(task=None, **settings):
         ({"broker_transport": None}, "broker_transport"),
         ({"result_backend": "rpc://"}, "rpc://"),
         ({"task_protocol": 1}, "task_protocol"),
-        ({"task": {"rate_limit": "10/m"}}, 'set defaults = "0.7"'),
+        ({"task": {"rate_limit": "10/m"}}, 'set defaults = "0.8"'),
         ({"task_annotations": {"*": {"rate_limit": 5}}}, "rate_limit of shop.echo is ignored"),
         ({"task": {"rate_limit": "10/min"}}, "rate_limit of shop.echo"),
         ({"task": {"priority": 0}}, "Redis had the opposite order"),

@@ -29,7 +29,7 @@ def replaced():
     done = init("--celery", "installed:app")
     assert (done.exit_code, "replaced dida.toml" in done.output) == (0, True), done.output
     project = load(CONFIG, Project)
-    assert (project.app.celery, project.app.defaults) == ("installed:app", "0.7")
+    assert (project.app.celery, project.app.defaults) == ("installed:app", "0.8")
     return project
 
 
@@ -86,7 +86,7 @@ def test_the_data_directory_stays(tmp_path):
         ("[app]\n", '[app]\nsetup = "jobs:prepare"\n'),
         ("[app]\n", '[app]\ndjango = "mine.settings"\n'),
         ("fork = true\n", ""),
-        ('defaults = "0.7"', 'defaults = "0.6"'),
+        ('defaults = "0.8"', 'defaults = "0.6"'),
         ("# env-file", "env-file"),
         ("[app]", "[app"),
     ],

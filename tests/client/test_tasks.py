@@ -72,8 +72,8 @@ def test_it_takes_the_options_of_an_operator():
     definition = definition_of(later)
     assert (definition.name, policy_of(definition, None).retries) == ("Later", 2)
     assert definition_of(dida.task(lambda: 1, name="Given")).name == "Given"
-    with pytest.raises(TypeError, match=r"dida\.task has no option queue: choose from name, "):
-        dida.task(queue="mail")
+    with pytest.raises(TypeError, match=r"dida\.task has no option delay: choose from name, "):
+        dida.task(delay=5)
     with pytest.raises(TypeError, match=r"dida\.task is for functions"):
         dida.task("name")
 

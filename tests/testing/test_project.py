@@ -1,10 +1,16 @@
 """Local tests see a project as its running system does."""
 
+import sys
+from unittest.mock import patch
+
 import pytest
 
 import dida
+from dida.protocols.wire.app import App
 from dida.scheduler.ledger.rates import SPACING
 from dida.testing import every_crash, local_client
+from dida.worker.runner.code.app import AppCode
+from tests.support.apps import write
 
 
 @dida.operator
@@ -35,3 +41,30 @@ def test_declared_queues_apply_but_schedules_do_not():
 @pytest.mark.parametrize(("target", "expected"), [(count, "41"), (queued, "42")])
 def test_every_crash_takes_declared_queues_and_typed_records(target, expected):
     assert {run.storage.values["n"] for run in every_crash(target, records={"n": 40})} == {expected}
+
+
+def load(folder, files, **settings):
+    write(folder, files)
+    code = AppCode(str(folder), App(path=(".",), **settings))
+    with patch.object(sys, "path", [str(folder), str(folder / "inner"), *sys.path]), patch.dict(sys.modules):
+        code.load()
+    return code
+
+
+def test_a_module_that_is_imported_under_two_names_gets_advice(tmp_path):
+    files = {"inner/twice.py": "import dida\n@dida.task\ndef send(): ..."}
+    with pytest.raises(dida.DidaError, match=r"imported as twice and as inner\.twice: use one of these names"):
+        load(tmp_path, files, modules=("twice", "inner.twice"))
+
+
+def test_a_wrapper_that_no_send_would_reach_gets_a_warning(tmp_path):
+    text = """
+        import dida, functools
+        def wrap(function): return functools.wraps(function)(lambda: function())
+        @wrap
+        @dida.task
+        def send(): ...
+        alias, quiet = send, wrap(send)
+    """
+    (warning,) = load(tmp_path, {"wrapped.py": text}, modules=("wrapped",)).warnings()
+    assert warning.startswith("quiet in wrapped.py wraps send")

@@ -19,6 +19,7 @@ from dida.base.records import MAX_OPERATORS, is_operator_name
 from dida.blobs.references import expanded
 from dida.errors import BadRequest, InvalidValue
 from dida.functions.annotations import type_name
+from dida.functions.call_shapes import shape_of
 from dida.functions.context import EPOCH
 from dida.functions.definition import Definition, call_info, encode_call, name_of
 from dida.functions.encoding import codec, encode
@@ -30,7 +31,7 @@ from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
 from dida.protocols.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
 from dida.protocols.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, options_of, to_members
-from dida.protocols.wire.settings import Duration, parse_duration
+from dida.protocols.wire.settings import Duration, as_seconds, seconds_until
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -57,7 +58,12 @@ class Flow:
     """Everything that a flow may wait for. Its code is replayed, so all I/O, clocks and chance go through here."""
 
     def __init__(
-        self, replay: Replay, definition: Definition, options: CallOptions | None = None, undo: Target | None = None
+        self,
+        replay: Replay,
+        definition: Definition,
+        options: CallOptions | None = None,
+        undo: Target | None = None,
+        start: datetime | None = None,
     ) -> None:
         self.id = replay.run
         """The id of the flow's run, to which signals are sent."""
@@ -65,6 +71,8 @@ class Flow:
         self._definition = definition
         self._options = options
         self._undo = undo
+        self._start = start
+        """The `delay` of its calls, if that was given as a time."""
 
     @documented(SingleRunOptions)
     def options(self, **options: Unpack[FlowOptions]) -> Flow:
@@ -77,7 +85,8 @@ class Flow:
         given = earlier | options
         if isinstance(tags := options.get("tags"), Mapping):
             given["tags"] = {**earlier.get("tags", {}), **tags}
-        plain = {name: _number(each, name) if name in DURATIONS else each for name, each in given.items()}
+        now = self._replay.time
+        plain = {name: _number(each, name, now) if name in DURATIONS else each for name, each in given.items()}
         try:
             checked = decoding.convert({name: each for name, each in plain.items() if each is not None}, CallOptions)
         except msgspec.ValidationError as problem:
@@ -85,7 +94,8 @@ class Flow:
             raise InvalidValue(f"invalid flow.options: {problem}; the options are {names}") from None
         if options.get("tags"):
             self._replay.outputs.require("tags")
-        return Flow(self._replay, self._definition, checked, undo)
+        delay = options.get("delay", self._start)
+        return Flow(self._replay, self._definition, checked, undo, delay if isinstance(delay, datetime) else None)
 
     @overload
     async def call(self, function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T: ...
@@ -126,9 +136,10 @@ class Flow:
         self, chain: Sequence[Target], input: Input, args: Sequence[Any], kwargs: Mapping[str, Any], since: float = inf
     ) -> tuple[int, Event]:
         name = " ".join(map(self._name, chain))
-        command = Command(
-            "call", name, self._replay.fitting(input).text, options=self._options, call=call_info(chain, input.form)
-        )
+        text, form, shape = self._replay.fitting(input)
+        command = Command("call", name, text, options=self._options, call=call_info(chain, form, shape))
+        if self._start is not None:
+            command = msgspec.structs.replace(command, start=self._start.timestamp())
         if self._undo:
             undo = self._compensation(self._undo, args, kwargs)
             command = msgspec.structs.replace(command, undo=(undo.name, undo.value), undo_call=undo.call)
@@ -144,8 +155,10 @@ class Flow:
     def _compensation(self, function: Target, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Command:
         with self._replay.converting:
             input, _ = encode_call(function, args, kwargs, self._replay.legacy)
-        text, form = self._replay.fitting(input)
-        return Command("owe", self._name(function), text, options=self._options, call=call_info([function], form))
+        text, form, shape = self._replay.fitting(input)
+        return Command(
+            "owe", self._name(function), text, options=self._options, call=call_info([function], form, shape)
+        )
 
     def _name(self, target: Target) -> str:
         name = name_of(target)
@@ -259,12 +272,14 @@ class Flow:
 
     def on_failure(self, function: Target, /, *args: Any, **kwargs: Any) -> None:
         """Register a compensation. If the flow fails or is cancelled, they run newest first."""
+        if self._start is not None:
+            raise InvalidValue("the delay of a compensation counts from the failure: give a duration, not a datetime")
         self._replay.emit(self._compensation(function, args, kwargs))
 
     def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue as the same run with new arguments and an empty history. Unread signals and compensations stay."""
         with self._replay.converting:
-            input = self._definition.signature.encode(args, kwargs)
+            input = self._definition.signature.encode(args, kwargs)._replace(shape=shape_of(args, kwargs))
         raise Restart(self._replay.fitting(input))
 
     def now(self) -> datetime:
@@ -304,13 +319,13 @@ def _within(items: Iterable[Any], room: int) -> list[Any]:
     return found
 
 
-def _number(given: Duration, name: str) -> float:
-    if isinstance(given, str):
-        try:
-            return parse_duration(given, name)
-        except BadRequest as problem:
-            raise InvalidValue(problem.words[0]) from None
-    return given.total_seconds() if isinstance(given, timedelta) else given
+def _number(given: Duration | datetime, name: str, now: float = 0.0) -> float:
+    try:
+        if isinstance(given, datetime) and name == "delay":
+            return seconds_until(given, now)
+        return as_seconds(cast(Duration, given), name)
+    except BadRequest as problem:
+        raise InvalidValue(problem.words[0]) from None
 
 
 def _seconds(given: Duration) -> float:

@@ -8,14 +8,20 @@ from functools import cached_property
 from typing import Any, overload
 
 from dida.errors import UserError
+from dida.functions.call_shapes import CallRule
+from dida.functions.defaults import read_defaults
 from dida.functions.definition import Definition, F, Stop, register
 from dida.functions.flows.api import Flow
 from dida.functions.flows.awaits import discarded_helpers, forgotten_await
 from dida.functions.flows.replay import Replay
+from dida.functions.json_text import dump
 from dida.functions.output import output_of
-from dida.functions.signature import Signature, signature_of
+from dida.functions.signature import Bound, Signature, signature_of
 from dida.functions.warnings import warn
 from dida.protocols.wire.flows import Event
+
+AS_WRITTEN = "as written"
+"""Marks a start event whose call has arrived as written. It is kept among its defaults, which are by parameter."""
 
 
 @overload
@@ -76,11 +82,11 @@ class FlowDefinition(Definition):
                 warn(text)
             signature = self.legacy_signature if replay.legacy else self.signature
             with replay.converting:
-                values, defaults = signature.bind(replay.input, start.form, start.defaults)
+                bound = self._bind(signature, replay, start)
             replay.input = ""
-            replay.keep_defaults(replay.events - 1, start, defaults)
+            replay.keep_defaults(replay.events - 1, start, bound.defaults)
             try:
-                value = await signature.call(values, Flow(replay, self))
+                value = await signature.call(bound, Flow(replay, self))
             except Stop as end:
                 end.output = output_of(replay.pack(end.output, "the result"))
                 raise
@@ -91,3 +97,16 @@ class FlowDefinition(Definition):
         made = Replay(run, inspect.unwrap(self.function).__code__.co_filename, main, scheduled)
         made.input, made.references = input, lambda text: self.signature.references(text)
         return made
+
+    def _bind(self, signature: Signature, replay: Replay, start: Event) -> Bound:
+        """Decode the flow's input. A replay sees the call that the first turn saw, whatever `defaults` says now."""
+        if start.defaults or replay.outputs.is_replaying:
+            as_written = AS_WRITTEN in (read_defaults(start.defaults) or ())
+        else:
+            as_written = self.defaults.calls_arrive_as_written
+
+        bound = signature.bind(replay.input, start.form, start.defaults, CallRule(start.shape, as_written))
+        if bound.written is None:
+            return bound
+        generated = read_defaults(bound.defaults) or {}
+        return bound._replace(defaults=dump(generated | {AS_WRITTEN: True}).decode())

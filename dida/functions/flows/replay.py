@@ -203,7 +203,8 @@ class Replay:
 
     def _end_of(self, root: Task) -> Command:
         if isinstance(root.error, Restart):
-            return Command("restart", value=root.error.args[0].text, call=CallInfo(root.error.args[0].form))
+            text, form, shape = root.error.args[0]
+            return Command("restart", value=text, call=CallInfo(form, shape=shape))
         if isinstance(root.error, Stop):
             return Command("stop", value=root.error.output)
         if root.error is None:
@@ -302,7 +303,7 @@ class Replay:
             raise InvalidValue(
                 f"the arguments have {size} bytes, more than {MAX_INLINE}: store them and pass their key"
             )
-        return Input(text, input.form)
+        return input._replace(text=text)
 
     def emit(self, command: Command) -> int:
         """Issue a command, and return its number."""

@@ -17,6 +17,7 @@ from urllib.parse import quote
 from dida.base.addresses import Address, NodeAddress, StorageAddress, node_id
 from dida.errors import BadRequest, UserError
 from dida.machine.pcs.messages import ROLES, Start
+from dida.protocols.wire.settings import parse_duration
 
 OUTPUT = "--output="
 
@@ -95,7 +96,12 @@ def node_option(text: str) -> tuple[str, str]:
         raise UserError(f"invalid node option {text!r}: write ROLE.NAME=VALUE, as in worker.threads=64")
     name, _, value = option.partition("=")
     if name == "drain" and not value.replace(".", "", 1).isdecimal():  # the PCS reads this one too
-        raise UserError(f"invalid node option {text!r}: expected a number of seconds")
+        try:
+            return role, f"--drain={parse_duration(value, name):g}"
+        except BadRequest:
+            raise UserError(
+                f"invalid node option {text!r}: expected a number of seconds, or a text such as 5m"
+            ) from None
     return role, f"--{option}"
 
 

@@ -26,11 +26,14 @@ class Settings(Protocol):
 class Defaults(Struct, frozen=True):
     """Each field is False for a project that names no release."""
 
+    atomic_sends_are_refused: bool = False
+    calls_arrive_as_written: bool = False
     celery_bootsteps_run: bool = False
     celery_rate_limits_apply: bool = False
     celery_throws_are_expected: bool = False
     django_tasks_have_no_time_limit: bool = False
     no_fallback_to_default_port: bool = False
+    retries_begin_after_a_second: bool = False
     revocation_calls_no_errbacks: bool = False
     schedules_end_with_their_table: bool = False
     stop_honours_drain: bool = False
@@ -46,12 +49,21 @@ _SINCE_0_6 = Defaults(
     schedules_end_with_their_table=True,
     stop_honours_drain=True,
 )
-LATEST = "0.7"
+_SINCE_0_7 = replace(_SINCE_0_6, no_fallback_to_default_port=True, stop_waits_for_tasks=True)
+_SINCE_0_8 = replace(
+    _SINCE_0_7,
+    atomic_sends_are_refused=True,
+    calls_arrive_as_written=True,
+    retries_begin_after_a_second=True,
+)
+LATEST = "0.8"
 """What `dida init` writes."""
+SET_LATEST = f'set defaults = "{LATEST}" under [app] in dida.toml'
 RELEASES = {
     "0.5": Defaults(),
     "0.6": _SINCE_0_6,
-    "0.7": replace(_SINCE_0_6, no_fallback_to_default_port=True, stop_waits_for_tasks=True),
+    "0.7": _SINCE_0_7,
+    "0.8": _SINCE_0_8,
 }
 OLD_WORKERS = "workers of release 0.5.0 or earlier ignore defaults in [app]: upgrade {}"
 

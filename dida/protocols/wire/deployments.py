@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
+from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import ClientId
 
@@ -67,7 +68,7 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """The operators with `isolation="pool"`."""
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
-    """The queues that the settings of its frameworks name."""
+    """The queues that its tasks and the settings of its frameworks name."""
     sql_steps: tuple[str, ...] = ()
     """The operators with `@db.transaction`."""
     has_databases: bool = False
@@ -86,6 +87,10 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """What its framework's settings say about periodic tasks."""
     sensitive: tuple[str, ...] = ()
     """The names and patterns of the operators whose arguments and results must not be shown."""
+    task_queues: dict[str, TaskQueue] = {}
+    """The queue and the priority of each operator that declares either."""
+    changes: tuple[str, ...] = ()
+    """What the latest `defaults` would change for its tasks. Only `dida check` asks."""
 
 
 def label_hint(label: str) -> str:

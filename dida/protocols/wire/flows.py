@@ -45,8 +45,8 @@ TURN_SECONDS = 5.0
 class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", gc=False):
     """Something that has happened to a flow, at `time` seconds since 1970.
 
-    - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` is that of the input,
-      and `semantics` the version of the rules.
+    - start: `id` seeds its random numbers; after a restart, `value` is its input. `form` and `shape` are those of
+      the input, and `semantics` is the version of the rules.
     - result: the call `target` has returned `value`.
     - error: the call `target`, run `id`, has raised the type `name` with the message `value`.
     - timeout: the time of the wait `target` is over.
@@ -64,6 +64,7 @@ class Event(Struct, frozen=True, array_like=True, omit_defaults=True, tag="e", g
     defaults: str = ""
     semantics: int = 0
     form: str = ""
+    shape: str = ""
 
 
 def _in_call(name: str, option: Option) -> Option:
@@ -118,6 +119,8 @@ class Command(Struct, frozen=True, omit_defaults=True):
     """For `raise`, the number of characters in `value` before the exception. Releases up to 0.6 send none."""
     failed_operator: str = ""
     """For `raise`, the operator of the failed call whose error the flow has not caught."""
+    start: float = 0.0
+    """The time of day for a call whose `delay` is a datetime. It replaces the seconds, since the turn may come late."""
 
 
 class RunAhead(Struct, frozen=True, array_like=True, gc=False):

@@ -7,14 +7,15 @@ are derived from these classes; docs/contributors/extend.md explains how to add 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
 from inspect import cleandoc
 from operator import attrgetter
-from typing import Annotated, Any, TypedDict, TypeVar, get_args, get_type_hints
+from typing import Annotated, Any, NamedTuple, TypedDict, TypeVar, get_args, get_type_hints
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from dida.protocols.wire.settings import Duration, build
+from dida.protocols.wire.settings import Duration, build, seconds_until
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -34,6 +35,13 @@ Tags = Annotated[
     dict[_TagKey, Annotated[str, Meta(max_length=MAX_TAG_VALUE)]],
     Meta(max_length=MAX_TAGS),
 ]
+
+
+class TaskQueue(NamedTuple):
+    """The queue and the priority that a task declares for its durable runs. The defaults stand for "not declared"."""
+
+    queue: str = ""
+    priority: int | None = None
 
 
 class Option(Struct, frozen=True):
@@ -65,8 +73,10 @@ _DEBOUNCE = "start when no submission with the same unique key has come for this
 class ScheduleOptions(TypedDict, total=False):
     """The options of schedules, of a flow's calls and of a client's runs."""
 
-    queue: Annotated[str | None, Option("queue to wait in (default: default)", ClientId, "", "NAME")]
-    priority: Annotated[int | None, Option("higher priorities start first (default 0)", Priority, 0, inherited=True)]
+    queue: Annotated[str | None, Option("queue to wait in (default: the task's, or default)", ClientId, "", "NAME")]
+    priority: Annotated[
+        int | None, Option("higher priorities start first (default: the task's, or 0)", Priority | None, inherited=True)
+    ]
     deadline: Annotated[
         Duration | None, Option(_DEADLINE, Deadline | None, None, "SECONDS", member="run_deadline", durable=False)
     ]
@@ -80,7 +90,9 @@ class SingleRunOptions(ScheduleOptions, total=False):
     """The options of a flow's calls and of a client's runs."""
 
     queue_key: Annotated[str | None, Option("runs with the same key share the per-key limit", ClientId, "", "KEY")]
-    delay: Annotated[Duration | None, Option("start no sooner than this: 30s, 10m, 2d", Delay, 0.0, "DURATION")]
+    delay: Annotated[
+        Duration | datetime | None, Option("start no sooner than this: 30s, 10m, 2d", Delay, 0.0, "DURATION")
+    ]
     application: Annotated[str, Option("a name by which listings find the run", ClientId, "", flag=None, durable=False)]
 
 
@@ -101,7 +113,7 @@ _RELEASED_ORDER = ("durable", "queue", "queue_key", "priority", "delay", "deadli
 OPTIONS: dict[str, Option] = {
     name: replace(_HINTS[name][1], member=_HINTS[name][1].member or name) for name in (*_RELEASED_ORDER, *_HINTS)
 }
-DURATIONS = {name for name, (hint, _) in _HINTS.items() if hint == Duration | None}
+DURATIONS = {name for name, (hint, _) in _HINTS.items() if timedelta in get_args(hint)}
 
 
 def sent(scope: type) -> dict[str, Option]:
@@ -140,8 +152,18 @@ def to_members(options: Mapping[str, Any], scope: type) -> dict[str, Any]:
     """Return keyword arguments as members of a request. Raises TypeError for a bad name, BadRequest for a bad value."""
     if unknown := options.keys() - scope.__annotations__.keys():
         raise TypeError(f"there is no run option {min(unknown)}: choose from {', '.join(scope.__annotations__)}")
+    if isinstance(start := options.get("delay"), datetime):  # it is converted only when a run is sent
+        seconds_until(start, 0.0)
+        return to_members({**options, "delay": None}, scope) | {"delay": start}
     valid = build(_Validated, **options)
     return {OPTIONS[name].member: getattr(valid, name, value) for name, value in options.items()}
+
+
+def members_at(members: Mapping[str, Any], now: float) -> dict[str, Any]:
+    """Return the members for a run that is sent now, with a `datetime` as seconds of delay. Raises BadRequest."""
+    if isinstance(start := members.get("delay"), datetime):
+        return {**members, **to_members({"delay": seconds_until(start, now), "durable": True}, RunOptions)}
+    return dict(members)
 
 
 def documented(scope: type) -> Callable[[F], F]:

@@ -43,6 +43,9 @@ _durable_options = attrgetter(*(option.member for option in sent(RunOptions).val
 
 MAX_SUMMARY = 200
 MAX_CARRIED = 100
+MAX_SHAPE = 40 * 1024
+EMPTY_SHAPE = "[0]"
+"""The shape of a call without arguments."""
 SENT_BY = "sent-by/"
 """An idempotency key that goes on with a run's id and a slash need not hold beyond the end of that run."""
 OUTBOX_KEY = "dida-outbox-5c1e9a7f/"
@@ -81,6 +84,8 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """True if the run's arguments and results must not be shown (`dida.protocols.wire.sensitive`)."""
     carries: Annotated[tuple[ClientId, ...], msgspec.Meta(max_length=MAX_CARRIED)] = ()
     """Other operators whose arguments are in the input. A full list counts as having a sensitive one, if any exists."""
+    shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
+    """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

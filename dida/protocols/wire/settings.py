@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
 import msgspec
@@ -43,11 +43,23 @@ def parse_duration(text: str, name: str) -> float:
     return sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text))
 
 
+def as_seconds(duration: Duration, name: str) -> float:
+    """Convert a timedelta or a text to seconds, and leave any other value for the caller. Raises BadRequest."""
+    if isinstance(duration, str):
+        return parse_duration(duration, name)
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def seconds_until(start: datetime, now: float) -> float:
+    """Return the delay of a run that is to start at that time, or 0 if that has passed. Raises BadRequest."""
+    if start.utcoffset() is None:
+        raise BadRequest(f"invalid delay {start}: give the datetime a time zone, as datetime.now(UTC) does")
+    return max(0.0, start.timestamp() - now)
+
+
 def seconds_of(duration: Duration, name: str) -> float:
     """Return a duration in seconds. Raises BadRequest."""
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if isinstance(seconds, str):
-        return parse_duration(seconds, name)
+    seconds = as_seconds(duration, name)
     if not (isinstance(seconds, int | float) and seconds >= 0):
         raise BadRequest(f"invalid {name} {shown(str(duration))}: give seconds, a timedelta or a text such as 10m")
     return seconds

@@ -239,6 +239,7 @@ class Proposals:
             parent=job.id,
         )
         configure(child, job, step.result.target, step.call)
+        self._jobs.task_queues.apply(child)
         self._jobs.sensitivity.mark(child)
         return child
 

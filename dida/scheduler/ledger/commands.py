@@ -6,10 +6,11 @@ from dida.functions.signature import Input
 from dida.functions.texts import MAX_TRACE, bounded
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.flows import CallOptions, Command, Event
-from dida.protocols.wire.options import options_of
+from dida.protocols.wire.options import TaskQueue, options_of
 from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import call_id
+from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.flows import TOO_LONG
 from dida.scheduler.ledger.history import digest, spellings
 from dida.scheduler.ledger.jobs import Jobs
@@ -54,7 +55,8 @@ class Commands:
             job.rewind, job.cleanup, job.planned = command.rewind, command.cleanup, command.planned
             self._jobs.end(job, CANCELLED)
         elif command.kind == "restart":
-            self._jobs.restart(job, Input(command.value, command.call.form if command.call else ""))
+            call = command.call or CallInfo()
+            self._jobs.restart(job, Input(command.value, call.form, call.shape))
         elif command.kind == "raise" and job.idle_retry and job.fresh and not job.cancelling:
             self._jobs.restart(job)
         elif command.kind == "raise":
@@ -111,8 +113,11 @@ class Commands:
         elif spare:
             self._flows.record(job, Event("result", now, number, spare.value))
         elif it.kind == "call":
-            child = Job(run, it.value, tuple(it.name.split()), not_before=options["delay"] and now + options["delay"])
+            child = Job(run, it.value, tuple(it.name.split()), code=job.code)
+            if options["delay"]:
+                child.not_before = it.start or now + options["delay"]
             configure(child, job, number, it)
+            self._jobs.task_queues.apply(child)
             self._call(job, child)
         elif it.kind == "owe":
             row = PendingCompensation(run, it.name, it.value, options["queue"], options=it.options, call=it.call)
@@ -158,6 +163,8 @@ class Commands:
         self._progress(job)
         if child is not None:
             configure(child, job, number, command)
+            child.code = job.code
+            self._jobs.task_queues.apply(child)
         why = self._refusal(job, child) if child else "its run is no longer kept: start a new run"
         if child is None or why:
             self._flows.record(job, Event("error", self._flows.now(), number, why, "BadRequest", call.run))
@@ -185,7 +192,10 @@ def configure(child: Job, parent: Job, number: int, call: Command) -> None:
     if call.options or parent.priority or parent.options or child.command >= 0:  # else it is new, and has the defaults
         options = call.options or CallOptions()
         child.set_options(options, parent)
-        child.delay = options_of(options)["delay"]
+        child.delay = 0.0 if call.start else options_of(options)["delay"]
+    else:
+        child.unset = TaskQueue._fields
+    child.undo_unset = child.unset if call.undo else ()
     child.command = number
     child.undo = call.undo
     child.call, child.undo_call = call.call, call.undo_call

@@ -6,7 +6,7 @@ waits for its children to end, and then runs its compensations one by one, newes
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.options import SingleRunOptions, options_of, sent
@@ -19,7 +19,8 @@ from dida.scheduler.ledger.slices import for_each, in_order, slices
 class Compensations:
     """Keeps compensations until they are due, starts them in order, and remembers those that have failed."""
 
-    def __init__(self, jobs: Lifecycle) -> None:
+    def __init__(self, jobs: Lifecycle, apply_task_queue: Callable[[Job], None]) -> None:
+        self._apply_task_queue = apply_task_queue
         self._jobs, self._table, self._families = jobs, jobs.table, jobs.families
         self.pending: dict[str, dict[str, list[PendingCompensation]]] = {}
         """Maps an owner and an origin to the compensations that are not due yet, oldest first."""
@@ -51,9 +52,12 @@ class Compensations:
                 self._table.remove(row)
             return
         if job.undo:
-            options = CallOptions(**{name: job.option(name) for name in sent(SingleRunOptions) if name != "deadline"})
+            inherited = sent(SingleRunOptions).keys() - {"deadline", *job.undo_unset}
+            options = CallOptions(**{name: job.option(name) for name in inherited})
             id = undo_id(job.id, job.id_scheme, *job.undo)
-            rows.append(PendingCompensation(id, *job.undo, job.queue, options=options, call=job.undo_call))
+            rows.append(
+                PendingCompensation(id, *job.undo, options_of(options)["queue"], options=options, call=job.undo_call)
+            )
         heir = self._jobs.all.get(job.parent, job)  # the parent of an unwanted call may be long gone
         for row in rows:
             self._jobs.sensitivity.pass_on(job, row)
@@ -101,7 +105,9 @@ class Compensations:
         job.set_options(options, owner)
         job.queue, delay = queue, options_of(options)["delay"]
         job.not_before = max(self._jobs.environment.wall() + delay if delay else 0.0, after and after + 0.001)
-        job.queue_key = "" if self._would_deadlock(owner, queue, job.queue_key) else job.queue_key
+        job.code = owner.code
+        self._apply_task_queue(job)
+        job.queue_key = "" if self._would_deadlock(owner, job.queue, job.queue_key) else job.queue_key
         self._jobs.add_child(owner, job)
         return job.not_before
 

@@ -15,6 +15,7 @@ from dida.functions.signature import Input
 from dida.protocols.wire.flows import MAX_BYTES, Command, Event, Output
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.options import MAX_TAGS
+from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.builds import Builds
 from dida.scheduler.ledger.history import History
 from dida.scheduler.ledger.inbox import number_of
@@ -140,6 +141,7 @@ class Flows:
         job.stream_before = self._jobs.streams.last(self._jobs.families.root(job))
         job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
         job.tried_builds = None
+        call = job.call if job.call and not job.steps else CallInfo()
         start = Event(
             "start",
             self.now(),
@@ -147,7 +149,8 @@ class Flows:
             name="restart" if input else "",
             id=f"{job.id}/{job.generation}",
             semantics=self._jobs.environment.catalog.common_semantics(),
-            form=input.form if input else job.call.form if job.call and not job.steps else "",
+            form=(input or call).form,
+            shape=(input or call).shape,
         )
         history.replace([*history.carried_over(), *earlier, start])
         self._jobs.table.put(job)
@@ -200,7 +203,7 @@ class Flows:
         """Return the input of a flow's current history."""
         start = self.histories[job.id].start
         text = start.value if start and start.name else job.steps[-1].output if job.steps else job.input
-        return Input(text, start.form if start else "")
+        return Input(text, start.form, start.shape) if start else Input(text)
 
     def _timers_of(self, job: Job) -> list[tuple[float, str, int]]:
         waits = [(each.until, job.id, number) for number, each in self.histories[job.id].open.items() if each.until]

@@ -200,6 +200,7 @@ class Schedules:
         names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
         return {name: getattr(spec, name) for name in names} | {
             "input": HIDDEN if self.is_sensitive(schedule.id) else spec.input[:200],
+            "priority": options_of(spec)["priority"] or 0,
             "paused": schedule.next is None,
             "manual": schedule.manual,
             **({"declared_by": schedule.declared_by} if schedule.declared_by else {}),

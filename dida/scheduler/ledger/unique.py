@@ -64,12 +64,16 @@ class UniqueRuns:
         if (debounce and not key) or (new.option("max_wait") and not debounce):
             raise BadRequest("debounce needs a unique key" if debounce else "max_wait needs debounce")
         runs, now = self._open.get(key, []), self._jobs.environment.wall()
-        if runs and (runs[0].operators != new.operators or (debounce and runs[0].queue != new.queue)):
+        must_share_queue = debounce and "queue" not in new.unset
+        if runs and (runs[0].operators != new.operators or (must_share_queue and runs[0].queue != new.queue)):
             other = " ".join(runs[0].operators) if runs[0].operators != new.operators else f"queue {runs[0].queue}"
             raise IdInUse(key, f"run {runs[0].id} holds that unique key, with {other}: use another key")
         if not debounce:
             return runs[0] if runs else None
         if not runs or not _takes_new_input(job := runs[-1]):
+            if runs:  # only the runs of one queue wait for each other
+                new.queue = runs[0].queue
+                new.unset = tuple(name for name in new.unset if name != "queue")
             new.not_before = max(new.not_before, now + min(debounce, new.option("max_wait") or debounce))
             return None
         latest = job.start + (new.option("max_wait") or job.option("max_wait") or float("inf"))

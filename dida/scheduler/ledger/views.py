@@ -201,9 +201,8 @@ class Views:
         return reply
 
     def _step_context(self, job: Job) -> StepContext:
-        return StepContext(
-            job.call.form if job.call else "", job.defaults, self._ledger.jobs.families.scheduled_at(job)
-        )
+        call = job.call or NO_CALL
+        return StepContext(call.form, job.defaults, self._ledger.jobs.families.scheduled_at(job), call.shape)
 
     def _retry_problem(self, job: Job) -> str:
         try:

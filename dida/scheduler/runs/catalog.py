@@ -6,9 +6,10 @@ operator that every worker lacks is not started.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from types import MappingProxyType
+from typing import Any
 
 from attrs import define
 
@@ -17,6 +18,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.live import TASKS_FORMAT, WORKERS_FORMAT
+from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import Patterns
@@ -65,6 +67,8 @@ class Catalog:
         self._durable: frozenset[str] = frozenset()
         """Those flows, SQL steps, and operators with `on_failure` or `rate`, until they are listed otherwise."""
         self._failure_hooks: dict[str, str] = {}
+        self._task_queues: dict[str, dict[str, TaskQueue]] = {}
+        """What the tasks of each worker declare, if any does."""
         self._rates: dict[str, float] = {}
         """The lowest rate that a worker lists for each operator. It outlasts the workers too."""
         self._listed_sensitive: frozenset[str] = frozenset()
@@ -222,7 +226,7 @@ class Catalog:
     @property
     def has_declarations(self) -> bool:
         """True if a worker declares something that needs a ledger."""
-        return bool(self.declarations) or any(each.schedules for each in self.periodic.values())
+        return bool(self.declarations or self._task_queues) or any(each.schedules for each in self.periodic.values())
 
     def on_labels(self, worker: str, labels: Collection[str], needed: Mapping[str, str]) -> None:
         """Take note of a worker's labels after its list, and of those that the operators in its code need."""
@@ -234,6 +238,32 @@ class Catalog:
             self.has_labels = True
             self.label_changes += 1
             self.revision += 1
+
+    def on_task_queues(self, worker: str, listed: Mapping[str, Sequence[Any]]) -> None:
+        """Take note of the queues and priorities that a worker's tasks declare."""
+        declared = {name: TaskQueue(*each) for name, each in listed.items()}
+        if declared == self._task_queues.get(worker, {}):
+            return
+        self.label_changes += 1
+        self._task_queues.pop(worker, None)
+        if declared:
+            self._task_queues[worker] = declared
+
+    def task_queue(self, name: str, code: str) -> TaskQueue | None:
+        """Return what an operator declares, or None if no worker lists it. If workers differ, the newest one counts."""
+        if code:
+            found = self.bundles[code].manifest if code in self.bundles else None
+            return found.task_queues.get(name, TaskQueue()) if found and name in found.operators else None
+        for declared in reversed(self._task_queues.values()):
+            if name in declared:
+                return declared[name]
+        return TaskQueue() if name in self._operators else None
+
+    def named_queues(self) -> set[str]:
+        """Return the queues that the tasks in the current code declare."""
+        found = self.bundles[self.current].manifest if self.current in self.bundles else None
+        tables = [found.task_queues] if found else self._task_queues.values()
+        return {each.queue for declared in tables for each in declared.values() if each.queue}
 
     def label_of(self, operator: str) -> str:
         """Return the label that an operator needs, if any."""
@@ -380,6 +410,7 @@ class Catalog:
 
     def on_unknown(self, worker: str) -> None:
         """Forget a worker's operators."""
+        self.on_task_queues(worker, {})
         if self._lists.pop(worker, None):
             self._summarize()
 

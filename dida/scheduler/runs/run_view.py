@@ -81,6 +81,7 @@ class StepContext(Struct, frozen=True, omit_defaults=True):
     form: str = ""
     defaults: str = ""
     scheduled: float = 0.0
+    shape: str = ""
 
 
 class RunFailure(NamedTuple):
@@ -143,7 +144,8 @@ class RunView(Struct, frozen=True):
         state, failure = GOING_ON if run.unsaved else run.state, None
         context = None
         if state == FAILED:
-            context = StepContext(run.call.form if run.call else "", run.defaults.get(run.failed_at or 0, ""))
+            call = run.call or NO_CALL
+            context = StepContext(call.form, run.defaults.get(run.failed_at or 0, ""), shape=call.shape)
             printed = "" if run.failed_at is None else run.printed.get(run.failed_at, "")
             failure = RunFailure(
                 run.reason,

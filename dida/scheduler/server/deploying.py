@@ -262,6 +262,7 @@ class Deploying:
         }
         for field in ("flows", "pooled", "sql_steps", "sensitive"):
             merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
+        merged["task_queues"] = {name: value for each in manifests for name, value in each.task_queues.items()}
         merged["has_databases"] = any(each.has_databases for each in manifests)
         merged["periodic"] = next(filter(None, (each.periodic for each in manifests)), None)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)

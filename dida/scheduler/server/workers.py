@@ -476,6 +476,7 @@ class Workers:
             found.get("rates", {}),
             found.get("sensitive", ()),
         )
+        catalog.on_task_queues(id, found.get("task_queues", {}))
         catalog.on_reservation(id, found.get("queues", ()))
         catalog.on_build(id, str(found.get("build", NO_BUILD)))
         catalog.on_labels(id, found.get("labels", ()), found.get("on", {}))

@@ -86,7 +86,7 @@ class FailedStep:
             upgraded=True,
             start=status["start"],
             parent=parent,
-            call=CallInfo(form=context.get("form", "")),
+            call=CallInfo(form=context.get("form", ""), shape=context.get("shape", "")),
             blobs=blobs,
         )
 

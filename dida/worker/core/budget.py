@@ -19,6 +19,7 @@ from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.functions.link import Durability, LinkArguments
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.exemptions import is_sending
+from dida.protocols.wire.runs import CallInfo
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
@@ -170,12 +171,12 @@ class Timeout:
 
 def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
     """Return what an attempt needs to know about its run. `is_live` says whether it can emit and call `once`."""
-    form = request.call.form if request.call and not request.place[1] else ""
+    call = request.call if request.call and not request.place[1] else CallInfo()
     parent = request.parent
     durability = Durability.LIVE if is_live else Durability.DURABLE if parent else Durability.PLAIN
     scheduled, caller = (parent.scheduled, parent.caller) if parent else (0.0, "")
     attempt = request.assignment.attempt
-    return attempt, request.start, scheduled, form, durability, caller, request.blobs, _room(request)
+    return attempt, request.start, scheduled, call.form, durability, caller, request.blobs, _room(request), call.shape
 
 
 def _room(request: Execute) -> int:

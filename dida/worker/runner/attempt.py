@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from dida.blobs.handle import current_store
 from dida.blobs.references import PREFIX, expanded
 from dida.errors import NonRetryable, Unavailable
+from dida.functions.atomic_sends import atomic_body
 from dida.functions.call import AsyncFunctionCall, FunctionCall
 from dida.functions.context import AsyncContext, Context
 from dida.functions.definition import Definition, Stop
@@ -171,6 +172,7 @@ class Attempt:
         self._link.enter(operator.name)
         self.programs.enter()
         current_run.set(self.start.meta.run)
+        atomic_body.set(None)  # in a test, an attempt may run inside that of its sender
         sending.set(self._sends.waiting)
         awaiting_run.set(self._sends.awaiting_run)
         current_store.set(partial(store_at, self._link.blobs))

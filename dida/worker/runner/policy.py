@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from math import inf
 from typing import Any
 
 from attrs import evolve, frozen
 
+from dida.errors import BadRequest
 from dida.functions.context import Context
-from dida.functions.definition import Definition, Target, is_final, name_of
+from dida.functions.definition import DURATION_OPTIONS, Definition, Target, is_final, name_of
 from dida.functions.middleware import Middleware
 from dida.functions.needs import Needs
 from dida.functions.texts import shown
 from dida.interfaces import ENGINES
+from dida.protocols.wire.settings import as_seconds
 from dida.worker.core.effects import MAX_PAUSE, StepFailed
 
 MAX_RETRIES = 1000
@@ -30,6 +32,8 @@ DEFAULT_TIMEOUT = 30.0
 """The seconds for an attempt, unless its operator has a timeout or its worker has --operator-timeout."""
 FUNCTION_BACKOFF = 0.1
 """A function's default pause before its first retry, in seconds."""
+TASK_BACKOFF = 1.0
+"""The default pause before a task's first retry with the defaults of release 0.8, in seconds."""
 FUNCTION_MAX_BACKOFF = 60.0
 """A function's default for the longest pause between retries, in seconds."""
 _CLASS_OPTIONS = ("timeout", "retries", "backoff", "isolation", "loop", "engine", "pass_env", "needs")
@@ -141,9 +145,13 @@ def policy_of(target: Target, timeout: float | None) -> ExecutionPolicy:
         timeout = NO_TIMEOUT if is_unlimited else DEFAULT_TIMEOUT
     if not isinstance(target, Definition):
         options = {name: getattr(target, name) for name in _CLASS_OPTIONS if hasattr(target, name)}
+        for name in options.keys() & DURATION_OPTIONS:
+            with suppress(BadRequest):  # `_checked` says what is wrong
+                options[name] = as_seconds(options[name], name)
         return evolve(_checked(options, timeout), asynchronous=inspect.iscoroutinefunction(target.process_record))
     asynchronous = inspect.iscoroutinefunction(target.function)
-    options = {"backoff": FUNCTION_BACKOFF, "loop": "asyncio" if asynchronous else "", **target.options}
+    backoff = TASK_BACKOFF if target.is_task and target.defaults.retries_begin_after_a_second else FUNCTION_BACKOFF
+    options = {"backoff": backoff, "loop": "asyncio" if asynchronous else "", **target.options}
     if options["loop"] == "twisted":
         options["loop"] = ""
     policy = _checked(options, timeout)

@@ -10,6 +10,7 @@ from attrs import evolve, field, frozen
 from dida.interfaces import ENGINES
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.live import NEEDS_UPGRADE
+from dida.protocols.wire.options import TaskQueue
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.policy import engine_option, no_engine
 
@@ -38,6 +39,7 @@ class OperatorNames:
     sql_steps: Sequence[str] = ()
     failure_hooks: dict[str, str] = field(factory=dict)
     aliases: dict[str, str] = field(factory=dict)
+    task_queues: dict[str, TaskQueue] = field(factory=dict)
     rates: dict[str, float] = field(factory=dict)
     sensitive: Sequence[str] = ()
 
@@ -73,6 +75,7 @@ def names_in_folder(
         sql_steps=folder.sql_steps(able),
         failure_hooks=folder.failure_hooks(able),
         pooled=folder.pooled(able),
+        task_queues=folder.task_queues(able),
         rates=folder.rates(able),
         sensitive=folder.sensitive(able),
     )
@@ -93,6 +96,7 @@ def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collect
         sql_steps=found.sql_steps,
         failure_hooks=found.failure_hooks,
         pooled=found.pooled,
+        task_queues=found.task_queues,
         aliases=found.aliases,
         rates=found.rates,
         sensitive=found.sensitive,

@@ -440,6 +440,7 @@ class WorkerNode(NodeCommands):
             "sql_steps": names.sql_steps,
             "failure_hooks": names.failure_hooks,
             "pooled": names.pooled,
+            "task_queues": names.task_queues,
             "rates": names.rates,
             "sensitive": request.semantics and names.sensitive,
             "queues": self._queues,

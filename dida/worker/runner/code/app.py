@@ -16,13 +16,23 @@ from typing import Any
 from dida.base.adapters import Adapter, database_library_warnings, declared_databases
 from dida.base.records import is_class_name
 from dida.errors import UserError
-from dida.functions.definition import Definition, Target, failure_hook_of, is_pooled, is_sql_step, rate_of, registered
+from dida.functions.definition import (
+    Definition,
+    Target,
+    failure_hook_of,
+    is_pooled,
+    is_sql_step,
+    rate_of,
+    registered,
+    task_queues_in,
+)
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.functions.texts import raised
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.deployments import Manifest, PoolDefaults
+from dida.protocols.wire.options import TaskQueue
 from dida.worker.runner.code.import_threads import fork_warning, lost_in_forks
 from dida.worker.runner.code.integration import Integration
 from dida.worker.runner.code.labelled import Unimported, label_of_module, scan
@@ -80,6 +90,7 @@ class AppCode:
         self.lifecycle = Lifecycle()
         self._targets: dict[str, Target] = {}
         self._found: dict[str, Target] = {}
+        self._wrapper_warnings: list[str] = []
         self._import_threads: list[threading.Thread] = []
 
     def load(self, imported: Iterable[ModuleType] = ()) -> None:
@@ -262,6 +273,11 @@ class AppCode:
         is_own = issubclass(type(value), FunctionType) and value.__module__ == module.__name__ and name[0] != "_"
         if is_own and not any(marks) and len(self.hints) < MAX_HINTS:
             self.hints[name] = f"{name} in {self._file_of(module)} is not an operator: add @dida.operator"
+        if isinstance(definition := marks[0], Definition) and _is_stray_wrapper(value, definition):
+            self._wrapper_warnings.append(
+                f"{name} in {self._file_of(module)} wraps {definition.name}, but sending it runs {definition.name}"
+                f' without that wrapper: make it a task of its own, with dida.task(name="{name}")'
+            )
         return [each for each in marks if each]
 
     def _operator_class(self, kind: Any) -> list[object]:
@@ -277,13 +293,20 @@ class AppCode:
     def _add(self, name: str, target: Target) -> None:
         if (other := self._targets.get(name, target)) is not target:
             first, second = (f"{file} line {line}" for file, line in map(self._where, (other, target)))
+            modules = dict.fromkeys(map(_module_of, (other, target)))
+            if first == second and len(modules) > 1:
+                raise AmbiguousOperator(
+                    f"{first}: {name} is defined twice, because its file is imported as {' and as '.join(modules)}:"
+                    f" use one of these names in all imports and in {APP} modules"
+                )
             raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
         own = target.label if isinstance(target, Definition) else ""
         if own and (label := self._label_of_module(target)) not in ("", own):
             text = f'{name} has on="{own}", but its module is for workers with the label {label}'
             raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
-        if isinstance(target, Definition) and is_named(self.app.sensitive, name, target):
-            target.sensitive = True
+        if isinstance(target, Definition):
+            target.defaults = defaults_of(self.app)
+            target.sensitive |= is_named(self.app.sensitive, name, target)
         self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
 
     def _where(self, target: Target, with_line: bool = True) -> tuple[str, int]:
@@ -368,14 +391,19 @@ class AppCode:
             app=True,
             pool=self.pool_defaults,
             queues=self._queues(),
+            task_queues=self.task_queues(),
             periodic=next(filter(None, (each.periodic() for each in self._integrations.values())), None),
             has_databases=bool(declared_databases()),
             aliases={alias: name for each in self._integrations.values() for alias, name in each.aliases.items()},
             defaults=self.app.defaults,
         )
 
+    def task_queues(self) -> dict[str, TaskQueue]:
+        """Return the queue and the priority of those tasks that declare either."""
+        return task_queues_in(self._targets)
+
     def _queues(self) -> tuple[str, ...]:
-        names = set()
+        names = {each.queue for each in self.task_queues().values()}
         for setting, integration in self._integrations.items():
             try:
                 names.update(self._guarded(setting, integration.queues))
@@ -386,6 +414,7 @@ class AppCode:
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
+        found += self._wrapper_warnings
         found += [text for text in database_library_warnings() if text not in found]
         if not self._unimported:  # the modules of other labels may have them
             found += unmatched(self.app.sensitive, self._targets)
@@ -414,7 +443,7 @@ class AppCode:
         return (isinstance(target, Definition) and target.label) or self._label_of_module(target)
 
     def _label_of_module(self, target: Target) -> str:
-        return label_of_module(self.app, (target.function if isinstance(target, Definition) else target).__module__)
+        return label_of_module(self.app, _module_of(target))
 
     def _engine_of(self, name: str) -> str:
         target = self._targets[name]
@@ -433,6 +462,18 @@ class AppCode:
             except LoadingError as problem:
                 found[name] = {"problem": str(problem)}
         return found
+
+
+def _is_stray_wrapper(value: object, definition: Definition) -> bool:
+    """Return True for a wrapper that has copied a task's `enqueue`, but has not taken its place in its module."""
+    if type(value) is not FunctionType or value is definition.watched or value is definition.function:
+        return False
+    function = definition.function
+    return value is not vars(sys.modules.get(function.__module__) or sys).get(function.__name__)
+
+
+def _module_of(target: Target) -> str:
+    return (target.function if isinstance(target, Definition) else target).__module__
 
 
 def as_bound(definition: Definition) -> Definition:

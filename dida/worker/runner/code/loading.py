@@ -12,7 +12,6 @@ one at a time; operators, and others that use the same folder, may import its fi
 from __future__ import annotations
 
 import errno
-import inspect
 import os
 import re
 import traceback
@@ -24,7 +23,7 @@ from typing import Any
 
 from attrs import define, field
 
-from dida.base.records import is_class_name
+from dida.base.records import is_function_name
 from dida.errors import DidaError, UserError
 from dida.functions.definition import (
     Definition,
@@ -35,10 +34,13 @@ from dida.functions.definition import (
     is_sensitive,
     is_sql_step,
     rate_of,
+    task_queues_in,
 )
 from dida.functions.middleware import MARKS
+from dida.functions.signature import signature_of
 from dida.functions.texts import raised
 from dida.protocols.wire.app import APP
+from dida.protocols.wire.options import TaskQueue
 from dida.worker.runner.code import packages
 from dida.worker.runner.code.names import Names
 from dida.worker.runner.code.packages import Loader
@@ -146,7 +148,7 @@ class OperatorFolder:
 
         A scan looks at every file: to find many classes, call `operators` once, and then this without `rescan`.
         """
-        if not is_class_name(name):
+        if not is_function_name(name):
             raise NoSuchOperator(f"{name!r} is not a class name")
         if rescan and not (self.shipped and self._files):  # a deployment does not change
             self.scan()
@@ -306,6 +308,11 @@ class OperatorFolder:
         targets = {name: self._target(name, self._files[file].has_rates) for name, file in operators.items()}
         return {name: rate for name, target in targets.items() if (rate := rate_of(target))}
 
+    def task_queues(self, operators: Mapping[str, str]) -> dict[str, TaskQueue]:
+        """Return the `queue` and `priority` of those operators that have one. It imports the files that name one."""
+        targets = {name: self._target(name, self._files[file].has_task_queues) for name, file in operators.items()}
+        return task_queues_in(targets)
+
     def sensitive(self, operators: Mapping[str, str]) -> tuple[str, ...]:
         """Return those operators that are `sensitive`. It imports the files whose text has that option."""
         targets = {name: self._target(name, self._files[file].has_sensitive) for name, file in operators.items()}
@@ -463,7 +470,7 @@ def checked(kind: object, name: str, path: str) -> type[Any]:
         if not callable(function):
             raise NoOperator(f"{name} in {path} is not an operator: it has no method {method}")
         try:
-            inspect.signature(function).bind(None, *arguments)
+            signature_of(function).bind(None, *arguments)
         except TypeError:
             expected = "(self, storage)" if len(arguments) == 1 else "(self, meta, input, previous_output)"
             raise NoOperator(f"{name} in {path} is not an operator: write {method}{expected}") from None

@@ -220,6 +220,11 @@ class Outline:
         """True if a decorator of one of its operators has `sensitive`."""
         return bool(self._given_as("sensitive"))
 
+    @cached_property
+    def has_task_queues(self) -> bool:
+        """True if a decorator of one of its operators has a `queue` or a `priority`."""
+        return bool(self._given_as("queue") or self._given_as("priority"))
+
     def _given_as(self, option: str) -> set[str]:
         calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
         return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == option}

@@ -30,6 +30,7 @@ from dida.worker.runner.code.commit_hooks import commit_hook_warnings
 from dida.worker.runner.code.loading import BrokenFile, LoadingError, NoOperator, OperatorFolder, load
 from dida.worker.runner.code.mistakes import direct_calls_in, mistakes_in
 from dida.worker.runner.code.names import Names, dotted
+from dida.worker.runner.code.older_defaults import changes_for_tasks
 from dida.worker.runner.code.source import Code, CodeSource, file_variables
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, policy_of
 from dida.worker.runner.printing import Streams
@@ -179,6 +180,7 @@ def _inspect(
         sql_steps=folder.sql_steps(operators),
         failure_hooks=folder.failure_hooks(mine),
         rates=folder.rates(mine),
+        task_queues=folder.task_queues(mine),
         sensitive=folder.sensitive(mine),
         pooled=folder.pooled(operators),
         engines=needed,
@@ -226,7 +228,8 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     operators = {name: file for name, file in manifest.operators.items() if only in ("", file)}
     details = {} if check else code.details(code.files)
     if check:
-        manifest = msgspec.structs.replace(manifest, suits_forking=code.suits_forking())
+        changes = changes_for_tasks(map(code.find, code.files))
+        manifest = msgspec.structs.replace(manifest, suits_forking=code.suits_forking(), changes=changes)
     return msgspec.structs.replace(manifest, operators=operators, details=details, warnings=tuple(warnings))
 
 

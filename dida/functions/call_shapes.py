@@ -1,0 +1,79 @@
+"""The shape of a call: which arguments its sender gave by position or by keyword, and which fields it left unset.
+
+An input's text says neither, and must not change, because run ids, idempotency keys and replays depend on it. So the
+shape travels beside the text. Only the worker knows the project's `defaults`, so it decides whether the shape applies.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from dida.errors import InvalidValue
+from dida.functions.unset_fields import describe_unset
+from dida.protocols.wire.defaults import SET_LATEST
+from dida.protocols.wire.runs import MAX_SHAPE
+
+WRAPPER_WARNING = (
+    "its decorator does not get the call that was written, since keywords and defaults are passed by position:"
+    f" to change that, {SET_LATEST}"
+)
+UNSET_WARNING = (
+    "the unset fields of a Pydantic model arrive as set, so exclude_unset does not leave them out:"
+    f" to keep them unset, {SET_LATEST}"
+)
+
+
+class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What a call's text leaves out. It has no values, so it need not be hidden for a sensitive task."""
+
+    positional: int
+    keywords: tuple[str, ...] = ()
+    unset: str = ""
+    """The result of `describe_unset` for the arguments, in the order in which they were written."""
+
+
+class CallRule(NamedTuple):
+    """How a worker passes the arguments of one input."""
+
+    shape: str
+    """The encoded shape. It is empty unless the input comes from a Python call in release 0.8 or later."""
+    as_written: bool
+    """If False, all arguments go by position and all fields are set, with a warning where that may matter."""
+
+
+class Arguments(NamedTuple):
+    """The arguments of one call."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+
+_decode = msgspec.json.Decoder(Shape).decode
+
+
+def shape_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the encoded shape of a call. It is empty for thousands of keywords, which no signature names."""
+    shape = Shape(len(args), tuple(map(str.__str__, kwargs)), describe_unset([*args, *kwargs.values()]))
+    encoded = msgspec.json.encode(shape)
+    return encoded.decode() if len(encoded) <= MAX_SHAPE else ""
+
+
+def read_shape(text: str) -> Shape:
+    """Decode the result of `shape_of`. Raises InvalidValue."""
+    try:
+        return _decode(text) if text else Shape(0)
+    except msgspec.DecodeError as problem:
+        raise InvalidValue(f"invalid shape of the call: {problem}") from None
+
+
+def is_wrapped(function: Callable[..., Any]) -> bool:
+    """Return True if a decorator other than DIDA's own sees a function's arguments before Python binds them."""
+
+    def is_foreign(wrapper: object) -> bool:
+        return not getattr(wrapper, "__globals__", {}).get("__name__", "").startswith("dida.")
+
+    return hasattr(inspect.unwrap(function, stop=is_foreign), "__wrapped__")

@@ -1,0 +1,298 @@
+"""The worker makes the call that the sender wrote."""
+
+import functools
+import random
+import socket
+import sys
+from copy import copy
+from dataclasses import dataclass
+
+import pydantic
+import pytest
+from msgspec.structs import replace
+
+import dida
+from dida.functions import definition, unset_fields
+from dida.functions.definition import definition_of, encode_call
+from dida.protocols.wire.defaults import release
+from dida.worker.runner.code.older_defaults import changes_for_tasks
+from tests.support.examples import examples
+from tests.support.projects import client_with_defaults
+
+
+class Patch(pydantic.BaseModel, frozen=True):
+    price: int | None = None
+    stock: int | None = pydantic.Field(None, alias="inStock")
+
+
+class Order(pydantic.BaseModel):
+    first: Patch = Patch()
+    others: dict[str, Patch] = {}
+
+
+@dataclass
+class Batch:
+    patches: list[Patch]
+
+
+@pytest.fixture
+def new(tmp_path):
+    with client_with_defaults(tmp_path, "0.8") as client:
+        yield client
+
+
+@pytest.fixture
+def old(tmp_path):
+    with client_with_defaults(tmp_path, "0.7") as client:
+        yield client
+
+
+def shown(value):
+    if isinstance(value, pydantic.BaseModel):
+        return value.model_dump(exclude_unset=True)
+    if isinstance(value, frozenset):
+        return sorted(map(shown, value), key=repr)
+    return list(map(shown, value.patches)) if isinstance(value, Batch) else value
+
+
+def recording(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        seen = [shown(each) for each in args], [(name, shown(each)) for name, each in kwargs.items()]
+        return f"{seen} {function(*args, **kwargs)}"
+
+    return wrapper
+
+
+def supplying(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, session="open", **kwargs)
+
+    return wrapper
+
+
+class Recording:
+    def __init__(self, function):
+        functools.update_wrapper(self, function)
+
+    def __call__(self, *args, **kwargs):
+        return recording(self.__wrapped__)(*args, **kwargs)
+
+
+def a_patch(rng):
+    return Patch(**{name: rng.choice([None, 3]) for name in ("price", "inStock") if rng.random() < 0.5})
+
+
+VALUES = {
+    "int": lambda rng: rng.randrange(3),
+    "str": lambda rng: rng.choice(["", "1", "[1]", '{"a": 1}', "tea"]),
+    "object": lambda rng: rng.choice([None, "1", [1, 2], {"a": 1}, {"b": None}]),
+    "Patch": a_patch,
+    "Order": lambda rng: rng.choice([Order(first=a_patch(rng)), Order(others={"z": a_patch(rng), "a": a_patch(rng)})]),
+    "Batch": lambda rng: Batch([a_patch(rng) for _ in range(rng.randrange(3))]),
+    "frozenset[Patch]": lambda rng: frozenset(a_patch(rng) for _ in range(3)),
+}
+
+
+def generated_task(rng):
+    """Return a task with random parameters and decorators, the hint of each parameter, and its source."""
+    hints = {name: rng.choice(list(VALUES)) for name in "abcd"[: rng.randrange(5)]}
+    defaults = {name: VALUES[hint](rng) for name, hint in list(hints.items())[rng.randrange(3) :]}
+    parameters = [f"{name}: {hint}" + f" = defaults['{name}']" * (name in defaults) for name, hint in hints.items()]
+    slash, star = sorted(rng.randint(0, len(hints)) for _ in range(2))
+    if star < len(hints) and rng.random() < 0.5:
+        parameters.insert(star, "*")
+    if slash and rng.random() < 0.5:
+        parameters.insert(slash, "/")
+
+    decorators = rng.sample(["recording", "Recording", "supplying"], rng.randrange(4))
+    if "supplying" in decorators:
+        parameters.append(rng.choice(["session=None", "session: socket.socket = None"]))
+    source = "".join(f"@{name}\n" for name in ["dida.task", *decorators])
+    source += f"def task({', '.join(parameters)}) -> str: return repr([shown(it) for it in locals().values()])"
+    exec(source, names := {**globals(), "defaults": defaults})
+    return names["task"], hints, source
+
+
+def test_an_enqueued_call_binds_as_a_direct_one(new):
+    outcomes = set()
+    for seed in range(examples(600)):
+        rng = random.Random(seed)
+        task, hints, source = generated_task(rng)
+        values = [(name, VALUES[hint](rng)) for name, hint in hints.items()]
+        count = rng.randint(0, len(values))
+        args = [value for _, value in values[:count]]
+        kwargs = {name: value for name, value in rng.sample(values[count:], len(values) - count) if rng.random() < 0.8}
+
+        try:
+            expected = task(*args, **kwargs)
+        except TypeError:
+            outcomes.add("refused")
+            with pytest.raises(dida.InvalidValue):
+                task.enqueue(*args, **kwargs)
+        else:
+            outcomes.add("called")
+            assert task.enqueue(*args, **kwargs).value() == expected, f"seed {seed}: {args} {kwargs}\n{source}"
+    assert outcomes == {"refused", "called"}
+
+
+@dida.task
+@recording
+def purge(account: int, dry_run: bool = False) -> str:
+    return "purged"
+
+
+@dida.task
+def changes(patch: Patch) -> dict:
+    return shown(patch)
+
+
+BY_POSITION = purge(7, True)
+ALL_SET = {"price": 3, "stock": None}
+
+
+def test_the_text_of_an_input_says_nothing_of_its_shape():
+    assert encode_call(purge, [], {"dry_run": True, "account": 7})[0].text == '{"account":7,"dry_run":true}'
+    assert encode_call(changes, [Patch(price=3)], {})[0].text == '{"price":3,"inStock":null}'
+
+
+def test_an_older_project_keeps_its_calls_and_is_warned(old):
+    assert purge.enqueue(7, True).value() == BY_POSITION
+    assert changes.enqueue(Patch(price=3, inStock=None)).value() == ALL_SET
+    with pytest.warns(dida.DidaWarning, match='decorator.*defaults = "0.8"'):
+        assert purge.enqueue(7, dry_run=True).value() == BY_POSITION
+    with pytest.warns(dida.DidaWarning, match='exclude_unset.*defaults = "0.8"'):
+        assert changes.enqueue(Patch(price=3)).value() == ALL_SET
+
+
+def test_a_run_from_an_earlier_release_behaves_as_before(new, monkeypatch):
+    monkeypatch.setattr(definition, "shape_of", lambda args, kwargs: "")
+    assert purge.enqueue(7, dry_run=True).value() == BY_POSITION
+    assert new.call("purge", account=7, dry_run=True) == BY_POSITION
+
+
+def test_calls_by_name_and_plain_inputs_keep_their_keywords(new):
+    assert new.run({"account": 7}, [purge]).value() == new.call("purge", account=7) == purge(account=7)
+    assert new.run([7], [purge]).value() == new.call("purge", 7) == purge(7)
+    assert new.call(changes, Patch(price=3)) == new.call("changes", Patch(price=3)) == {"price": 3}
+
+
+def test_a_queued_call_survives_reordered_parameters(new):
+    run = purge.options(delay=1).enqueue(7, True)
+
+    @dida.task(name="purge")
+    @recording
+    def reordered(dry_run: bool, account: int) -> str:
+        return f"{account} {dry_run}"
+
+    new.system.catalog.add([reordered])
+    assert run.value() == reordered(account=7, dry_run=True)
+
+
+def test_a_workflow_passes_shapes_to_calls_compensations_and_restarts(new):
+    seen = []
+
+    @dida.task
+    def note(patch: Patch) -> None:
+        seen.append(shown(patch))
+
+    @dida.flow
+    async def update(flow, patch: Patch, again: bool = True) -> None:
+        if again:
+            flow.restart(patch, again=False)
+        flow.on_failure(note, patch)
+        await flow.options(undo=note).call(note, patch)
+        raise ValueError
+
+    assert update.enqueue(Patch(price=3)).outcome().reason
+    assert seen == [{"price": 3}] * 3
+
+
+@pytest.mark.filterwarnings("ignore::dida.DidaWarning")
+@pytest.mark.parametrize(("first", "then", "expected"), [("0.7", "0.8", ALL_SET), ("0.8", "0.7", {"price": 3})])
+def test_a_workflow_keeps_its_input_when_the_defaults_change_in_mid_history(tmp_path, first, then, expected):
+    @dida.flow
+    async def update(flow, patch: Patch) -> dict:
+        await flow.signal("go")
+        return shown(patch)
+
+    with client_with_defaults(tmp_path, first) as client:
+        run = update.enqueue(Patch(price=3))
+        code = client.system.catalog._app
+        code.app = replace(code.app, defaults=then)
+        client.system.durable.crash()
+        later = update.enqueue(Patch(price=3))
+        run.signal("go")
+        later.signal("go")
+        assert run.value() == expected != later.value()
+
+
+def test_unset_fields_that_cannot_be_carried_fail_the_run(new, monkeypatch):
+    monkeypatch.setattr(unset_fields, "MAX_BYTES", 10)
+    assert "smaller batches" in changes.enqueue(Patch(price=3)).outcome().reason
+
+
+def test_the_shape_has_no_keys_of_dictionaries():
+    descriptions = {unset_fields.describe_unset({key: Patch()}) for key in ("secret", "other")}
+    assert len(descriptions) == 1
+
+
+class Mailer:
+    @dida.task
+    def send(self, count: int = 1) -> int:
+        return count
+
+
+def test_a_method_is_refused_since_its_instance_is_not_sent(new):
+    with pytest.raises(dida.InvalidValue, match="is a method"):
+        Mailer().send.enqueue(5)
+    assert Mailer.send.enqueue(None, 5).value() == 5
+
+
+def test_a_parameter_that_a_decorator_supplies_gets_advice(new):
+    @dida.task
+    @supplying
+    def required(order: int, session) -> None: ...
+
+    @dida.task
+    @supplying
+    def opaque(order: int, *, session: socket.socket) -> str:
+        return session
+
+    with pytest.raises(dida.InvalidValue, match="if a decorator supplies"):
+        required.enqueue(7)
+    with pytest.raises(dida.InvalidValue, match="socket has no JSON form"):
+        opaque.enqueue(7, session=None)
+    assert opaque.enqueue(7).value() == "open"
+
+
+@dataclass
+class Hinted:
+    price: "Decimal"  # noqa: F821
+
+
+@pytest.mark.parametrize("hint", ["Decimal", Hinted])
+def test_a_hint_that_only_type_checkers_see_gets_advice(hint):
+    @dida.task
+    def pay(amount: hint) -> None: ...
+
+    with pytest.raises(dida.DidaError, match=r"Decimal.*outside TYPE_CHECKING"):
+        definition_of(pay).checked()
+
+
+@pytest.mark.parametrize(("decorator", "rest"), [("middleware", "): yield"), ("on_abort", ", error): pass")])
+def test_hooks_may_have_such_hints(decorator, rest):
+    """From Python 3.14 on, they need no quotes."""
+    hint = "Context" if sys.version_info >= (3, 14) else "'Context'"
+    exec(f"@dida.{decorator}\ndef hook(ctx: {hint}{rest}", names := {"dida": dida})
+    assert hasattr(names["hook"], f"__dida_{decorator}__")
+
+
+@pytest.mark.parametrize(("defaults", "named"), [("0.7", ["purge, changes", "sell", "sell"]), ("0.8", [])])
+def test_dida_check_names_the_tasks_that_the_new_defaults_would_change(defaults, named):
+    sell = dida.task(lambda: None, name="sell", atomic=True, retries=1)
+    tasks = [copy(definition_of(each)) for each in (purge, changes, sell, Mailer.send)]
+    for each in tasks:
+        each.defaults = release(defaults)
+    assert [text.partition("(")[2][:-1] for text in changes_for_tasks(tasks)] == named

@@ -1,0 +1,81 @@
+"""The leader applies the queue and the priority of a task, also if it hears of them after the run has arrived."""
+
+import pytest
+
+from dida.protocols.wire.deployments import Manifest
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.runs import Cancel
+from dida.scheduler.ledger import ledger
+from tests.support.ledgers import StoredLedger
+
+
+@pytest.fixture
+def it():
+    return StoredLedger(room=0)
+
+
+def declare(it, *declared):
+    it.environment.catalog.on_list("w1", ["a"])
+    it.environment.catalog.on_task_queues("w1", {"a": declared} if declared else {})
+    it.advance()
+
+
+def place(it, run):
+    return it.jobs.all[run].queue, it.jobs.all[run].priority
+
+
+def test_listing_a_task_creates_its_queue_and_leaves_an_existing_one_alone(it):
+    declare(it, "mail", None)
+    it.answer(ChangeQueue("pause", "mail"))
+    declare(it, "mail", 1)
+    assert it.jobs.backlogs["mail"].settings.paused
+    assert it.environment.catalog.has_declarations
+
+
+def test_a_deployment_creates_the_queues_of_its_tasks(it):
+    catalog = it.environment.catalog
+    catalog.on_bundle("v1", Manifest({"a": "a.py"}, task_queues={"a": TaskQueue("mail", 5)}))
+    catalog.on_deployed("v1", 0.0)
+    it.jobs.code = "v1"
+    it.advance()
+    assert "mail" in it.jobs.backlogs
+    assert place(it, it.submit()) == ("mail", 5)
+
+
+def test_runs_that_came_before_any_worker_move_to_their_queue_after_a_failover(it):
+    due, delayed, own, cancelled = it.submit(), it.submit(delay=60), it.submit(queue="default"), it.submit()
+    it.advance()
+    it.fail_over()
+    it.answer(Cancel(cancelled))
+    declare(it, "mail", 5)
+    assert [place(it, run) for run in (due, delayed, own)] == [("mail", 5), ("mail", 5), ("default", 5)]
+
+    it.room = 10
+    assert sorted(it.advance()) == sorted([due, own])
+    assert it.advance(60) == [delayed]
+
+
+@pytest.mark.parametrize(("first", "kept"), [((), ("default", 0)), (("mail", 5), ("mail", 5))])
+def test_a_stored_run_keeps_its_queue_when_the_code_changes(it, first, kept):
+    early = it.submit()
+    it.advance()
+    declare(it, *first)
+    late = it.submit()
+    it.advance()
+    it.fail_over()
+    declare(it, "other", 9)
+    assert place(it, early) == place(it, late) == kept
+
+
+def test_a_debounced_run_is_joined_while_no_worker_lists_its_task(it):
+    declare(it, "mail", None)
+    first = it.submit(unique="key", debounce=5)
+    it.environment.catalog.on_unknown("w1")
+    assert it.submit(unique="key", debounce=5) == first
+
+
+def test_a_run_says_so_if_its_queue_cannot_be_created(it, monkeypatch):
+    monkeypatch.setattr(ledger, "MAX_QUEUES", 1)
+    declare(it, "mail", None)
+    assert "a stays in queue default, because there are 1 queues" in it.jobs.all[it.submit()].warnings[0]
