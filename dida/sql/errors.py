@@ -41,11 +41,14 @@ _MYSQL = {
     1020: Failure.CONFLICT,  # the record has changed since it was read
     1205: Failure.CONFLICT,  # lock wait timeout
     1213: Failure.CONFLICT,  # deadlock
+    3101: Failure.CONFLICT,  # Group Replication has rolled the transaction back
     1040: Failure.DISCONNECTED,  # too many connections
     1047: Failure.DISCONNECTED,  # a Galera node is not ready, or has lost its cluster
     1053: Failure.DISCONNECTED,  # the server is stopping
+    1226: Failure.DISCONNECTED,  # the account has used up a limit, such as its queries per hour
     1927: Failure.DISCONNECTED,  # the connection was killed
     2026: Failure.DISCONNECTED,  # a TLS error, which is how MariaDB's client reports a lost TLS connection
+    3032: Failure.DISCONNECTED,  # the server is in offline mode
     4031: Failure.DISCONNECTED,  # idle timeout
     **dict.fromkeys((0, 2002, 2003, 2005, 2006, 2013, 2055), Failure.DISCONNECTED),  # reported by the client
     1290: Failure.READ_ONLY,  # an option, such as --read-only, prevents the statement
@@ -67,11 +70,25 @@ _DISCONNECTED_TEXTS = (
     "connection is closed",
     "Can't create a connection",
 )
+_CONNECTING = {("django.db.backends.base.base", "connect"), ("sqlalchemy.engine.base", "raw_connection")}
+"""The module and the name of the method through which each ORM gets its connections."""
 _NO_WAITING = re.compile(r"\b(NOWAIT|WAIT\s+\d+)\b", re.IGNORECASE)
 
 
 def classify(vendor: str, error: BaseException) -> Failure:
-    """Return the kind of an exception that a driver has raised."""
+    """Return the kind of an exception that a driver has raised. Any failure to connect is an outage."""
+    failure = _by_code(vendor, error)
+    if failure is Failure.OTHER and _is_from_connecting(error):
+        return Failure.DISCONNECTED
+    return failure
+
+
+def _is_from_connecting(error: BaseException) -> bool:
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in _CONNECTING for frame in frames)
+
+
+def _by_code(vendor: str, error: BaseException) -> Failure:
     if vendor == "sqlite":
         return _by_prefix(_SQLITE, str(error))
     if vendor == "mysql":

@@ -35,7 +35,8 @@ class SessionConnection(Connection):
         try:
             connection = self._connection(**options)
         except Exception as error:
-            if isinstance(error, OSError) or hasattr(error, "sqlstate"):  # SQLAlchemy does not wrap these for asyncpg
+            is_from_driver = hasattr(error, "sqlstate") or type(error).__module__.startswith("asyncpg.")
+            if is_from_driver or isinstance(error, OSError):  # SQLAlchemy does not wrap these for asyncpg
                 raise exc.OperationalError(None, None, error) from error
             raise
         if connection._is_autocommit_isolation():
