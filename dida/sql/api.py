@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
 from dida.protocols.wire.options import SingleRunOptions
 from dida.sql import registry
@@ -12,6 +12,11 @@ from dida.sql.database import Database, isolation_sql
 from dida.sql.decorator import decorate
 from dida.sql.sender import Sender
 
+if TYPE_CHECKING:
+    from dida.functions.context import AsyncContext, Context
+    from dida.functions.flows.api import Flow
+
+P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -34,6 +39,20 @@ class ApplicationDatabase(Database):
             isolation_sql(isolation)
         return partial(decorate, self, isolation) if function is None else decorate(self, isolation, function)
 
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Any: ...
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[Flow, P], Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Any: ...
+    @overload
+    def submit(self, fn: Callable[Concatenate[Context, P], object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
+    def submit(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
+    def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Any: ...
     def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
         """Have a run start when the current transaction commits, and return its id. Await it if `db` is async."""
         return self.options().submit(fn, *args, **kwargs)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Unpack
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -25,6 +25,10 @@ from dida.sql.envelope import Envelope
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
+    from dida.functions.context import AsyncContext, Context
+    from dida.functions.flows.api import Flow
+
+P = ParamSpec("P")
 
 _MERGING_OPTIONS = ("key", "unique", "debounce", "max_wait")
 """With these, a request may be answered by another run, whose id is not known at the insert."""
@@ -57,6 +61,20 @@ class Sender:
             raise BadRequest("the outbox does not wait for runs: give wait_parked to the client that does")
         return Sender(self._send, self._session, merged_options(self._members, given))
 
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[AsyncContext, P], Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Any: ...
+    @overload
+    def submit(
+        self, fn: Callable[Concatenate[Flow, P], Awaitable[object]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Any: ...
+    @overload
+    def submit(self, fn: Callable[Concatenate[Context, P], object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
+    def submit(self, fn: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Any: ...
+    @overload
+    def submit(self, fn: str, /, *args: Any, **kwargs: Any) -> Any: ...
     def submit(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Any:
         """Insert the row for a run of a function or of the operator of that name, and return the run's id.
 

@@ -137,3 +137,15 @@ async def enqueuing_on_asyncio(ctx: dida.AsyncContext) -> None:
     assert_type(await write_invoice.afind("id"), dida.aio.Run[str])
     assert_type(await bill.afind(key="k"), dida.aio.Run[str])
     await write_invoice.aenqueue("1")  # type: ignore[arg-type]
+
+
+async def through_the_outbox(db: dida.sql.SQLAlchemy) -> None:
+    db.submit(write_invoice, 1)
+    db.submit(with_context, 1)
+    db.submit(awaiting, order=1)
+    db.submit(with_any, {"a": 1}, 1)
+    db.submit("by_name", 1, notes="")
+    await db.options(delay=1).submit(bill, 1)
+    db.submit(write_invoice, "1")  # type: ignore[call-overload]
+    db.submit(with_context, "1")  # type: ignore[call-overload]
+    db.using(None).submit(bill, "1")  # type: ignore[call-overload]
