@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from io import StringIO
-from itertools import islice
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 from dida.base.text import decode_text, without_bom
@@ -81,6 +81,19 @@ def parse_data(
         key, value = shown(rows[0].key), shown(rows[0].value.rstrip(", "))
         warn(f"{name}: every line ends with a comma, which stays in the value: --csv reads {key} as {value}")
     return tuple(rows)
+
+
+def title_rows(rows: Sequence[Row]) -> Sequence[Row]:
+    """Return the first rows if they look like a spreadsheet's title: they have no values, and an empty row follows."""
+    count = 0
+    for number, (row, following) in enumerate(pairwise(rows), start=1):
+        if row.value.strip(", "):
+            break
+        last_line = row.line + row.key.count("\n")
+        if following.line > last_line + 1:
+            count = number
+    has_table = any(row.value.strip(", ") for row in rows[count:])
+    return rows[:count] if has_table else ()
 
 
 def _other_separator(lines: list[tuple[int, str]], name: str) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.console.data_files import parse_data
+from dida.console.data_files import parse_data, title_rows
 from dida.errors import UserError
 
 QUOTED = b'"name","Ada"\r\n"Smith, John",42\r\ncity,"Lisbon, PT"\r\n'
@@ -81,3 +81,20 @@ def test_a_comma_at_the_end_of_every_line_is_a_warning(data, form, value, warns)
     assert parse_data(data, "f", form, warnings.append)[0] == (1, "apples", value)
     assert len(warnings) == warns
     assert all("every line ends with a comma" in each and "--csv reads 'apples' as '3'" in each for each in warnings)
+
+
+@pytest.mark.parametrize(
+    ("data", "form", "lines"),
+    [
+        (b"Stock report,\r\n,\r\napples,3\r\n", "", [1]),
+        (b"\nStock report,,\nMarch,,\n\napples,3,\n", "", [2, 3]),
+        (b'sep=;\n"Stock\nreport";\n;\napples;3\n', "", [2]),
+        (b'"two\nlines",\napples,3\n', "--csv", []),
+        (b"pears,\napples,3\n", "", []),
+        (b"pears,2\n\nplums,\n\napples,3\n", "", []),
+        (b"pears,\n\napples,\n", "", []),
+        (b"", "", []),
+    ],
+)
+def test_a_title_has_no_value_and_stands_above_an_empty_row(data, form, lines):
+    assert [row.line for row in title_rows(parse_data(data, "f", form))] == lines

@@ -10,14 +10,15 @@ from typing import Annotated
 from attrs import frozen
 
 from dida.console import fields
-from dida.console.data_files import Row, parse_data
+from dida.console.data_files import RAW, Row, parse_data, title_rows
 from dida.console.puppetmaster.commands.base import Command, Execution
 from dida.console.puppetmaster.context import Context
 from dida.console.puppetmaster.files import read_file
 from dida.console.puppetmaster.populate import populate
 from dida.console.puppetmaster.script_state import ScriptState
 from dida.console.syntax import Line
-from dida.console.tables import counted, printable
+from dida.console.tables import counted, numbered, printable
+from dida.errors import shown
 
 
 @frozen
@@ -51,6 +52,10 @@ class PopulateCommand(Command):
         quoted = next((row for row in rows if row.value.startswith('"')), None)
         if quoted and not self.form:  # a JSON string, or CSV quoting
             context.say(printable(f"note: {path} line {quoted.line}: the value keeps its quotes; --csv removes them"))
+        if self.form != RAW and (title := title_rows(rows)):
+            place = f"{path} {numbered('line', [row.line for row in title])}"
+            text = f"{shown(title[0].key)} looks like a title, but is stored as a record: remove it if it is not data"
+            context.say(printable(f"note: {place}: {text}"))
         began = context.cluster.reactor.seconds()
         client = context.storage.client()
         await context.storage.drop_lost()
