@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 
-class _VersionType(click.ParamType[Version]):
+class _VersionType(click.ParamType):  # type: ignore[type-arg]  # it is generic only from click 8.4 on
     name = "version"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Version:
