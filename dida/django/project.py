@@ -21,6 +21,7 @@ from django.utils.module_loading import import_string
 
 from dida.base.private_names import library_warnings
 from dida.django import caches, databases
+from dida.django.dead_modules import is_dead
 from dida.django.installed import task_modules
 from dida.django.private_names import NAMES
 from dida.errors import UserError
@@ -84,6 +85,10 @@ class Project(Integration):
         if _register_outboxes():
             self.outbox_methods = ("enqueue",)
         return task_modules()
+
+    def can_skip(self, module: str, problem: BaseException) -> bool:
+        """Return True if a discovered module that cannot be imported declares no Django or DIDA task."""
+        return is_dead(module, problem)
 
     def warnings(self) -> list[str]:
         """Return the warnings about the libraries' versions, and about tasks that are not sent to DIDA."""

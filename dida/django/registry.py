@@ -46,7 +46,16 @@ def _app_tasks() -> dict[str, Any]:
 
 
 def _with_submodules(name: str) -> Iterator[ModuleType]:
-    yield (module := import_module(name))
+    try:
+        module = import_module(name)
+    except BaseException as problem:
+        from dida.django.dead_modules import is_dead  # slow to import
+
+        if is_dead(name, problem):  # the workers and `dida check` warn of it
+            return
+        raise
+
+    yield module
     if "__path__" not in vars(module):
         return
     from dida.worker.runner.code.modules import submodules  # slow to import, and only a package has any

@@ -1,0 +1,62 @@
+"""Decides whether a project can do without a module under an app's `tasks` that cannot be imported.
+
+Only DIDA imports all of those modules, so one may have been broken for years without harm. If the project imports it
+too, that import fails by itself.
+"""
+
+from __future__ import annotations
+
+import re
+from importlib.util import find_spec
+from pathlib import Path
+from traceback import walk_tb
+
+from dida.worker.runner.code.modules import is_imported
+
+_DECLARATION = re.compile(
+    r"^\s*(from|import)\s[^#\n]*\b(dida|django_tasks|django\.tasks|django import\b.*\btasks)\b|\bdef process_record\b",
+    re.MULTILINE,
+)
+_BARE_DECORATOR = re.compile(r"^\s*@(task|operator|flow)\b", re.MULTILINE)
+_FOREIGN_DECORATOR = re.compile(r"^\s*from (celery|huey)\b.* import\b.*\btask\b", re.MULTILINE)
+
+
+def is_dead(name: str, problem: BaseException) -> bool:
+    """Return True if no Django or DIDA task is lost with a module whose import has raised this."""
+    if not isinstance(problem, Exception | SystemExit):
+        return False
+    try:
+        files = [*_own_files(name), *_interrupted_files(problem)]
+        return not any(_may_declare_tasks(file.read_text("utf-8-sig", "replace")) for file in files)
+    except (OSError, ImportError, ValueError):  # without its text, it may declare anything
+        return False
+
+
+def _may_declare_tasks(text: str) -> bool:
+    """The text may not parse. A project may also take the decorator from a module of its own."""
+    if _DECLARATION.search(text):
+        return True
+    return bool(_BARE_DECORATOR.search(text)) and not _FOREIGN_DECORATOR.search(text)
+
+
+def _own_files(name: str) -> list[Path]:
+    """Return the file of a module, and those of its submodules. Raises ImportError."""
+    spec = find_spec(name)
+    if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
+        raise ImportError(f"{name} has no source")
+    files = [Path(spec.origin)]
+    for directory in map(Path, spec.submodule_search_locations or ()):
+        for file in directory.rglob("*.py"):
+            parts = file.relative_to(directory).with_suffix("").parts
+            if all(map(is_imported, parts)):
+                files.append(file)
+    return files
+
+
+def _interrupted_files(problem: BaseException) -> list[Path]:
+    """Return the files whose imports an exception has ended, since a module may only re-export their tasks."""
+    codes = [frame.f_code for frame, _ in walk_tb(problem.__traceback__)]
+    names = [code.co_filename for code in codes if code.co_name == "<module>"]
+    if isinstance(problem, SyntaxError) and problem.filename:
+        names.append(problem.filename)
+    return [Path(name) for name in names if name.endswith(".py")]
