@@ -24,7 +24,7 @@ from dida.client.sync import Client, Driver, Run
 from dida.client.task_options import current_options
 from dida.errors import DidaError, NoSuchRun, UserError
 from dida.functions.definition import definition_of, encode_call, name_of
-from dida.functions.large import in_thread
+from dida.functions.large import in_thread, may_block
 from dida.functions.origin import on_direct_call
 from dida.functions.warnings import warn
 from dida.protocols.clock import monotonic
@@ -149,8 +149,12 @@ async def _off_loop(work: Callable[[], T]) -> T:
     if test_client() is not None and "django.db" in sys.modules and _running_loop():
         # The task runs at once, and needs the thread that has the test's transaction.
         result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()
-        return result
-    return await in_thread(work)
+    elif test_client() is not None and may_block.get() and _running_loop():
+        # The sender is a step, whose event loop the task may need.
+        result = await sys.modules["asyncio"].to_thread(work)
+    else:
+        result = await in_thread(work)
+    return result
 
 
 def _running_loop() -> Any:

@@ -17,6 +17,7 @@ NAMES = (
         "django.tasks.base", "TaskResult._return_value", "the results of tasks", is_assigned=True, since=(6, 0)
     ),
     PrivateName("django_tasks.base", "TaskResult._return_value", "the results of tasks", is_assigned=True),
+    PrivateName("asgiref.sync", "_restore_context", "the queries of an async task in a test"),
     PrivateName("asgiref.sync", "SyncToAsync.thread_sensitive_context", _THREADS),
     PrivateName("asgiref.sync", "SyncToAsync.context_to_thread_executor", _THREADS),
     PrivateName(

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -187,11 +188,15 @@ def _like_a_step() -> Iterator[None]:
 
 def _run_in_test(step: Coroutine[Any, Any, Any]) -> Any:
     """Run an async step as Django runs an async test: its queries come back to the test's thread and transaction."""
+    from asgiref.sync import _restore_context
+
+    from dida.testing.loops import run_for_framework  # a worker does without
 
     async def run() -> Any:
+        _restore_context(copy_context())  # asgiref ignores what another thread has stored, unless it is handed over
         return await step
 
-    return async_to_sync(run)()
+    return async_to_sync(run_for_framework)(run())
 
 
 def _place_of_databases() -> str:

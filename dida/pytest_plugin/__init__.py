@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from textwrap import indent
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
+
+UNSEEN_FAILURES = "failed DIDA runs that the test never looked at"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -57,8 +61,20 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
         call.excinfo = pytest.ExceptionInfo.from_exc_info((type(error), error.with_traceback(frames), frames))
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the unseen failures, since pytest hides the log of a test that passes."""
+    lines = []
+    for report in terminalreporter.getreports(""):  # the setups and teardowns that have passed
+        for title, text in getattr(report, "sections", ()):
+            if UNSEEN_FAILURES in title:
+                lines += [report.nodeid, indent(text, "  ")]
+    if lines:
+        terminalreporter.section(UNSEEN_FAILURES, yellow=True)
+        terminalreporter.line("\n".join(lines))
+
+
 @pytest.fixture
-def dida_client(pytestconfig: pytest.Config) -> Iterator[Client]:
+def dida_client(pytestconfig: pytest.Config, request: pytest.FixtureRequest) -> Iterator[Client]:
     """A DIDA client whose runs execute in this process, with an empty in-memory storage and virtual time."""
     from dida.functions.resources import close_resources
     from dida.testing import local_client
@@ -68,3 +84,9 @@ def dida_client(pytestconfig: pytest.Config) -> Iterator[Client]:
     with local_client(str(in_root if in_root.is_dir() else pytestconfig.invocation_params.dir / folder)) as client:
         yield client
     close_resources()
+
+    # A warning would fail the test under `-W error`.
+    failures = client.system.unseen_failures()
+    for text in failures:
+        logging.getLogger("dida.testing").warning("%s (the test never looked at this run)", text)
+    request.node.add_report_section("teardown", UNSEEN_FAILURES, "\n".join(failures))

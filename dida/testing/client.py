@@ -7,6 +7,7 @@ import socket
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 from warnings import warn
 
 from msgspec.structs import asdict, replace
@@ -37,12 +38,16 @@ from dida.scheduler.runs.run_view import RunView, result, still_running
 from dida.testing.app import app_for
 from dida.testing.chains import Operator
 from dida.testing.ledger import LocalCatalog, LocalScheduler
+from dida.testing.loops import clean_up_loops
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.testing.outbox import LocalOutbox
+from dida.testing.unseen_failures import UnseenFailures
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.standard_classes import restore_standard_classes
 
 restore_standard_classes()  # a test may import its application before it creates a client
+
+T = TypeVar("T")
 
 entered: list[LocalClient] = []
 """The clients whose `with` blocks are running. Django's tasks are enqueued on the last one."""
@@ -81,6 +86,8 @@ class LocalClient(Client):
     def close(self) -> None:
         entered[:] = [each for each in entered if each.system is not self.system]
         self.system.durable.close()
+        if not entered:
+            clean_up_loops()
 
     def __enter__(self) -> LocalClient:
         entered.append(self)
@@ -136,6 +143,11 @@ class LocalSystem(Driver):
         self.lock = self.durable.lock
         self.outbox = LocalOutbox(self.lock)
         self.durable.on_idle = self.outbox.relay
+        self._unseen = UnseenFailures(self.durable.runs)
+
+    def unseen_failures(self) -> list[str]:
+        """Describe the failed runs whose end no reply has shown."""
+        return self._unseen.descriptions()
 
     def wait(self, run: str) -> None:
         """Skip time until a run has ended, or time cannot end it."""
@@ -147,6 +159,13 @@ class LocalSystem(Driver):
         """A step runs while its thread has the lock."""
         return collector.get(None) is not None
 
+    async def result(self, call: Call[T]) -> T:
+        if not self.is_held_by_caller():
+            return await super().result(call)
+        # A step may need its lock inside the conversation, and must not keep that lock's holder out meanwhile.
+        with self.lock.held():
+            return await super().result(call)
+
     async def pause(self, seconds: float) -> None:
         with self.lock.held():
             self.storage.node.tick(seconds)
@@ -156,6 +175,7 @@ class LocalSystem(Driver):
         try:
             with self.lock.held():
                 reply = self._answer(_as_received(step.request))
+                self._unseen.on_reply(step.request, reply)
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)
         while self.durable.warnings:  # only now, since pytest may turn them into exceptions

@@ -9,7 +9,6 @@ import asyncio
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from math import inf
 from threading import RLock
@@ -21,9 +20,9 @@ from twisted.internet.defer import Deferred
 from dida.client.driver import is_debugging
 from dida.functions.large import may_block
 from dida.functions.link import on_task_error
-from dida.functions.resources import close_resources, open_resources
 from dida.functions.sql_step import after_commit, receipt_suffix
-from dida.testing.lock import step_executor, step_lock
+from dida.testing.lock import holding, lock_of_loop, step_lock
+from dida.testing.loops import run_on_shared_loop, run_on_this_loop
 from dida.testing.memory import MemoryClient
 from dida.testing.post_mortem import step_errors
 from dida.worker.hosts.connection import Connection
@@ -97,7 +96,7 @@ class InTest:
 
     def send(self, message: m.Message) -> None:
         """Let the connection deal with a message at once. The step's other threads wait meanwhile."""
-        with self._lock:
+        with holding(lambda: lock_of_loop() or self._lock):
             if self._death is None:
                 copy_context().run(self._receive, message)
             if isinstance(message, m.Call):
@@ -123,25 +122,18 @@ class InTest:
     # --- asynchronous steps -----------------------------------------------------------------------
 
     def _run_on_asyncio(self) -> m.Done:
-        """Run the step on a loop of its own, whatever runs in this thread. A framework may have its own way."""
-        run, work = self._operator.hooks.run_in_test, self._closing_resources()
+        """Run the step, whatever runs in this thread. A framework may have its own way to wait for it."""
+        run = self._operator.hooks.run_in_test
+        variables = self._attempt.variables
+        work = run_in_this_task(self._attempt, self._operator)
         done: m.Done
         if run is not None and asyncio._get_running_loop() is None:
-            done = self._attempt.variables.run(run, work)
+            done = variables.run(run, work)
         elif is_debugging():  # Ctrl-C only reaches the main thread
-            done = self._attempt.variables.run(asyncio.run, work)
+            done = variables.run(asyncio.run, run_on_this_loop(work))
         else:
-            with ThreadPoolExecutor(1) as thread:
-                done = thread.submit(self._attempt.variables.run, asyncio.run, work).result()
+            done = variables.run(run_on_shared_loop, work)
         return done
-
-    async def _closing_resources(self) -> m.Done:
-        """Run the step, and then close the asynchronous resources, which cannot outlive its loop."""
-        asyncio.get_running_loop().set_default_executor(step_executor())
-        try:
-            return await asyncio.create_task(run_in_this_task(self._attempt, self._operator))
-        finally:
-            await asyncio.to_thread(close_resources, [each for each in open_resources() if each.asynchronous])
 
     async def _run_with_deferreds(self) -> m.Done:
         """Deliver each result only while the step is waiting, so that it cannot get away without `await`."""

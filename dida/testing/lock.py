@@ -6,11 +6,17 @@ call the client too. So the threads that have the step's context take turns with
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from threading import RLock
+
+from dida.testing.lendable_loop import LendableLoop
+
+RECHECK_SECONDS = 0.01
+"""How often a waiting thread checks that it still waits for the right lock."""
 
 _step_locks: ContextVar[tuple[RLock, ...]] = ContextVar("step_locks", default=())
 """The locks of the steps that this context is inside, outermost first."""
@@ -23,15 +29,9 @@ class SystemLock:
         self._own = RLock()
         self._lent: set[RLock] = set()
 
-    @contextmanager
-    def held(self) -> Iterator[None]:
+    def held(self) -> AbstractContextManager[None]:
         """Wait for the caller's turn."""
-        while True:
-            lock = self._for_caller()
-            with lock:
-                if lock is self._for_caller():  # the caller's step may have ended meanwhile
-                    yield
-                    return
+        return holding(self._for_caller)
 
     @contextmanager
     def lent(self) -> Iterator[None]:
@@ -47,7 +47,39 @@ class SystemLock:
                 self._lent.remove(lock)
 
     def _for_caller(self) -> RLock:
-        return next((lock for lock in reversed(_step_locks.get()) if lock in self._lent), self._own)
+        for lock in (lock_of_loop(), *reversed(_step_locks.get())):
+            if lock is not None and lock in self._lent:
+                return lock
+        return self._own
+
+
+@contextmanager
+def holding(choose: Callable[[], RLock]) -> Iterator[None]:
+    """Hold the lock that `choose` returns. That may change during the wait, as steps begin and end."""
+    while True:
+        lock = choose()
+        if not lock.acquire(timeout=RECHECK_SECONDS):
+            continue
+        try:
+            if lock is choose():
+                yield
+                return
+        finally:
+            lock.release()
+
+
+def lock_of_loop() -> RLock | None:
+    """Return the lock of the innermost step on the running loop, if the caller is outside that step.
+
+    The sender of that step holds the outer locks and waits for the loop, so the loop must not wait for those.
+    """
+    loop = asyncio._get_running_loop()
+    if not isinstance(loop, LendableLoop):
+        return None
+    innermost = loop.step_locks[-1:]
+    if not innermost or innermost[0] in _step_locks.get():
+        return None
+    return innermost[0]
 
 
 def step_lock() -> RLock:

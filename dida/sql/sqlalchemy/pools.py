@@ -43,10 +43,20 @@ class Pools:
                 if other[0].is_closed():
                     self._copies.pop(other, None)
             copy = _with_new_pool(engine)
-            disposal = _dispose_at_shutdown(copy)
+            disposal = self._dispose_at_shutdown(key, copy)
             self._copies[key] = copy, disposal
             await anext(disposal)
         return self._copies[key][0]
+
+    async def _dispose_at_shutdown(
+        self, key: tuple[asyncio.AbstractEventLoop, Engine], copy: Engine
+    ) -> AsyncIterator[None]:
+        """asyncio has no shutdown hook, but it closes a loop's suspended generators. So does the end of a test."""
+        try:
+            yield
+        finally:
+            self._copies.pop(key, None)
+            await greenlet_spawn(copy.dispose)
 
     def call_blocking(self, work: Callable[[], T]) -> T:
         """Call code that uses an async engine on a background loop, and wait for its result."""
@@ -76,14 +86,6 @@ def _with_new_pool(engine: Engine) -> Engine:
     copy.dispatch = copy.dispatch._join(engine.dispatch)
     copy._has_events = True
     return copy  # type: ignore[no-any-return]
-
-
-async def _dispose_at_shutdown(engine: Engine) -> AsyncIterator[None]:
-    """asyncio has no shutdown hook, but it closes a loop's suspended generators."""
-    try:
-        yield
-    finally:
-        await greenlet_spawn(engine.dispose)
 
 
 class _BackgroundLoop:

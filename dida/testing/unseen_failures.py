@@ -1,0 +1,45 @@
+"""Finds the failed runs that a test has never looked at."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.messages import Ok, Reply, Request
+from dida.protocols.wire.results import GetResults
+from dida.protocols.wire.runs import TASK_ID, ListRuns, Result
+from dida.scheduler.ledger.rows import FAILED
+from dida.scheduler.runs.runs import Runs
+
+
+class UnseenFailures:
+    """Watches the replies that a test gets."""
+
+    def __init__(self, runs: Runs) -> None:
+        self._runs = runs
+        self._seen_runs: set[str] = set()
+        self._seen_result_keys: set[str] = set()
+
+    def on_reply(self, request: Request, reply: Reply) -> None:
+        """Take note of the runs whose end a reply shows."""
+        if not isinstance(reply, Ok):
+            return
+        match request:
+            case Result():
+                self._seen_runs.add(reply.object["run"])
+            case ListRuns() if not isinstance(request, DeleteRuns):
+                self._seen_runs.update(run["run"] for run in reply.object["runs"] if run["phase"] == FAILED)
+            case GetResults():
+                self._seen_result_keys.update(reply.object["results"])
+
+    def descriptions(self) -> list[str]:
+        """Return a line for each, oldest first. Expected errors and the calls of workflows are left out."""
+        listing: dict[str, Any] = self._runs.listing(ListRuns(phase="failed", expected=False), None)
+        unseen = [run for run in reversed(listing["runs"]) if not self._is_seen(run)]
+        return [f"run {run['run']} failed: {run['reason']}" for run in unseen]
+
+    def _is_seen(self, run: dict[str, Any]) -> bool:
+        if run["run"] in self._seen_runs:
+            return True
+        task_id = run.get("tags", {}).get(TASK_ID)
+        return task_id is not None and any(key.endswith(task_id) for key in self._seen_result_keys)
