@@ -84,6 +84,8 @@ class AppCode:
         self._labels = labels
         self._skipped = {label for label in app.labels if label not in (labels or ())}
         self._unimported: dict[str, Unimported] = {}
+        self._dead_modules: dict[str, str] = {}
+        """The error of each discovered module that the application can do without, by its name."""
         self._integrations: dict[str, Integration] = {}
         """The adapters that have been set up, by their setting."""
         self.pool_defaults: PoolDefaults | None = None
@@ -211,7 +213,16 @@ class AppCode:
         """Import a module, and the submodules of a package, unless they are for other workers."""
         if label_of_module(self.app, name) in self._skipped:
             return
-        module = self._guarded(setting, lambda: import_module(name))
+        try:
+            module = import_module(name)
+        except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
+            description = self._describe(problem, setting)
+            integration = self._integrations.get(setting)
+            if integration is None or not integration.can_skip(name, problem):
+                raise BrokenFile(description) from None
+            self._dead_modules[name] = description
+            return
+
         yield module
         for each in submodules(module, self._places):
             yield from self._import(setting, f"{name}.{each}")
@@ -416,6 +427,9 @@ class AppCode:
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
         found += self._wrapper_warnings
         found += [text for text in database_library_warnings() if text not in found]
+        for name, error in self._dead_modules.items():
+            if name not in sys.modules:  # a later import may have succeeded
+                found.append(f"{name} cannot be imported, and is skipped: {error}: fix or delete it")
         if not self._unimported:  # the modules of other labels may have them
             found += unmatched(self.app.sensitive, self._targets)
         if is_forking(self.app) and (lost := self._threads_lost_in_forks()):

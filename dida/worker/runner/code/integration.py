@@ -68,6 +68,10 @@ class Integration(ABC):
     def warnings(self) -> list[str]:
         """Return the framework's settings that are unsupported, or work differently."""
 
+    def can_skip(self, module: str, problem: BaseException) -> bool:
+        """Return True if it only deserves a warning that a module under a name from `set_up` cannot be imported."""
+        return False
+
     def destinations(self) -> list[tuple[str, list[str], str]]:
         """Return the settings that say where tasks go: each one's name, its URLs, and advice on making it local."""
         return []
