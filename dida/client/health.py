@@ -221,7 +221,7 @@ def _problems_of(node: Node, is_presumed_dead: bool, places: Mapping[str, str]) 
     yield from _disk_problems(node)
     yield from (f"{id} {_FAULTS.get(part, f'has a problem with {part}')}" for part in node.get("faults", ()))
     if node.get("app_problem"):
-        yield f"{id} cannot import its application"
+        yield f"{id} cannot import its application: {node['app_problem']}"
     for engine, condition in node.get("engines", {}).items():
         if not condition.startswith("connected"):
             yield f"{id} cannot use the engine {engine}: {condition}"

@@ -110,7 +110,7 @@ class Submission:
         request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
         try:
             run = submit(client, request)
-        except NoSuchOperator as problem:
+        except NoSuchOperator as problem:  # from the test client, or a scheduler of release 0.7
             hint = f"the workers find tasks in each app's tasks.py, and in [app] modules ({problem.words[-1]})"
             raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None
         if "unique" in self._task_options:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 UNSEEN_FAILURES = "failed DIDA runs that the test never looked at"
+MAX_LISTED_TESTS = 5
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -63,14 +64,16 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the unseen failures, since pytest hides the log of a test that passes."""
-    lines = []
+    tests = []
     for report in terminalreporter.getreports(""):  # the setups and teardowns that have passed
         for title, text in getattr(report, "sections", ()):
             if UNSEEN_FAILURES in title:
-                lines += [report.nodeid, indent(text, "  ")]
-    if lines:
+                tests.append(f"{report.nodeid}\n{indent(text, '  ')}")
+    if tests:
         terminalreporter.section(UNSEEN_FAILURES, yellow=True)
-        terminalreporter.line("\n".join(lines))
+        terminalreporter.line("\n".join(tests[:MAX_LISTED_TESTS]))
+    if len(tests) > MAX_LISTED_TESTS:
+        terminalreporter.line(f"{len(tests) - MAX_LISTED_TESTS} more tests have such runs, which pytest -rP shows")
 
 
 @pytest.fixture

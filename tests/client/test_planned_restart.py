@@ -42,7 +42,7 @@ def test_each_phase_is_degraded_only_while_the_restart_is_planned(workers, faile
 
 def test_the_system_is_down_once_its_only_import_has_run_out_of_time():
     worker = node("w1", "worker", app_problem="importing takes over 5 s", import_overdue=True)
-    assert status([worker]) == "down: no worker is ready; w1 cannot import its application"
+    assert status([worker]) == "down: no worker is ready; w1 cannot import its application: importing takes over 5 s"
     assert status([worker, node("w2", "worker")]).startswith("degraded")
 
 

@@ -180,20 +180,21 @@ def test_a_new_flow_is_found_although_its_import_is_slow(system, d):
     assert d.call("fresh") == 7
 
 
-def test_a_broken_save_fails_new_runs_and_holds_waiting_flows(system, d):
+def test_a_broken_save_fails_plain_runs_and_holds_durable_ones(system, d):
     flow = d.submit("waits")
     until("the flow waits", lambda: flow.status().phase == "waiting")
     (system.folder / "src/shop/cfg.py").write_text("PRICE = 1\nPRICE / 0\n")
     error = "src/shop/cfg.py line 2: ZeroDivisionError"
-    for name in ("prices", "waits"):
-        with pytest.raises(dida.RunFailed, match=error):
-            d.call(name)
+    task, new_flow = d.options(durable=True).submit("prices"), d.submit("waits")
+    with pytest.raises(dida.RunFailed, match=error):
+        d.call("prices")
     with pytest.raises(NoSuchOperator, match=error):
         d.call("unknown")
     flow.signal("go")
-    until("the flow says why it waits", lambda: error in flow.status().waiting_for)
+    new_flow.signal("go")
+    until("they say why they wait", lambda: all(error in run.status().waiting_for for run in (flow, new_flow, task)))
     shop(system.folder, 5)
-    assert flow.value() == [5] * 4
+    assert (flow.value(), new_flow.value(), task.value()) == ([5] * 4, [5] * 4, [5] * 3)
 
 
 def test_a_change_of_the_settings_or_the_env_file_reloads(system, d):

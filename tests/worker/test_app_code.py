@@ -126,3 +126,18 @@ def test_every_way_of_saving_is_noticed_and_other_files_are_not(tmp_path, inotif
         change()
         assert (len(watch.changed()) > 0, watch.changed()) == (True, [])
     watch.close()
+
+
+def test_an_import_that_replaces_the_reactor_like_daphne_leaves_the_running_one(loaded, monkeypatch):
+    from twisted.internet import reactor
+
+    monkeypatch.setitem(sys.modules, "twisted.internet.reactor", reactor)
+    monkeypatch.setattr("twisted.internet.reactor", reactor)
+    replace = "import sys\nfrom twisted.internet import main\n"
+    replace += "del sys.modules['twisted.internet.reactor']\nmain.installReactor(object())\n"
+    loaded(
+        {"its_server.py": replace, "its_tasks.py": "from twisted.internet import reactor\n" + OPERATOR.format("a")},
+        "its_server",
+        "its_tasks",
+    )
+    assert sys.modules["its_tasks"].reactor is sys.modules["twisted.internet.reactor"] is reactor

@@ -1,30 +1,51 @@
-"""Which steps wait for the repair of an application that cannot be imported, without processes."""
+"""Which steps wait for the repair of code that cannot be loaded, without processes."""
 
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dida.base.adapters import PERIODIC_SENDER
-from dida.protocols.wire.runs import CallInfo
-from dida.worker.hosts.group import NotLoaded
-from dida.worker.server.driver import REPAIR_INTERVAL, StepTask
+from dida.errors import Unavailable
+from dida.protocols.wire.flows import Turn
+from dida.worker.core.effects import NotLoaded, StepFailed
+from dida.worker.core.step import MAX_PASSES, REPAIR_INTERVAL
+from dida.worker.runner.code.loading import AmbiguousOperator, BrokenFile, NoOperator, NoSuchOperator
+from dida.worker.runner.finding import find_target
+from dida.worker.server.driver import StepTask
+from dida.worker.server.versions import Versions
 
 
-@pytest.mark.parametrize(
-    ("operator", "call", "is_durable", "wait"),
-    [
-        ("shop.tasks.charge", CallInfo(awaits_operator=True), True, REPAIR_INTERVAL),
-        (PERIODIC_SENDER + "shop", None, True, REPAIR_INTERVAL),
-        (PERIODIC_SENDER + "shop", None, False, None),
-        ("greet", None, True, None),
-    ],
-)
-def test_celerys_tasks_and_their_periodic_sending_wait(operator, call, is_durable, wait):
-    task = Mock()
-    task._driver.versions.run = AsyncMock(side_effect=NotLoaded("no module named nothere"))
+def failure_of(error, *, is_durable=True, deployment="", attempt=1):
+    code, task = Mock(), Mock()
+    code.find.side_effect = error("why")
+    task._driver.versions.run = AsyncMock(side_effect=lambda *_: find_target(code, "greet", deployment))
     parent = SimpleNamespace(live=False) if is_durable else None
-    request = SimpleNamespace(parent=parent, call=call, code="", assignment=SimpleNamespace(operator=operator))
-    with pytest.raises(NotLoaded) as failure:
+    request = SimpleNamespace(parent=parent, call=None, code=deployment, assignment=SimpleNamespace(attempt=attempt))
+    with pytest.raises(StepFailed) as failure:
         StepTask._attempt(task, Mock(request=request)).send(None)
-    assert failure.value.retry_after == wait
+    return failure.value
+
+
+@pytest.mark.parametrize("error", [BrokenFile, NoSuchOperator])
+def test_only_a_durable_step_waits_for_its_code(error):
+    assert failure_of(error).retry_after == REPAIR_INTERVAL
+    assert failure_of(error, is_durable=False).retry_after is None
+
+
+@pytest.mark.parametrize("error", [NoOperator, AmbiguousOperator])
+def test_an_invalid_operator_fails(error):
+    assert failure_of(error).retry_after is None
+
+
+def test_deployed_code_is_first_offered_to_other_workers():
+    first = failure_of(BrokenFile, deployment="v1")
+    assert (first.lack, first.retry_after) == ("deployment v1", None)
+    last = failure_of(BrokenFile, deployment="v1", attempt=MAX_PASSES + 1)
+    assert (last.lack, last.retry_after) == ("", REPAIR_INTERVAL)
+
+
+def test_the_first_turn_of_a_flow_waits_too():
+    versions = Mock(run=AsyncMock(side_effect=NotLoaded("why")))
+    with pytest.raises(Unavailable, match="could not be loaded: why") as refusal:
+        Versions.answer(versions, Turn("r1", "order", "1.1", 0, ())).send(None)
+    assert refusal.value.object == {"wait": "import"}

@@ -10,8 +10,9 @@ from dida.protocols.progress import STRETCH, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.budget import Budget
+from dida.worker.core.effects import NotLoaded
 from dida.worker.hosts import process
-from dida.worker.hosts.group import MAX_SLOW_IMPORTS, RETRY_IMPORT_AFTER, TICK, NotLoaded
+from dida.worker.hosts.group import MAX_SLOW_IMPORTS, RETRY_IMPORT_AFTER, TICK
 from dida.worker.hosts.process import KILL_MARGIN, SILENT_AFTER
 from dida.worker.runner import loops
 from dida.worker.runner import messages as m
@@ -91,6 +92,18 @@ def test_a_stalled_import_is_tried_again_after_ever_longer_pauses(site):
         assert len(site.parents) == tries + 1
     site.warm_up()
     assert (site.runners.problem, site.runners.slow_imports) == ("", 0)
+
+
+def test_a_failing_import_backs_off_however_often_it_is_asked_for(site):
+    site.runners.warm_up()
+    for tries, pause in enumerate([5, 10, 20, 40, 60, 60], start=1):
+        die(site.parents[-1])
+        site.wait(pause - TICK)
+        site.runners.warm_up()
+        assert len(site.parents) == tries
+        site.wait(TICK)
+        site.runners.warm_up()
+        assert len(site.parents) == tries + 1
 
 
 def test_closed_runners_import_nothing_more(site):

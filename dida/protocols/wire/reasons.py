@@ -34,5 +34,7 @@ class WaitKind(StrEnum):
     """The step has chosen the time, as with `dida.Retry`."""
     DATABASE = "database"
     """An SQL step cannot tell whether it has committed until its database answers."""
+    IMPORT = "import"
+    """The attempt has not begun, because its worker cannot import the code, or the code lacks the operator."""
     CANCELLATION = "cancellation"
     """An SQL step was cancelled between two attempts, and one more must find out whether it has committed."""

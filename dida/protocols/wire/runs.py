@@ -87,6 +87,13 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
     """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
 
+    def vouches_for(self, operator: str) -> bool:
+        """Return True if the operator's name cannot be misspelt, so a durable run waits for a worker that has it.
+
+        Only a sender that has the function knows its file or its full name.
+        """
+        return self.awaits_operator or bool(self.full_name) or operator in self.files
+
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What a step changes for its later attempts. These count as new work, so its records of `once` are dropped."""

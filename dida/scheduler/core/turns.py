@@ -7,6 +7,7 @@ from dida.errors import DidaError, Unavailable, Unreachable
 from dida.protocols.wire.flows import Turn, Turned
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Error, No, Ok
+from dida.protocols.wire.reasons import WaitKind
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker
 from dida.scheduler.core.election import Election
@@ -42,6 +43,8 @@ class TurnSender:
         elif reply.code in (errors.UNAVAILABLE, errors.TIMED_OUT):
             died = isinstance(reply, Unavailable) and not isinstance(reply, Unreachable)
             ledger.turns.on_lost(turn, died, " ".join(reply.words) if isinstance(reply, Error) else "")
+            if reply.object.get("wait") == WaitKind.IMPORT:
+                ledger.turns.last_unloaded = turn.run
         else:
             ledger.turns.on_reply(turn, Turned(problem=f"could not be run ({reply.code}: {' '.join(reply.words)})"))
         self._context.tasks.notify(("turn", turn.run))

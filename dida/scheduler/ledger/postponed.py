@@ -28,6 +28,8 @@ class PostponedSteps:
         self._rows = jobs.table[Postponed]
         self.unsettled: dict[Job, str] = {}
         """The runs whose latest wait was for their database. Each has its error, with sensitive messages hidden."""
+        self.unloaded: dict[Job, str] = {}
+        """The runs whose latest wait was for code that a worker could not load, each with its error."""
 
     def latest(self, job: Job) -> Postponed | None:
         """Return the latest wait of a run's current step, even if it is over."""
@@ -47,6 +49,10 @@ class PostponedSteps:
             return False
         wait = self._rows[job.id]
         return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
+
+    def awaiting_code(self) -> Job | None:
+        """Return the latest of the runs that are waiting right now because a worker could not load their code."""
+        return next(filter(self.is_waiting, reversed(self.unloaded)), None)
 
     def add(self, job: Job, row: Postponed) -> None:
         """Store a wait, and begin it."""
@@ -92,8 +98,11 @@ class PostponedSteps:
         row = self._rows[job.id]
         self._jobs.timers.add((row.until, job.id))
         self.unsettled.pop(job, None)
+        self.unloaded.pop(job, None)
         if kind_of(row) == WaitKind.DATABASE:
             self.unsettled[job] = hide_reason(row.error) if self._jobs.sensitivity.covers(job) else row.error
+        if kind_of(row) == WaitKind.IMPORT:
+            self.unloaded[job] = row.error
 
     def forget(self, job: Job) -> None:
         """Remove the wait of a step that has ended. Nothing happens if the step was never postponed."""
@@ -103,3 +112,4 @@ class PostponedSteps:
             self._jobs.table.remove(row)
             self._jobs.backlogs[job.queue].postponed.discard(job)
             self.unsettled.pop(job, None)
+            self.unloaded.pop(job, None)

@@ -46,6 +46,7 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems += _late_sendings(ledger)
     problems += ledger.outboxes.problems(ledger.environment.now())
     problems += _unsettled(ledger)
+    problems += _unloaded(ledger)
     problems += _lost_turns(ledger)
     try:
         ledger.jobs.check_room()
@@ -61,6 +62,17 @@ def _unsettled(ledger: Ledger) -> list[str]:
     job, error = next(reversed(waiting.items()))  # an earlier error may be out of date
     others = f" (and {len(waiting) - 1} more)" if len(waiting) > 1 else ""
     return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
+
+
+def _unloaded(ledger: Ledger) -> list[str]:
+    """Report code that a worker has failed to load, although its list of operators may not show that."""
+    jobs = ledger.jobs
+    if job := jobs.postponed.awaiting_code():
+        return [f"run {job.id} is waiting for its code: {job.operator} {jobs.postponed.unloaded[job]}"]
+    flow = jobs.all.get(ledger.turns.last_unloaded)
+    if flow is not None and (why := jobs.flows.refusals.get(flow)):
+        return [f"run {flow.id} is waiting for its code: {why}"]
+    return []
 
 
 def _lost_turns(ledger: Ledger) -> list[str]:
@@ -111,13 +123,16 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
         job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
         if job is not None and job.phase == RUNNING:
             waiting.append(job)
-    flows = (job for job in (*ledger.turns.stalled, *jobs.flows.runnable) if job.build and job.phase == RUNNING)
-    waiting += {(job.operator, job.queue): job for job in flows}.values()  # a rollback may have taken their code away
+    flows = (job for job in (*ledger.turns.stalled, *jobs.flows.runnable) if job.phase == RUNNING)
+    waiting += {(job.operator, job.queue): job for job in flows}.values()  # their code may have been taken away
     problems = set()
     for job in waiting:
         is_reported = job not in jobs.backlogs[job.queue].exempt and _is_unserved(ledger, job.queue)
-        if not is_reported and (worker := jobs.labels.missing_worker(job)):
-            will_fail = not job.flow and not jobs.labels.awaited_operator(job) and jobs.labels.stranded(job)
+        awaited = jobs.labels.awaited_operator(job)
+        if awaited and (error := jobs.labels.import_problem(awaited)):
+            problems.add(f"runs are waiting for code that cannot be imported: {error}")
+        elif not is_reported and (worker := jobs.labels.missing_worker(job)):
+            will_fail = not job.flow and not awaited and jobs.labels.stranded(job)
             text = f"runs in queue {job.queue} are waiting for {worker}: start one"
             problems.add(f"{text}, or they will fail" if will_fail else _WorkerWait(f"{text}, or cancel them"))
     return sorted(problems)[:MAX_MISSING_WORKERS]

@@ -91,6 +91,8 @@ def awaited_attempt(jobs: Jobs, job: Job) -> str:
     wait = jobs.postponed.pending(job)
     if wait and job in jobs.postponed.unsettled:
         return "its database, to learn whether its SQL has committed"
+    if job.phase == WAITING and job in jobs.postponed.unloaded:
+        return f"its code, which {jobs.postponed.unloaded[job]}"
     return f"attempt {job.attempts[0]}, until {calendar.shown(wait.until)}" if wait and job.phase == WAITING else ""
 
 

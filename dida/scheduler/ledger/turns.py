@@ -51,6 +51,8 @@ class Turns:
         """By run: the worker and the request."""
         self.stalled: dict[Job, None] = {}
         """Runnable flows that no worker can take for now."""
+        self.last_unloaded = ""
+        """The latest run whose turn a worker has refused because it could not load the code."""
         self._jobs, self._flows, self._commands = jobs, jobs.flows, commands
         self._term = term
         self._numbers = count()

@@ -48,6 +48,14 @@ class _List:
     aliases: Mapping[str, str]
     rates: Mapping[str, float]
     sensitive: frozenset[str]
+    unimportable: frozenset[str]
+    """The classes that are known only from a file that does not compile, or from before the application broke."""
+
+    def import_problem(self, operator: str) -> str:
+        """Return the error of an import that may be keeping an operator from this worker, if there is one."""
+        if APP in self.unable:
+            return self.unable[APP]
+        return self.unable.get(operator, "") if operator in self.unimportable else ""
 
 
 class Catalog:
@@ -77,6 +85,9 @@ class Catalog:
         """Those, and the ones of the current deployment."""
         self._operators: frozenset[str] = frozenset()
         self._broken: frozenset[str] = frozenset()
+        """The classes that some worker lists, but cannot import."""
+        self._broken_workers: frozenset[str] = frozenset()
+        """The workers that report a failed import."""
         self.ever: set[str] = set()
         """The operators that any worker has listed, up to MAX_NAMES."""
         self.threads: dict[str, int] = {}
@@ -103,7 +114,7 @@ class Catalog:
         self._needed: dict[str, str] = {}
         """The label of each operator that needs one. It outlasts the workers that have listed it."""
         self.label_changes = 0
-        """It grows whenever the operators change, or their labels, pools or rates, or the reserved workers."""
+        """It grows whenever the operators change, or their labels, pools or rates, or the reserved or broken workers."""
         self.processes: dict[str, int] = {}
         """The size of each worker's pool."""
         self.pool_groups: dict[str, str] = {}
@@ -180,9 +191,10 @@ class Catalog:
         aliases: Mapping[str, str] = MappingProxyType({}),
         rates: Mapping[str, float] = MappingProxyType({}),
         sensitive: Iterable[str] = (),
+        is_broken: bool = False,
     ) -> None:
         """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
-        execute, with the reasons."""
+        execute, with the reasons. If it `is_broken`, the names are those of its last successful import."""
         classes = frozenset(operators).union(others)
         if len(classes) > MAX_NAMES:
             self.on_unknown(worker)
@@ -198,6 +210,7 @@ class Catalog:
                 aliases,
                 rates,
                 frozenset(sensitive),
+                classes if is_broken else classes.intersection(unable).difference(operators),
             )
             if listed != self._lists.get(worker):
                 self._lists[worker] = listed
@@ -238,6 +251,13 @@ class Catalog:
             self.has_labels = True
             self.label_changes += 1
             self.revision += 1
+
+    def on_loading(self, worker: str, is_loading: bool) -> None:
+        """Note whether a worker is importing its application."""
+        if is_loading == (worker in self.loading):
+            return
+        self.loading ^= {worker}
+        self.label_changes += 1
 
     def on_task_queues(self, worker: str, listed: Mapping[str, Sequence[Any]]) -> None:
         """Take note of the queues and priorities that a worker's tasks declare."""
@@ -388,8 +408,31 @@ class Catalog:
         return among(workers, lambda id: self.reservations.serves(id, word.removeprefix(UNRESERVED)))
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
-        """Return True if one of the workers is known to have an operator in that version of the code."""
+        """Return True if one of the workers has an operator in that version of the code, and can import it."""
+        if not code:
+            workers = self._without_broken(operator, workers)
         return self.of(code).all_found((operator,), workers)
+
+    def _without_broken(self, operator: str, workers: Places) -> Places:
+        if operator not in self._broken:
+            return workers
+        return among(workers, lambda id: id not in self._lists or operator not in self._lists[id].unimportable)
+
+    def import_problem(self, operator: str, code: str, workers: Places) -> str:
+        """Return the error of an import that may be keeping an operator from one of the workers, if there is one."""
+        if code or not self._broken_workers:
+            return ""
+        problems = (self._lists[id].import_problem(operator) for id in workers if id in self._broken_workers)
+        return next(filter(None, problems), "")
+
+    def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
+        """Return True if a durable run waits while the workers lack an operator, and is neither refused nor failed.
+
+        A name that was given as text may be misspelt, but nobody can tell while an import is broken.
+        """
+        if call is not None and call.vouches_for(operator):
+            return True
+        return bool(self.import_problem(operator, code, workers))
 
     def name_of(self, full_name: str, code: str) -> str | None:
         """Return the name under which that version of the code has the task with a `CallInfo.full_name`."""
@@ -427,7 +470,15 @@ class Catalog:
         self._summarize_sensitive()
         sql_steps = (known.sql_steps for known in lists)
         self._durable = self._flows.union(unlisted, self._failure_hooks, self._rates, *sql_steps)
-        self._broken = frozenset().union(*((it.classes & it.unable.keys()) - it.operators for it in lists))
+        self._summarize_broken()
+
+    def _summarize_broken(self) -> None:
+        classes = frozenset[str]().union(*(known.unimportable for known in self._lists.values()))
+        workers = frozenset(id for id, known in self._lists.items() if known.unimportable or APP in known.unable)
+        if (classes, workers) != (self._broken, self._broken_workers):
+            self.label_changes += 1
+        self._broken = classes
+        self._broken_workers = workers
 
     def _summarize_rates(self) -> None:
         kept = self._rates if len(self._rates) <= MAX_NAMES else {}
@@ -452,15 +503,14 @@ class Catalog:
 
     @remembered
     def able(self, operator: str, workers: Places) -> Places:
-        """Return the workers that are not known to lack the operator."""
+        """Return the workers that are not known to lack the operator. Broken ones count only if all are broken."""
         if operator in self._needed:
             workers = self.with_label(self._needed[operator], workers)
         if self.builds and not workers.keys() <= self._lists.keys():  # a newcomer may run another image
             workers = self.able(operator, among(workers, self._lists.__contains__)) or workers
-        if operator in self._everywhere:
-            return workers
-        lists = self._lists
-        return among(workers, lambda id: id not in lists or operator in lists[id].classes)
+        if operator not in self._everywhere:
+            workers = among(workers, lambda id: id not in self._lists or operator in self._lists[id].classes)
+        return self._without_broken(operator, workers) or workers
 
     def is_flow(self, name: str, code: str = "") -> bool | None:
         """Return whether an operator is a flow; None if no worker lists it."""

@@ -3,6 +3,7 @@
 The steps, in this order: a known client id gets its first reply. An unknown one waits until the workers have reported
 the runs that earlier incarnations of the scheduler have started. Then the request waits for a worker. If no worker is
 known to have an operator, the workers are asked for it, and the request is refused when all of them lack it.
+A durable run is accepted all the same if it can wait for that operator (`Catalog.is_awaited`).
 """
 
 from __future__ import annotations
@@ -104,7 +105,9 @@ class Admission:
 
     def _may_await_operators(self, request: Run) -> bool:
         """Return True if a durable run is accepted even though no worker has its operators."""
-        if not self._workers.reachable or (request.call is not None and request.call.awaits_operator):
+        if not self._workers.reachable:
+            return True
+        if request.call is not None and all(map(request.call.vouches_for, request.operator)):
             return True
         return not self._runs.catalog.current and self._expects_images()
 
@@ -159,18 +162,17 @@ class Admission:
         return self._runs.catalog.of(self._runs.catalog.current)
 
     def _needed_now(self, request: Run) -> Sequence[str]:
-        """Return the operators that some worker must have. A durable run can wait for a label."""
-        if not (request.durable or self._runs.catalog.needs_ledger(request.operator, self._runs.catalog.current)):
+        """Return the operators that some worker must have. A durable run can wait for a label, or for its code."""
+        catalog = self._runs.catalog
+        if not (request.durable or catalog.needs_ledger(request.operator, catalog.current)):
             return request.operator
-        operators = request.operator
-        if request.call is not None and request.call.full_name and len(operators) == 1:
-            catalog = self._runs.catalog
-            operators = (catalog.name_of(request.call.full_name, catalog.current) or operators[0],)
-        return [name for name in operators if not self._catalog.label_of(name)]
+        unlabelled = [name for name in request.operator if not self._catalog.label_of(name)]
+        workers = self._workers.reachable
+        return [name for name in unlabelled if not catalog.is_awaited(name, request.call, catalog.current, workers)]
 
     def _has_operators(self, request: Run) -> bool:
-        found = self._catalog.all_found(self._needed_now(request), self._workers.reachable)
-        return found and not self._runs.catalog.were_broken(request.operator)
+        needed = self._needed_now(request)
+        return self._catalog.all_found(needed, self._workers.reachable) and not self._runs.catalog.were_broken(needed)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
         """Ask all workers for their operators; no-such-operator when all of them lack one."""

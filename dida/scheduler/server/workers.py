@@ -448,7 +448,7 @@ class Workers:
         catalog, id = self._catalog, worker.id
         if found is not None:
             (catalog.with_runners.add if found.get("apps") else catalog.with_runners.discard)(id)
-            (catalog.loading.add if found.get("loading") else catalog.loading.discard)(id)
+            catalog.on_loading(id, bool(found.get("loading")))
         if found is None or not isinstance(found.get("operators"), dict):
             if id not in catalog.builds:  # the last list of an image still holds
                 catalog.on_unknown(id)
@@ -475,6 +475,7 @@ class Workers:
             found.get("aliases", {}),
             found.get("rates", {}),
             found.get("sensitive", ()),
+            bool(found.get("broken")),
         )
         catalog.on_task_queues(id, found.get("task_queues", {}))
         catalog.on_reservation(id, found.get("queues", ()))
@@ -544,7 +545,7 @@ class Workers:
         self._catalog.threads.pop(worker.id, None)
         self._catalog.engines.pop(worker.id, None)
         self._catalog.with_runners.discard(worker.id)
-        self._catalog.loading.discard(worker.id)
+        self._catalog.on_loading(worker.id, False)
         self._catalog.on_unknown(worker.id)
         _log.info("{id} is forgotten", id=worker.id)
 

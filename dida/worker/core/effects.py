@@ -11,6 +11,7 @@ from dida.base.failure_kinds import FailureKind
 from dida.base.records import Access
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
+from dida.functions.texts import MAX_REASON, bounded
 from dida.protocols.wire.chains import Execute, Postponement
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.journal import History
@@ -163,6 +164,15 @@ class StepFailed(Exception):
     def __init__(self, *reason: object, kind: str = "") -> None:
         super().__init__(*reason)
         self.kind = kind or self.kind
+
+
+class NotLoaded(StepFailed):
+    """The step has not begun, because its code cannot be imported, or lacks its operator."""
+
+    wait_kind = WaitKind.IMPORT
+
+    def __init__(self, why: str) -> None:
+        super().__init__(bounded(f"could not be loaded: {why}", MAX_REASON), kind=FailureKind.IMPORT)
 
 
 class JournalUnusable(StepFailed):

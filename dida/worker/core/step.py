@@ -19,6 +19,7 @@ from dida.functions.texts import FAILED_WITH
 from dida.protocols.wire.chains import Adopt, Completed, Ended, Execute, Returned
 from dida.protocols.wire.flows import TURN_WAIT, Turn, turn_after
 from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.reasons import WaitKind
 from dida.worker.core import redo
 from dida.worker.core.attempts import Attempts, StepMoved
 from dida.worker.core.budget import Budget
@@ -44,6 +45,24 @@ MAX_PASSES = 50
 """The most executions of a step that workers may pass on because they lack something."""
 SECURE_SECONDS = 15.0
 """Time-out for copying what a run has written to a second storage node, in seconds. A durable step tries again."""
+REPAIR_INTERVAL = 3.0
+"""Seconds after which a durable step whose code could not be loaded returns to its queue."""
+
+
+def await_repair(problem: StepFailed, request: Execute) -> None:
+    """Turn a durable step's failure to load its code into a wait, which uses none of its retries.
+
+    The leader then holds the step back while the import is broken, or fails it if its name is a mistake.
+    """
+    if problem.wait_kind != WaitKind.IMPORT or request.parent is None:
+        return
+    if not _is_passed_on(problem, request):
+        problem.lack = ""
+        problem.retry_after = REPAIR_INTERVAL
+
+
+def _is_passed_on(problem: StepFailed, request: Execute) -> bool:
+    return bool(problem.lack) and request.assignment.attempt <= MAX_PASSES
 
 
 class StepMachine:
@@ -107,7 +126,7 @@ class StepMachine:
             request = attempts.request
             outcome = "waits" if problem.awaited or problem.postponement else "failed"
             worker.took(request.assignment.operator, outcome, worker.now() - self._began)
-            if problem.lack and request.assignment.attempt <= MAX_PASSES:
+            if _is_passed_on(problem, request):
                 worker.counts["passed_on"] += 1
                 self._elsewhere = True
                 return worker.anew(redo.rewound(self._now(request), request.next))

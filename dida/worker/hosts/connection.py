@@ -21,6 +21,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import Request
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import Mark, StepMeta
 from dida.protocols.wire.results import AttemptId
 from dida.worker.core.budget import Budget, Timeout, link_arguments
@@ -349,7 +350,7 @@ class Connection:
         failed.trace = outcome.trace
         failed.error_start = outcome.error_start
         failed.retry_after = outcome.retry_after
-        if outcome.retry_after is not None:
+        if outcome.retry_after is not None or outcome.wait_kind == WaitKind.IMPORT:
             failed.wait_kind = outcome.wait_kind
         failed.continuation = outcome.continuation
         raise failed

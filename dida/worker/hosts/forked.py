@@ -12,7 +12,8 @@ from typing import Any, cast
 from dida.errors import UserError
 from dida.protocols.wire.deployments import Manifest
 from dida.worker.core.budget import Budget
-from dida.worker.hosts.group import ImportPostponed, NotLoaded, RunnerSettings
+from dida.worker.core.effects import NotLoaded
+from dida.worker.hosts.group import ImportPostponed, RunnerSettings
 from dida.worker.hosts.parent import ParentProcess
 from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.process import RunnerProcess

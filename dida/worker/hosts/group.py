@@ -20,7 +20,7 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import lack_of
 from dida.protocols.wire.app import import_timeout, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest
-from dida.worker.core.effects import RunnerLost, StepFailed
+from dida.worker.core.effects import NotLoaded, RunnerLost, StepFailed
 from dida.worker.hosts.process import KILL_MARGIN, RunnerProcess
 from dida.worker.hosts.slots import Slots
 from dida.worker.runner import messages as m
@@ -35,7 +35,7 @@ IMPORT_MARGIN = 5
 RETRY_IMPORT_AFTER = 5.0
 """Seconds for which a failed import is not tried again."""
 MAX_IMPORT_PAUSE = 60.0
-"""That pause doubles with each import in a row that was too slow, up to so many seconds."""
+"""That pause doubles with each import in a row that has failed, up to so many seconds."""
 MAX_SLOW_IMPORTS = 3
 """Without `import-timeout`, steps wait until so many imports in a row have been too slow."""
 ANNOUNCEMENT_TIMEOUT = 1.0
@@ -44,13 +44,6 @@ TICK = 0.5
 """The seconds between two looks at the runners."""
 
 _log = Logger()
-
-
-class NotLoaded(StepFailed):
-    """The worker's own application cannot be imported."""
-
-    def __init__(self, why: str) -> None:
-        super().__init__(f"could not be loaded: {why}", kind=FailureKind.IMPORT)
 
 
 class ImportPostponed(StepFailed):
@@ -116,6 +109,7 @@ class RunnerGroup:
         self._waiting: list[Deferred[None]] = []
         self.slow_imports = 0
         """How many imports in a row have been too slow."""
+        self._failed_imports = 0
         self._retry_at = float("-inf")
         self._lack = ""
         """What the worker lacked to start the last runner."""
@@ -128,6 +122,11 @@ class RunnerGroup:
     def pids(self) -> list[int]:
         """The ids of its processes."""
         return sorted(each.pid for each in self._all if each.pid)
+
+    @property
+    def has_usable_runner(self) -> bool:
+        """True if one of its processes has imported the code, and takes work."""
+        return any(each.usable for each in self._all)
 
     @property
     def import_timeout(self) -> float:
@@ -247,10 +246,11 @@ class RunnerGroup:
     def _on_failed(self, why: str, was_too_slow: bool = False) -> None:
         if not self._has_just_failed():  # processes that fail together count once
             self.slow_imports = self.slow_imports + 1 if was_too_slow else 0
+            self._failed_imports = 0 if self._lack else self._failed_imports + 1
         if (why := self.explain(why)) != self.problem:
             what = f"deployment {self.source.deployment}" if self.source.deployment else "the application"
             _log.warn("{what} cannot be imported: {why}", what=what, why=why)
-        pause = min(RETRY_IMPORT_AFTER * 2 ** min(max(0, self.slow_imports - 1), 10), MAX_IMPORT_PAUSE)
+        pause = min(RETRY_IMPORT_AFTER * 2 ** min(max(0, self._failed_imports - 1), 10), MAX_IMPORT_PAUSE)
         self.problem = why
         self._retry_at = self._reactor.seconds() + pause
 
@@ -264,6 +264,7 @@ class RunnerGroup:
             self.manifest = runner.manifest
             self.problem = ""
             self.slow_imports = 0
+            self._failed_imports = 0
             if self._told is not None:
                 self.announce_stop()
         else:

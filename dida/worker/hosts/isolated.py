@@ -18,13 +18,12 @@ from twisted.logger import Logger
 
 from dida.base.failure_kinds import FailureKind
 from dida.functions.resources import CLOSE_TIMEOUT
-from dida.functions.texts import MAX_REASON, bounded
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.progress import ProgressDeadline, activity
 from dida.protocols.shortage import lack_of
 from dida.protocols.wire.app import import_timeout
 from dida.worker.core.budget import MIN_EXTENSION
-from dida.worker.core.effects import StepFailed
+from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.hosts.child import ChildProcess
 from dida.worker.hosts.connection import MAX_BOUNDED_LINE, Connection
 from dida.worker.hosts.environment import environment, further_variables
@@ -107,7 +106,8 @@ class IsolatedProcess(ChildProcess):
         if isinstance(message, m.Loaded):
             self._note_loaded()
         elif isinstance(message, m.Refused):
-            self._connection.receive(m.Done(1, m.Failed(bounded(f"could not be loaded: {message.why}", MAX_REASON))))
+            problem = NotLoaded(message.why)
+            self._connection.receive(m.Done(1, m.Failed(str(problem), wait_kind=problem.wait_kind)))
         elif self._connection.is_open and not isinstance(message, m.Declined):
             if isinstance(message, m.Done):
                 self.take_rest(*OUTPUT)
@@ -256,8 +256,6 @@ class IsolatedHost:
         if not isinstance(await within(self._deadlines, process.loaded, time_left(), time_left), TimedOut):
             budget.set_queued(False, now())
         elif budget.flexible or budget.left(now()) > 0:
-            raise StepFailed(
-                f"could not be loaded: {slow_import(process.launch.source.app, seconds)}", kind=FailureKind.IMPORT
-            )
+            raise NotLoaded(slow_import(process.launch.source.app, seconds))
         else:
             raise connection.timed_out()

@@ -178,7 +178,7 @@ class Pool(RunnerGroup):
                 if self._needs_process():
                     if not self._has_just_failed():
                         self._spawn()
-                    if not any(each.usable for each in self._all):  # otherwise the pool makes do with those
+                    if not self.has_usable_runner:  # otherwise the pool makes do with those
                         self._check_import()
                 self._start_ticks()
                 await self._next_change()

@@ -37,7 +37,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.code.temporary import own_folder, remove
 from dida.worker.runner.code.unpacked import write_files
-from dida.worker.runner.failures import CodeLacking
+from dida.worker.runner.failures import CodeLacking, refusal_of_turn
 from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
@@ -102,6 +102,11 @@ class Runners(RunnerGroup):
         """True while the shared runner imports the code."""
         return self._shared is not None and self._shared.manifest is None
 
+    @property
+    def is_broken(self) -> bool:
+        """True if the last import has failed, and no process is left from an earlier one."""
+        return bool(self.problem) and not (self.has_usable_runner or self.pool.has_usable_runner)
+
     # --- steps ------------------------------------------------------------------------------------
 
     def known(self, name: str, file: str) -> ExecutionPolicy | None:
@@ -126,6 +131,7 @@ class Runners(RunnerGroup):
             if answer.lack == f"deployment {self.source.deployment}":
                 failed = CodeLacking(self.source.deployment, answer.why.partition(": ")[2])
             failed.lack = answer.lack
+            failed.wait_kind = answer.wait_kind or failed.wait_kind
             raise failed
         if len(self._policies) >= MAX_REMEMBERED:
             self._policies.clear()
@@ -250,7 +256,7 @@ class Runners(RunnerGroup):
         runner.open_turns -= 1
         runner.has_flows = True
         if isinstance(answer, m.Refused):
-            raise Unavailable(answer.why)
+            raise refusal_of_turn(answer.why, answer.wait_kind)
         members: dict[str, Any] | None = answer.members
         if members is None and runner is self._for_turns and self._suspects.get(turn.run) == 1:
             del self._suspects[turn.run]  # it has run alone until that runner was closed

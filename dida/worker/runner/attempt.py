@@ -130,7 +130,7 @@ class Attempt:
 
     def fail(self, problem: StepFailed) -> m.Done:
         """End an attempt whose operator cannot be called."""
-        return self._done(m.Failed(str(problem), problem.lack))
+        return self._done(m.Failed(str(problem), problem.lack, wait_kind=problem.wait_kind))
 
     def receive(self, message: m.Message) -> None:
         """Take a message from the worker. Any thread may call this."""

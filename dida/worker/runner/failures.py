@@ -10,6 +10,7 @@ import sys
 import traceback
 
 from dida.base.failure_kinds import FailureKind
+from dida.errors import Unavailable
 from dida.functions.definition import Definition, is_final
 from dida.functions.expected import is_expected, wants_retry
 from dida.functions.output import NotAnOutput
@@ -38,6 +39,8 @@ class UnawaitedCalls(RuntimeError):
 class CodeLacking(StepFailed):
     """This worker cannot download or import deployed code. Others have imported it, so the step is passed on."""
 
+    wait_kind = WaitKind.IMPORT
+
     def __init__(self, code: str, why: str) -> None:
         self.lack = f"deployment {code}"
         self.why = why
@@ -49,6 +52,14 @@ def lacking(what: str) -> StepFailed:
     failed = StepFailed(f"was not executed: the worker lacks {what}", kind=FailureKind.NO_WORKER)
     failed.lack = what
     return failed
+
+
+def refusal_of_turn(why: str, wait_kind: str) -> Unavailable:
+    """Return the error for a turn that the leader is to send again later. It says whether the code is the cause."""
+    refusal = Unavailable(why)
+    if wait_kind == WaitKind.IMPORT:
+        refusal.object = {"wait": wait_kind}
+    return refusal
 
 
 def failure_of(problem: BaseException, operator: Operator) -> Failed:

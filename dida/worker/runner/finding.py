@@ -9,9 +9,9 @@ from dida.errors import DidaError
 from dida.functions.definition import Target
 from dida.functions.texts import MAX_REASON, bounded
 from dida.protocols.shortage import lack_of
-from dida.worker.core.effects import StepFailed
+from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.runner.code.app import AppCode
-from dida.worker.runner.code.loading import BrokenFile, FolderMissing, load
+from dida.worker.runner.code.loading import BrokenFile, FolderMissing, NoSuchOperator, load
 from dida.worker.runner.code.source import Code
 from dida.worker.runner.failures import CodeLacking, lacking
 from dida.worker.runner.imports import imports
@@ -28,6 +28,8 @@ def find_target(code: Code, name: str, deployment: str = "", module: tuple[str, 
     except DidaError as problem:
         if deployment and isinstance(problem, BrokenFile | FolderMissing):
             raise CodeLacking(deployment, str(problem)) from None
+        if not deployment and isinstance(problem, BrokenFile | NoSuchOperator):
+            raise NotLoaded(str(problem)) from None
         raise StepFailed(bounded(f"could not be loaded: {problem}", MAX_REASON), kind=FailureKind.IMPORT) from None
     except (OSError, MemoryError) as problem:
         raise lacking(lack_of(problem) or "the resources to read a file") from None

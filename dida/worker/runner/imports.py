@@ -6,7 +6,9 @@ imported on demand, in whichever thread is free, so what they set is collected i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from threading import Lock
 from typing import TypeVar
@@ -15,6 +17,7 @@ T = TypeVar("T")
 
 is_importing: ContextVar[bool] = ContextVar("is_importing", default=False)
 _MISSING = object()
+_REACTOR = "twisted.internet.reactor"
 
 
 class ImportContext:
@@ -47,10 +50,23 @@ class ImportContext:
                 self._context = merged
 
 
+@contextmanager
+def keeping_reactor() -> Iterator[None]:
+    """Put this process's reactor back if an import replaces it, as that of daphne does. Nothing runs the new one."""
+    installed = sys.modules.get(_REACTOR)
+    try:
+        yield
+    finally:
+        if installed is not None and sys.modules.get(_REACTOR) is not installed:
+            sys.modules[_REACTOR] = installed
+            vars(sys.modules["twisted.internet"])["reactor"] = installed
+
+
 def _importing(load: Callable[[], T]) -> T:
     token = is_importing.set(True)
     try:
-        return load()
+        with keeping_reactor():
+            return load()
     finally:
         is_importing.reset(token)
 

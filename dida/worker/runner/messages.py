@@ -319,10 +319,11 @@ class Answered(Message):
 
 
 class Refused(Message):
-    """Takes the place of `Loaded` or of an answer. The `lack` is as in `Failed`."""
+    """Takes the place of `Loaded` or of an answer. Its members are as in `Failed`."""
 
     why: str
     lack: str = ""
+    wait_kind: str = ""
 
 
 class Declined(Message):

@@ -225,7 +225,7 @@ class SharedRunner:
             try:
                 self._channel.send(await work)
             except StepFailed as problem:
-                self._channel.send(m.Refused(id, str(problem), problem.lack))
+                self._channel.send(m.Refused(id, str(problem), problem.lack, problem.wait_kind))
             except DidaError as problem:
                 self._channel.send(m.Refused(id, " ".join(problem.words)))
 
@@ -296,7 +296,9 @@ def main(inherited: AppCode | None = None) -> NoReturn:
     runner = SharedRunner(reactor, pipes, code, launch)
     pipes.send(m.Loaded(0, Manifest() if inherited else manifest_of(code, launch)))
     reactor.addReader(_Reader(pipes, runner, launch.close_timeout))
-    LoopingCall(runner.beat).start(m.BEAT_INTERVAL, now=False).addErrback(_logged)
+    beats = LoopingCall(runner.beat)
+    beats.clock = reactor
+    beats.start(m.BEAT_INTERVAL, now=False).addErrback(_logged)
     reactor.callWhenRunning(ignore_requests_to_stop)
     reactor.run()
     os._exit(1)  # an operator has stopped the reactor

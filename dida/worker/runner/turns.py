@@ -31,7 +31,7 @@ from dida.functions.flows.sessions import Sessions
 from dida.protocols.links import ignored
 from dida.protocols.wire.flows import TURN_SECONDS, Turn, Turned
 from dida.worker.core.budget import MIN_EXTENSION
-from dida.worker.core.effects import StepFailed
+from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.source import Code
 from dida.worker.runner.finding import check_origin
@@ -105,7 +105,10 @@ class Turns:
         self._transfers.stop()
 
     async def take(self, turn: Turn, code: Code) -> dict[str, Any] | None:
-        """Run a turn, and return the members of its reply; None if its session is not here. Raises Unavailable."""
+        """Run a turn, and return the members of its reply; None if its session is not here.
+
+        Raises Unavailable, or StepFailed if the flow must wait for its code or for another worker.
+        """
         with self._lock:
             replay = self._sessions.take(turn)
         while self._sessions.evicted:
@@ -116,8 +119,8 @@ class Turns:
         try:
             replay = replay or await self._begin(turn, code)
         except StepFailed as problem:
-            if problem.lack:
-                raise Unavailable(str(problem)) from None
+            if problem.lack or isinstance(problem, NotLoaded):
+                raise
             return {"problem": str(problem)}
         try:
             if needs_fetching(replay, turn):

@@ -19,7 +19,6 @@ from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Completed, Ended, Execute, Failed, Returned, Superseded
-from dida.protocols.wire.exemptions import is_sending
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Error, Reply
 from dida.worker.core.effects import (
@@ -37,9 +36,8 @@ from dida.worker.core.effects import (
     TakeTurn,
 )
 from dida.worker.core.state import WorkerState
-from dida.worker.core.step import StepMachine
+from dida.worker.core.step import StepMachine, await_repair
 from dida.worker.hosts.connection import AttachedTurn
-from dida.worker.hosts.group import NotLoaded
 from dida.worker.runner.failures import CodeLacking
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.execution import Operators, WrongWorker
@@ -50,16 +48,7 @@ from dida.worker.server.step_events import StepOutput
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.versions import Versions
 
-REPAIR_INTERVAL = 3.0
-"""Seconds between the tries of a step that waits for its operator, while the application cannot be imported."""
-
 _log = Logger()
-
-
-def _awaits_repair(request: Execute) -> bool:
-    """Return True for a step that waits, instead of failing, while the application cannot be imported."""
-    awaits_operator = request.call is not None and request.call.awaits_operator
-    return request.parent is not None and (awaits_operator or is_sending(request.assignment.operator))
 
 
 @define(eq=False)
@@ -219,8 +208,7 @@ class StepTask:
         except StepFailed as problem:
             if self._attached is not None:
                 self._attached.cancel()
-            if isinstance(problem, NotLoaded) and _awaits_repair(request):
-                problem.retry_after = REPAIR_INTERVAL
+            await_repair(problem, request)
             if problem.lack and not isinstance(problem, WrongWorker | CodeLacking):
                 driver.shortage.note(problem.lack)
             elif problem.trace and self in driver.tasks and not self._prints_work_log:

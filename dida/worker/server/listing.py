@@ -32,6 +32,8 @@ class OperatorNames:
     flows: list[str]
     loading: bool = False
     """True if an application is being imported, so that these are the names from before."""
+    broken: bool = False
+    """True if no step can run, because the import has failed. These are then the names from before too."""
     labels: dict[str, str] = field(factory=dict)
     """The label of each operator that needs one, whether or not this worker has it."""
     pooled: Sequence[str] = ()

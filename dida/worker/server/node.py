@@ -434,6 +434,7 @@ class WorkerNode(NodeCommands):
             "details": names.details,
             "flows": names.flows,
             "loading": names.loading,
+            "broken": names.broken,
             "on": names.labels,
             "labels": self.operators.labels,
             "build": self.build,

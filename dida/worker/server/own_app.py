@@ -21,9 +21,9 @@ from dida.protocols.shortage import Lacking
 from dida.protocols.wire.app import APP, App, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest, TryImport
 from dida.protocols.wire.messages import No, Ok, Reply
-from dida.worker.core.effects import StepFailed
+from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.hosts.forked import runners_for
-from dida.worker.hosts.group import NotLoaded, RunnerSettings
+from dida.worker.hosts.group import RunnerSettings
 from dida.worker.hosts.shared import IDLE_TIMEOUT, Runners
 from dida.worker.runner.code.source import CodeSource, search_path
 from dida.worker.runner.code.watch import Watch
@@ -293,7 +293,9 @@ class OwnApp:
         loading = (current.runners.loading or current.runners.expects_import) and current.runners.manifest is None
         if problem := self._invalid or current.runners.problem:
             names.unable[APP] = problem
-        return evolve(names, details=details, loading=loading)
+        # Under a deployment only a step tries the import again, so steps must not be held back.
+        broken = not shadowed and (bool(self._invalid) or current.runners.is_broken)
+        return evolve(names, details=details, loading=loading, broken=broken)
 
     def _rescan(self) -> None:
         def compare(stamps: object) -> None:

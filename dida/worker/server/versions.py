@@ -21,9 +21,10 @@ from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import No, Ok, Reply
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.core.budget import Budget
-from dida.worker.core.effects import StepFailed
-from dida.worker.hosts.group import ImportPostponed, NotLoaded, RunnerGroup
+from dida.worker.core.effects import NotLoaded, StepFailed
+from dida.worker.hosts.group import ImportPostponed, RunnerGroup
 from dida.worker.hosts.shared import Runners
+from dida.worker.runner.failures import refusal_of_turn
 from dida.worker.runner.turns import Turns
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.execution import Operators
@@ -135,11 +136,7 @@ class Versions:
             else:
                 members = await self._turns.take(turn, self._operators.folder)
         except StepFailed as problem:
-            is_new = not turn.number and len(turn.events) < 2
-            # A flow that is under way waits until the code is repaired.
-            if problem.lack or not is_new or isinstance(problem, ImportPostponed):
-                raise Unavailable(f"it {problem}") from None
-            members = {"problem": str(problem)}
+            raise refusal_of_turn(f"it {problem}", problem.wait_kind) from None
         return self.reply_to(turn, members)
 
     def reply_to(self, turn: Turn, members: dict[str, Any] | None) -> Reply:

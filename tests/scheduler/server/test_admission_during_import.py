@@ -2,12 +2,14 @@
 
 import pytest
 import pytest_twisted
+from twisted.internet.defer import maybeDeferred
 
 from dida.errors import NoSuchOperator, Unavailable
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import ok
+from dida.protocols.wire.app import APP
 from dida.protocols.wire.messages import Ok
-from dida.protocols.wire.runs import Run
+from dida.protocols.wire.runs import CallInfo, Run
 from dida.scheduler.server.admission import Admission
 from tests.support.fakes import the_reactor, until
 from tests.support.schedulers import Silent
@@ -24,15 +26,38 @@ class Listing(Silent):
         return ok(**self.listing)
 
 
-async def admit_after_restart(system, operator, *, durable, loading=True):
+async def admit_after_restart(system, operator, *, durable, loading=True, call=None, unable=None):
     worker = Listing()
     scheduler = system.start(0, (system.node("w1", worker),))
     await until(lambda: "move" in scheduler.runs.catalog.ever)
     await system.ask("run 1 misspelt")  # by its refusal, the scheduler knows that no code is deployed
-    worker.listing = {"operators": {}, "loading": loading}
+    worker.listing = {"operators": {}, "loading": loading, "unable": unable}
     await scheduler.workers.ask_for_operators()
     admission = Admission(reactor, Deadlines(reactor), scheduler.machine, scheduler.workers, 2**20, lambda run: Ok())
-    return await admission.admit(Run("1", (operator,), durable=durable, deadline=0.2))
+    request = Run("1", (operator,), durable=durable, call=call, deadline=0.2)
+    return await maybeDeferred(admission.admit, request)
+
+
+@pytest.mark.parametrize("loading", [True, False])
+@pytest.mark.parametrize(
+    "call", [CallInfo(files={"new": "bank.py"}), CallInfo(full_name="bank.new"), CallInfo(awaits_operator=True)]
+)
+@pytest_twisted.ensureDeferred
+async def test_a_function_that_no_worker_has_is_accepted(system, call, loading):
+    assert await admit_after_restart(system, "new", durable=True, loading=loading, call=call) == Ok()
+
+
+@pytest.mark.parametrize(("operator", "durable"), [("new", True), ("pay", False)])
+@pytest_twisted.ensureDeferred
+async def test_any_durable_run_is_accepted_while_the_import_is_broken(system, operator, durable):
+    assert await admit_after_restart(system, operator, durable=durable, loading=False, unable={APP: "typo"}) == Ok()
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_is_refused_with_the_error_of_the_import(system):
+    call = CallInfo(files={"new": "bank.py"})
+    with pytest.raises(NoSuchOperator, match="typo"):
+        await admit_after_restart(system, "new", durable=False, loading=False, call=call, unable={APP: "typo"})
 
 
 @pytest.mark.parametrize(("operator", "durable"), [("move", True), ("pay", False)])

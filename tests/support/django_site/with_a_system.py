@@ -205,8 +205,9 @@ def test_tasks_have_their_own_names_and_two_apps_may_share_one(d):
 
 
 def test_only_declared_tasks_can_be_called(d):
-    with pytest.raises(dida.errors.NoSuchOperator, match=r"with_a_system\.only_here: .*tasks\.py.*\[app\] modules"):
-        only_here.enqueue()
+    unknown = d.find(only_here.enqueue().id)
+    assert unknown.status().waiting_for == "a worker that has only_here"
+    unknown.cancel()
     with pytest.raises(dida.errors.NoSuchOperator):
         d.call("query")
     for path in ("this.s", "shop.tasks.echo"):

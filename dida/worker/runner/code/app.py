@@ -50,6 +50,7 @@ from dida.worker.runner.code.modules import submodules
 from dida.worker.runner.code.roots import is_own_file
 from dida.worker.runner.code.sensitive import is_named, sensitive_names, unmatched
 from dida.worker.runner.code.shared_variables import shared_variable_warnings
+from dida.worker.runner.imports import keeping_reactor
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.policy import Hooks
 
@@ -214,7 +215,8 @@ class AppCode:
         if label_of_module(self.app, name) in self._skipped:
             return
         try:
-            module = import_module(name)
+            with keeping_reactor():
+                module = import_module(name)
         except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
             description = self._describe(problem, setting)
             integration = self._integrations.get(setting)
@@ -229,7 +231,8 @@ class AppCode:
 
     def _guarded(self, setting: str, call: Callable[[], Any]) -> Any:
         try:
-            return call()
+            with keeping_reactor():
+                return call()
         except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
             raise BrokenFile(self._describe(problem, setting)) from None
 
