@@ -136,8 +136,8 @@ def test_an_import_that_replaces_the_reactor_like_daphne_leaves_the_running_one(
     replace = "import sys\nfrom twisted.internet import main\n"
     replace += "del sys.modules['twisted.internet.reactor']\nmain.installReactor(object())\n"
     loaded(
-        {"its_server.py": replace, "its_tasks.py": "from twisted.internet import reactor\n" + OPERATOR.format("a")},
-        "its_server",
-        "its_tasks",
+        {"mall_library.py": replace, "mall.py": "from twisted.internet import reactor\n" + OPERATOR.format("a")},
+        "mall_library",
+        "mall",
     )
-    assert sys.modules["its_tasks"].reactor is sys.modules["twisted.internet.reactor"] is reactor
+    assert sys.modules["mall"].reactor is sys.modules["twisted.internet.reactor"] is reactor

@@ -114,7 +114,7 @@ class Catalog:
         self._needed: dict[str, str] = {}
         """The label of each operator that needs one. It outlasts the workers that have listed it."""
         self.label_changes = 0
-        """It grows whenever the operators change, or their labels, pools or rates, or the reserved or broken workers."""
+        """It grows when the operators change, or their labels, pools or rates, or the reserved or broken workers."""
         self.processes: dict[str, int] = {}
         """The size of each worker's pool."""
         self.pool_groups: dict[str, str] = {}
