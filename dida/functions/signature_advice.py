@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -29,6 +30,8 @@ def check_not_method_call(
         return
     if args and (args[0] is None or any(kind.__qualname__ == owner for kind in type(args[0]).__mro__)):
         return  # it was called through its class
+    if _is_static(function):
+        return
 
     try:
         signature.bind(None, *args, **kwargs)
@@ -37,3 +40,11 @@ def check_not_method_call(
     raise InvalidValue(
         f"{function.__qualname__} is a method, and its {first.name} is not sent: make it a function or a static method"
     )
+
+
+def _is_static(function: Callable[..., Any]) -> bool:
+    """Return True if a function's class has it as a static method. A class inside a function cannot be looked up."""
+    found: object = sys.modules.get(function.__module__)
+    for name in function.__qualname__.split("."):
+        found = inspect.getattr_static(found, name, None)
+    return isinstance(found, staticmethod)

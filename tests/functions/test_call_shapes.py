@@ -250,6 +250,17 @@ def test_a_method_is_refused_since_its_instance_is_not_sent(new):
     assert Mailer.send.enqueue(None, 5).value() == 5
 
 
+class Images:
+    @staticmethod
+    @dida.task
+    def of_class(cls, limit: int = 1) -> str:
+        return f"{limit} {cls}"
+
+
+def test_a_static_method_may_call_its_first_parameter_cls(dida_client):
+    assert Images.of_class.enqueue("cat").value() == "1 cat"
+
+
 def test_a_parameter_that_a_decorator_supplies_gets_advice(new):
     @dida.task
     @supplying
