@@ -38,6 +38,7 @@ class LendableLoop(asyncio.SelectorEventLoop):
 
     def run_until(self, condition: Callable[[], bool]) -> None:
         """Run the loop in this thread. Call `stop` whenever the condition may have become true."""
+        asyncio.set_event_loop(self)  # some libraries ask the policy for it
         while not condition():
             try:
                 self.run_forever()

@@ -87,6 +87,13 @@ class _Loop(LendableLoop):
             raise RuntimeError("the event loop of a test's tasks only runs during a task")
         return super().call_soon_threadsafe(callback, *args, **options)
 
+    def set_default_executor(self, executor: Any) -> None:
+        step = _current_step.get()
+        if step is None or step.has_ended or not isinstance(executor, ThreadPoolExecutor):
+            super().set_default_executor(executor)
+        else:
+            step.executor = executor
+
     def run_in_executor(self, executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         step = _current_step.get()
         if executor is None and step is not None and not step.has_ended:

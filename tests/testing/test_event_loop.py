@@ -214,3 +214,28 @@ def test_in_a_django_project_tasks_share_a_loop_and_query_in_the_tests_thread(tm
     (tmp_path / "settings.py").write_text("")
     (tmp_path / "main.py").write_text(IN_DJANGO)
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, check=True, timeout=120)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_policy_knows_the_loop_of_a_task():
+    @dida.task
+    async def asks_policy() -> bool:
+        return asyncio.get_event_loop_policy().get_event_loop() is asyncio.get_running_loop()
+
+    with local_client():
+        assert asks_policy.enqueue().value()
+
+
+def test_a_task_can_set_its_default_executor():
+    prepared = []
+
+    @dida.task
+    async def own_threads() -> None:
+        executor = ThreadPoolExecutor(1, initializer=prepared.append, initargs=["thread"])
+        asyncio.get_running_loop().set_default_executor(executor)
+        await asyncio.to_thread(int)
+
+    with local_client():
+        own_threads.enqueue().value()
+        assert child.enqueue().value() == 1
+    assert prepared == ["thread"]
