@@ -22,7 +22,7 @@ from dida.client.outcomes import Started
 from dida.client.shared import Destination, follow_system, shared_client, test_client
 from dida.client.sync import Client, Driver, Run
 from dida.client.task_options import current_options
-from dida.errors import DidaError, NoSuchRun, UserError
+from dida.errors import BadRequest, DidaError, NoSuchRun, UserError
 from dida.functions.definition import definition_of, encode_call, name_of
 from dida.functions.large import in_thread, may_block
 from dida.functions.origin import on_direct_call
@@ -121,6 +121,8 @@ def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
         if is_run_id(id) and not is_long:  # it may stand for a run a moment later
             raise NoSuchRun(id) from None
         return
+    except BadRequest:
+        return  # no run can have that id, as the run's methods will say
     except DidaError:
         if is_long:
             return  # the run's methods wait for the system, or raise the same

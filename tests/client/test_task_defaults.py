@@ -195,3 +195,13 @@ def test_an_atomic_task_may_send_only_what_a_repeated_try_would_not_double(tmp_p
         with pytest.warns(dida.DidaWarning, match="on every try"):
             task.enqueue({}).value()
         assert len(places(client, "mail.send")) == 1
+
+
+@pytest.mark.parametrize("id", ["", "x" * 500], ids=["empty", "long"])
+def test_find_leaves_the_error_for_a_malformed_id_to_the_run(dida_client, id):
+    @dida.task
+    def report() -> None: ...
+
+    run = report.find(id)
+    with pytest.raises(dida.DidaError):
+        run.value()
