@@ -24,6 +24,7 @@ from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.control import WorkerStats
+from dida.protocols.wire.defaults import SET_LATEST
 from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
@@ -179,7 +180,7 @@ class LocalSystem(Driver):
         except DidaError as problem:
             reply = Error(problem.code, problem.words, problem.object)
         while self.durable.warnings:  # only now, since pytest may turn them into exceptions
-            warn(self.durable.warnings.pop(0), DidaWarning, stacklevel=1)
+            _warn_test(self.durable.warnings.pop(0))
         return grammar.decode_reply(grammar.encode_reply(reply))[1]
 
     def _answer(self, request: Request) -> Reply:
@@ -285,3 +286,12 @@ class LocalSystem(Driver):
         if (run := self.durable.runs.shown(self.durable.machine.run_id(name, request))) is None:
             raise NoSuchRun(name)
         return run
+
+
+def _warn_test(text: str) -> None:
+    """Issue a run's warning. Advice on newer defaults must not fail a test that passed under `-W error` before."""
+    try:
+        warn(text, DidaWarning, stacklevel=1)
+    except DidaWarning:
+        if SET_LATEST not in text:
+            raise

@@ -157,9 +157,10 @@ def test_the_text_of_an_input_says_nothing_of_its_shape():
     assert encode_call(changes, [Patch(price=3)], {})[0].text == '{"price":3,"inStock":null}'
 
 
-def test_an_older_project_keeps_its_calls_and_is_warned(old):
+def test_an_older_project_keeps_its_calls_and_is_warned(old, recwarn):
     assert purge.enqueue(7, True).value() == BY_POSITION
     assert changes.enqueue(Patch(price=3, inStock=None)).value() == ALL_SET
+    assert dida.DidaWarning not in [each.category for each in recwarn]
     with pytest.warns(dida.DidaWarning, match='decorator.*defaults = "0.8"'):
         assert purge.enqueue(7, dry_run=True).value() == BY_POSITION
     with pytest.warns(dida.DidaWarning, match='exclude_unset.*defaults = "0.8"'):
@@ -253,7 +254,7 @@ def test_a_method_is_refused_since_its_instance_is_not_sent(new):
 class Images:
     @staticmethod
     @dida.task
-    def of_class(cls, limit: int = 1) -> str:
+    def of_class(cls, limit: int = 1) -> str:  # noqa: PLW0211
         return f"{limit} {cls}"
 
 
@@ -307,3 +308,12 @@ def test_dida_check_names_the_tasks_that_the_new_defaults_would_change(defaults,
     for each in tasks:
         each.defaults = release(defaults)
     assert [text.partition("(")[2][:-1] for text in changes_for_tasks(tasks)] == named
+
+
+@pytest.mark.filterwarnings("error")
+def test_advice_on_newer_defaults_does_not_fail_a_strict_test(old):
+    @dida.task
+    def price_of(patch: Patch) -> int | None:
+        return patch.price
+
+    assert price_of.enqueue(Patch(price=3)).value() == 3
