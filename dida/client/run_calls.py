@@ -29,8 +29,7 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
-from dida.functions.atomic_sends import check_send
-from dida.functions.origin import awaiting_run, sending, sql_body, with_origin
+from dida.functions.origin import awaiting_run, check_send, sending, sql_body, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.declarations import UNDECLARED_QUEUE

@@ -11,7 +11,6 @@ from dida.base.conflicts import IN_LINE
 from dida.base.versions import Version
 from dida.blobs.references import MAX_INLINE, SETTING, Packed
 from dida.errors import DidaError, InvalidValue
-from dida.functions.atomic_sends import atomic_body
 from dida.functions.call_shapes import CallRule
 from dida.functions.context import AsyncContext, Context
 from dida.functions.decisions import sql_attempt
@@ -21,6 +20,7 @@ from dida.functions.exception_groups import leaves
 from dida.functions.large import at_once, in_thread, is_small, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.live import AwaitChange, GuardedAsyncStorage, GuardedStorage, LiveStep, Wait, check_durable
+from dida.functions.origin import atomic_body
 from dida.functions.signature import Bound, Signature
 from dida.functions.sql_step import NO_STATE, SqlStep, current_step, sql_body
 from dida.functions.state import AsyncState, awaitable, finish

@@ -1,4 +1,4 @@
-"""Tells a sender where it is called from: a step, a flow's code or an SQL step's body.
+"""Tells a sender where it is called from: a step, a flow's code, or the body of an atomic or SQL step.
 
 A run records which run has sent it, so that their pages can link to each other.
 """
@@ -8,16 +8,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from dida.protocols.wire.runs import CallInfo
+from dida.errors import InvalidValue
+from dida.functions.warnings import warn
+from dida.protocols.wire.options import option_of
+from dida.protocols.wire.runs import CallInfo, Run
+
+if TYPE_CHECKING:
+    from dida.protocols.wire.defaults import Defaults
 
 current_run: ContextVar[str] = ContextVar("current_run", default="")
 """The id of the run whose step executes in this context."""
 on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
+atomic_body: ContextVar[Defaults | None] = ContextVar("atomic_body", default=None)
+"""Has the project's defaults while the body of an atomic step runs."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
 sending: ContextVar[Callable[[], AbstractContextManager[float]]] = ContextVar(
@@ -35,3 +43,17 @@ def with_origin(call: CallInfo | None) -> CallInfo | None:
     """Return the call with the current run as its sender. Outside a step, it is unchanged."""
     run = current_run.get()
     return replace(call or CallInfo(), sent_by=run) if run else call
+
+
+def check_send(request: Run, has_key: bool) -> None:
+    """In an atomic step, warn of a send that each try would repeat, or raise InvalidValue if the defaults say so."""
+    defaults = atomic_body.get()
+    if defaults is None or has_key or option_of(request, "unique"):
+        return
+    text = (
+        f"an atomic task sends {' '.join(request.operator)} on every try, even one that does not commit:"
+        " call both from a workflow with flow.call, or give the send a key or make it unique"
+    )
+    if defaults.atomic_sends_are_refused:
+        raise InvalidValue(text)
+    warn(text)

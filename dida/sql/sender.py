@@ -13,8 +13,7 @@ from dida.blobs.references import MAX_VALUE, expanded
 from dida.client.lowlevel import ask_leader, offer_operators, store_input
 from dida.client.shared import submit, test_client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
-from dida.functions.atomic_sends import check_send
-from dida.functions.origin import on_direct_call, with_origin
+from dida.functions.origin import check_send, on_direct_call, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.grammar import SURROGATES

@@ -23,7 +23,6 @@ from typing import Any, TypeVar
 from dida.blobs.handle import current_store
 from dida.blobs.references import PREFIX, expanded
 from dida.errors import NonRetryable, Unavailable
-from dida.functions.atomic_sends import atomic_body
 from dida.functions.call import AsyncFunctionCall, FunctionCall
 from dida.functions.context import AsyncContext, Context
 from dida.functions.definition import Definition, Stop
@@ -32,7 +31,7 @@ from dida.functions.fences import NO_RANK
 from dida.functions.large import in_thread, is_small, loaded, store_at, stored
 from dida.functions.link import Durability, StepLink
 from dida.functions.middleware import run_inside, run_inside_async
-from dida.functions.origin import awaiting_run, current_run, sending
+from dida.functions.origin import atomic_body, awaiting_run, current_run, sending
 from dida.functions.output import output_of
 from dida.functions.retry import NO_DECORATOR, Unsettled
 from dida.functions.state import finish

@@ -120,6 +120,7 @@ def test_a_function_leaves_its_deployment_only_if_that_lacks_it(stored, pinned, 
 
 
 def test_a_step_that_a_worker_could_not_load_uses_no_attempt_and_is_reported(stored):
+    stored.ledger.environment.may_postpone = True
     run = stored.submit(operators=("cpu",))
     stored.advance()
     children, (child,) = launched(stored, CPU)
