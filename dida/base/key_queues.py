@@ -34,6 +34,10 @@ class KeyQueues:
         """Return those of the keys that a ticket holds or waits for."""
         return [key for key in keys if key in self._queues]
 
+    def ahead(self, key: str) -> Ticket | None:
+        """Return the ticket that holds a key, or else the one that gets it next."""
+        return self._holders.get(key) or next(iter(self._queues.get(key, ())), None)
+
     def exchange(self, old: Ticket | None, new: Ticket | None) -> list[Ticket]:
         """Remove one ticket and add another, and return the tickets whose turn begins."""
         changed: set[str] = set()

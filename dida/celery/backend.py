@@ -19,7 +19,7 @@ from dida.celery.client import SCHEME, broker_of, destination_of
 from dida.celery.deferred_chords import defer_opening, defer_size
 from dida.celery.outbox import outbox_of
 from dida.celery.store import MAX_GROUP_KEY, GroupsFull, ResultStore, Value, short_key
-from dida.functions.origin import awaiting_run
+from dida.functions.origin import waiting_for
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.results import MAX_KEYS, Finality
 
@@ -99,6 +99,10 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     # --- waiting ----------------------------------------------------------------------------------
 
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        with waiting_for([task_id], 0):
+            return super()._get_task_meta_for(task_id)
+
     def get_many(
         self,
         task_ids: Iterable[str],
@@ -119,7 +123,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         while known:
             wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
             pending = len(known)
-            with awaiting_run.get()():
+            with waiting_for((ids[key] for key in known), None if ends == inf else wait):
                 changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait)
             for key, (revision, value) in changes.items():
                 known[key] = revision

@@ -117,6 +117,7 @@ def health_of(nodes: Sequence[Node]) -> Health:
     if _is_scaled_to_zero(nodes):
         notes.append("the cluster has no workers, and no work is waiting for one")
     notes += _ignored_defaults(nodes)
+    notes += [text for node in nodes for text in node.get("stalls", ())]
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
 
 

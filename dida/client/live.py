@@ -12,6 +12,7 @@ from dida.client.outcomes import advice_for, in_doubt
 from dida.client.results import UpgradeInfo
 from dida.errors import BadRequest, DidaError, TimedOut, Unavailable, UnknownVerb
 from dida.functions.encoding import codec, encode
+from dida.functions.origin import waiting_for
 from dida.protocols.wire import older_texts
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.live import (
@@ -100,7 +101,8 @@ class StreamReader:
         while True:
             left = max(0.0, ends - self._talk.now())
             try:
-                page = yield from self.read(min(POLL, left))
+                with waiting_for([self._run], None if self._timeout is None else left):
+                    page = yield from self.read(min(POLL, left))
             except (Unavailable, TimedOut) as problem:
                 if not left or "hopeless" in problem.object:
                     raise
@@ -123,7 +125,8 @@ class StreamReader:
 
 def published_texts(talk: Conversation, run: str, name: str | None = None) -> Call[dict[str, str]]:
     """Return the JSON of all values that a flow has published, or of the one with that name."""
-    reply = (yield from _ask(talk, build(ReadPublished, run=run, name=name))).object
+    with waiting_for([run], 0):
+        reply = (yield from _ask(talk, build(ReadPublished, run=run, name=name))).object
     values: dict[str, str] = reply["values"]
     for omitted in reply.get("omitted", ()):
         values |= yield from published_texts(talk, run, omitted)
@@ -146,7 +149,8 @@ def ask_text(
     while True:
         request = build(AskFlow, run=run, name=name, value=text, id=id, wait=min(POLL, max(0.0, ends - talk.now())))
         try:
-            return (yield from _ask(talk, request)).words[0]
+            with waiting_for([run], None if timeout is None else request.wait):
+                return (yield from _ask(talk, request)).words[0]
         except DidaError as problem:
             may_have_arrived |= IN_DOUBT in problem.object or "delivered" in problem.object
             if not isinstance(problem, TimedOut | Unavailable) or talk.now() >= ends or "hopeless" in problem.object:

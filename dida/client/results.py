@@ -81,6 +81,10 @@ class RunStatus(_Members):
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
     waiting_for: str | None
+    awaits: list[str] | None
+    """The first few runs for which its running task is waiting."""
+    turn_holder: str | None
+    """The run that has the turn on the records for which it is waiting."""
     unique: str | None
     tags: dict[str, str] | None
     archived: bool | None

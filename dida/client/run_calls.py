@@ -29,7 +29,7 @@ from dida.errors import (
     Unavailable,
     UserError,
 )
-from dida.functions.origin import awaiting_run, check_send, sending, sql_body, with_origin
+from dida.functions.origin import check_send, current_run, sending, sql_body, waiting_for, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.declarations import UNDECLARED_QUEUE
@@ -158,7 +158,7 @@ class RunCalls(BlobCalls):
             after=dict(self.seen.after),
             id=id,
             retry=key is not None,
-            wait=wait,
+            wait=0.0 if current_run.get() else wait,  # a step must know the id of the run that it waits for
             traceparent=current_traceparent(),
             call=with_origin(_call_info(operators, form, shape)),
             client=self._ids.session if self.seen.after and not self._shared else "",
@@ -260,8 +260,9 @@ class RunCalls(BlobCalls):
 
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
-        with awaiting_run.get()():
-            return (yield from self._ended(run, None if timeout is None else as_seconds(timeout, "timeout")))
+        seconds = None if timeout is None else as_seconds(timeout, "timeout")
+        with waiting_for([run.id], None if seconds == FOREVER else seconds):
+            return (yield from self._ended(run, seconds))
 
     def _ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
         ends = self._now() + (FOREVER if timeout is None else timeout)

@@ -48,6 +48,8 @@ class Outcome:
     schedule: str = ""
     unique: str = ""
     waiting_for: str = ""
+    awaits: tuple[str, ...] = ()
+    turn_holder: str = ""
     stage: str = ""
     last_error: str = ""
     parent: str = ""
@@ -105,7 +107,10 @@ def run_report(
     if outcome.reason not in outcome.waiting_for:
         lines += _paragraph("reason", outcome.reason, width)
     if outcome.waiting_for:
-        lines += _paragraph("waiting", f"for {outcome.waiting_for}", width)
+        holder = f", which run {outcome.turn_holder} has now" if outcome.turn_holder else ""
+        lines += _paragraph("waiting", f"for {outcome.waiting_for}{holder}", width)
+    if outcome.awaits:
+        lines += _paragraph("waiting", f"for the end of {', '.join(outcome.awaits)}", width)
     if outcome.last_error:
         lines += _paragraph("retrying", f"the last attempt {outcome.last_error}", width)
     for name, value in (published or {}).items():

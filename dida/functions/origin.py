@@ -5,8 +5,8 @@ A run records which run has sent it, so that their pages can link to each other.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
@@ -35,8 +35,20 @@ sending: ContextVar[Callable[[], AbstractContextManager[float]]] = ContextVar(
 
 Its value is the least seconds for which the sender should keep trying.
 """
-awaiting_run: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("awaiting_run", default=nullcontext)
-"""Returns the context in which a caller waits for another run. A stopping worker must know of that wait."""
+DescribeWait = Callable[[Iterable[str], float | None], None]
+awaiting_run: ContextVar[Callable[[], AbstractContextManager[DescribeWait | None]]] = ContextVar(
+    "awaiting_run", default=nullcontext
+)
+"""Returns the context in which a caller waits for other runs. In a step, its value takes their ids and the timeout."""
+
+
+@contextmanager
+def waiting_for(runs: Iterable[str], timeout: float | None) -> Iterator[None]:
+    """Mark a block that asks for the outcome of runs, so that a step can lend them its slot."""
+    with awaiting_run.get()() as describe:
+        if describe is not None:
+            describe(runs, timeout)
+        yield
 
 
 def with_origin(call: CallInfo | None) -> CallInfo | None:

@@ -58,7 +58,8 @@ function explanation(run) {
     run.archived && message("archived", "warning", h("p", {}, "This run is archived, so it is too old to retry.", run.cut && " Long values are cut.")),
     run.warnings && message("warnings", "warning", run.warnings.map((text) => h("p", {}, "Warning: ", h("bdi", {}, text)))),
     run.last_error && message("error", "warning", h("p", {}, "Retrying. The last attempt ", h("bdi", {}, emphasized(withoutColours(run.last_error))))),
-    run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, awaited(run))), signalForms(run)),
+    run.waiting_for && run.phase !== "parked" && message("wait", "warning", h("p", {}, "Waiting for ", h("bdi", {}, awaited(run)), run.turn_holder && [", which ", runLink(run.turn_holder), " has now"]), signalForms(run)),
+    run.awaits && message("awaits", "warning", h("p", {}, "Waiting for the end of ", run.awaits.map((id) => [runLink(id), " "]))),
   ];
 }
 

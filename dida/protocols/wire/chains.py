@@ -115,6 +115,10 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The keys on which it has that turn."""
     reserved_keys: tuple[str, ...] = ()
     """The keys that have a line. An atomic step that would write one out of turn joins that line."""
+    turn_seconds: float = 0.0
+    """How long its turn lasts. A leader up to release 0.7 sets no limit."""
+    lender: str = ""
+    """The waiting step in whose slot it runs (`dida.scheduler.core.loans`)."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -429,6 +433,20 @@ class Leaving(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.NODE
 
 
+MAX_AWAITED = 8
+"""The most runs that a worker names for one waiting step. It names the next ones as these end."""
+BORROWERS = "borrowers"
+"""The member of the reply to `holding` that lists the steps to which a waiting step has lent its slot."""
+
+
+class RunWait(msgspec.Struct, frozen=True, gc=False):
+    """A step's wait for other runs, which have the ids that its code has used."""
+
+    runs: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_AWAITED)]
+    is_bounded: bool
+    """True if the step may stop waiting by itself, because it has given a timeout or only polls."""
+
+
 class Holding(Request, frozen=True):
     """The reply names those of the runs that have failed: the worker cancels their steps."""
 
@@ -445,6 +463,8 @@ class Holding(Request, frozen=True):
     """By run, how many attempts at those steps have failed."""
     paused: tuple[Name, ...] = ()
     """The runs among those that are between two attempts, and so need no process of a pool."""
+    awaits: dict[str, RunWait] = {}
+    """The waits of those steps that are waiting for other runs."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

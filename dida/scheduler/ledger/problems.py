@@ -10,6 +10,7 @@ from dida.scheduler.ledger.epilogues import sends_periodic_task
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.rows import RUNNING
+from dida.scheduler.ledger.stalls import stall_notes
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_MISSING_WORKERS = 10
@@ -26,15 +27,18 @@ class _WorkerWait(str):
 
 
 def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
-    """Return the members `problems` and `worker_waits` of the leader's status, or nothing if all is well.
+    """Return the members `problems`, `worker_waits` and `stalls` of the leader's status, or nothing if all is well.
 
     `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
     """
     problems = problems_of(ledger, steps)
-    if not problems:
-        return {}
-    waits = [str(each) for each in problems if isinstance(each, _WorkerWait)]
-    return {"problems": [str(each) for each in problems], "worker_waits": waits}
+    members = {}
+    if problems:
+        members["problems"] = [str(each) for each in problems]
+        members["worker_waits"] = [str(each) for each in problems if isinstance(each, _WorkerWait)]
+    if stalls := stall_notes(ledger):
+        members["stalls"] = stalls
+    return members
 
 
 def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
@@ -50,8 +54,8 @@ def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
     problems += _lost_turns(ledger)
     try:
         ledger.jobs.check_room()
-    except Unavailable as refusal:  # a task that sends another one keeps its process until there is room
-        problems.append(plain(refusal))
+    except Unavailable as refusal:
+        problems += [plain(refusal), *ledger.jobs.capacity.problems()]
     return problems
 
 

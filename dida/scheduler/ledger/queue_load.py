@@ -51,7 +51,7 @@ class QueueLoad:
             return round(max([0.0, *(now - self._due_since(job, backlog) for job in runs)]), 3)
 
         return {
-            "queued": len(backlog.queued) + len(backlog.returning),
+            "queued": len(backlog.queued) + len(backlog.returning) + len(backlog.in_line),
             "running": len(backlog.running),
             "oldest_wait": longest_wait(queued),
             "scheduled": len(backlog.delayed) + len(backlog.postponed),
@@ -62,11 +62,11 @@ class QueueLoad:
         }
 
     def _held_up(self, backlog: Backlog) -> set[Job]:
-        """Return the started runs that wait for a slot, a worker, a process or a thread."""
+        """Return the started runs that wait for a slot, a worker, a process, a thread or their turn."""
         launched = (job for job in backlog.running if is_waiting(self._jobs.tasks.execution_of(job)))
         name = backlog.settings.id
         stranded = self._jobs.labels.stranded_in(name)
-        return {*launched, *backlog.returning, *backlog.resuming, *self._flows[name], *stranded}
+        return {*launched, *backlog.returning, *backlog.resuming, *backlog.in_line, *self._flows[name], *stranded}
 
     def _due_since(self, job: Job, backlog: Backlog) -> float:
         times = [job.start, job.not_before, backlog.retried_at.get(job, 0.0)]

@@ -6,9 +6,9 @@ line for what it needs of a worker. So a run that cannot start is not looked at 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, islice
 
 from dida.scheduler.ledger.bookings import Bookings
 from dida.scheduler.ledger.epilogues import is_for_any_worker, sends_periodic_task
@@ -55,6 +55,10 @@ class Backlog:
         """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
         self.resuming: dict[Job, None] = {}
         """Running ones that gave up their slot while no worker had their label, and need it back."""
+        self.in_line: set[Job] = set()
+        """The started runs that wait for their turn on a record (`dida.scheduler.ledger.record_lines`)."""
+        self.last_end = 0.0
+        """The time of day at which a run has last ended under this leader."""
         self.last_turn: dict[Need | None, int] = {}
         """When it last got each kind of place (`dida.scheduler.ledger.rotation`)."""
         self.next_place: Need | None = None
@@ -69,6 +73,7 @@ class Backlog:
         """Those of the lines whose first run may be able to start. No line is empty."""
         self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
         self._blocked: dict[tuple[bool, str], list[Entry]] = {}
+        self._due_by_key: dict[tuple[bool, str], dict[Job, None]] = {}
         self._key_rates = KeyRates(settings, now)
         self._turns = KeyTurns() if settings.fair else None
         self.starts = Starts(now)
@@ -94,6 +99,7 @@ class Backlog:
         """Queue a run that is not due yet."""
         self._drop_keys(job)  # a debounced run may have got them while it waited for a rate or a worker
         self._bookings.forget(job)
+        self._unlist_keys(job)
         self.queued[job] = 0
         self.delayed.add(job)
 
@@ -106,6 +112,9 @@ class Backlog:
             self._turns.add(job)
         self.postponed.discard(job)
         ticket = self.queued[job] = next(self._tickets)
+        if job.serial or job.queue_key:
+            for key in _keys(job):
+                self._due_by_key.setdefault(key, {})[job] = None
         rank = rank_of(job)
         if rank <= ENDING:
             self.exempt[job] = None
@@ -153,6 +162,19 @@ class Backlog:
     def _slots_taken(self) -> int:
         return len(self.running) - len(self._sending)
 
+    @property
+    def is_full(self) -> bool:
+        """True if every slot is taken."""
+        return self._slots_taken >= (self.settings.concurrency or self._threads)
+
+    def is_due(self, job: Job) -> bool:
+        """Return True if a run is queued, and not delayed."""
+        return bool(self.queued.get(job))
+
+    def first_due(self) -> Iterator[Job]:
+        """Yield the run that has been due for the longest, unless the queue is paused or has none."""
+        return islice((job for job, ticket in self.queued.items() if ticket), 0 if self.settings.paused else 1)
+
     def is_paused_for(self, job: Job) -> bool:
         """Return True if a pause of the queue holds a run back."""
         return self.settings.paused and job not in self.exempt
@@ -178,6 +200,7 @@ class Backlog:
         """Note that a run neither holds a slot nor waits for one."""
         if self.queued.pop(job, 0):
             self._cancelled += 1
+            self._unlist_keys(job)
             self._bookings.forget(job)
             if self._turns is not None:
                 self._turns.remove(job, has_started=False)
@@ -211,6 +234,26 @@ class Backlog:
                 del self._holders[key]
             self._unblock(key)
         self.started.discard(job)
+
+    def _unlist_keys(self, job: Job) -> None:
+        for key in _keys(job):
+            due = self._due_by_key.get(key, {})
+            due.pop(job, None)
+            if not due:
+                self._due_by_key.pop(key, None)
+
+    def _first_of_its_keys(self, job: Job) -> Job:
+        """Return the due run that must start before all others with the keys of this one."""
+        for key in _keys(job):
+            for other in self._due_by_key.get(key, ()):
+                if (rank_of(other), other.number) < (rank_of(job), job.number):
+                    job = other
+        return job
+
+    def key_holders(self, job: Job) -> Collection[Job]:
+        """Return the runs that hold the key of a queued run, if that key is at its limit."""
+        key = self._blocker(job)
+        return self._holders[key] if key else ()
 
     def _unblock(self, key: tuple[bool, str]) -> None:
         if blocked := self._blocked.get(key):
@@ -398,12 +441,46 @@ class Backlog:
     def start(self, now: float) -> None:
         """Give a slot to the run that `next_to_start` has just returned."""
         job = self._next_is_booked or self._pop(self._line_of_next)[3]  # a booked run leaves its entry behind
+        self._start(job, self.next_place, now)
+
+    def start_early(self, awaited: Job, room: int, now: float) -> Job | None:
+        """Start a due run in a borrowed slot, or the run with its key that must go first. Return it if it may start.
+
+        Only the limits that follow from the number of threads are lifted, since the lender's thread is idle.
+        """
+        settings = self.settings
+        if settings.paused or settings.undeclared or not (room and self._labels.threads_for(settings.id, room)):
+            return None
+        if settings.concurrency == 1:  # such a queue keeps its order
+            return None
+        if self._slots_taken + len(self._bookings.open) >= (settings.concurrency or NEVER):
+            return None
+        if holders := self.key_holders(awaited):  # a holder may itself be waiting for a slot, as for its retry
+            awaited = next(filter(self.is_due, holders), awaited)
+        if self._blocker(awaited) or self.is_too_early(awaited, now):
+            return None
+
+        job = awaited if awaited in self.started else self._first_of_its_keys(awaited)
+        need = self._labels.first_need(job)
+        if self._blocker(job) or self.is_too_early(job, now) or (need and not self._labels.admits_borrower(need)):
+            return None
+        self._cancelled += 1  # it leaves its entry behind
+        self._start(job, need, now)
+        return job
+
+    def is_too_early(self, job: Job, now: float) -> bool:
+        """Return True if one of its rates does not let a run start now."""
+        return any(rate.opens_at > now for rate in self.rates(job))
+
+    def _start(self, job: Job, place: Need | None, now: float) -> None:
         self._bookings.forget(job)
+        if self._due_by_key:
+            self._unlist_keys(job)
         del self.queued[job]
         if self._turns is not None:
             self._turns.remove(job, has_started=True)
         self.hold(job)
-        has_rate = self.settings.rate or self.settings.per_key_rate or (self.next_place and self.next_place.rate)
+        has_rate = self.settings.rate or self.settings.per_key_rate or (place and place.rate)
         if has_rate and not self._labels.stranded(job):
             for rate in self.rates(job):
                 rate.use(now)

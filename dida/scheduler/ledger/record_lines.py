@@ -6,12 +6,19 @@ are not stored. A new leader rebuilds the lines from `Job.awaited` (`dida.base.c
 
 Steps with the same keys, queue, operator and code form a group, of which one at a time is woken. If that one cannot
 start, neither could the rest of its group, so the turn passes to another group.
+
+A turn expires, so that a stalled step does not block the line. A step that was merely slow keeps its place, and its
+next turn is twice as long as its longest try.
+
+In a queue with `concurrency = 1`, a step keeps its slot so that the queue keeps its order. It is a group of its own,
+because another step of its queue could not start before it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain, count
+from math import inf
 
 from attrs import Factory, define
 from sortedcontainers import SortedKeyList
@@ -24,6 +31,8 @@ from dida.scheduler.ledger.waiters import begin_wait, end_wait, wake
 
 TURNS_IN_A_ROW = 3
 """A step that has lost so many turns goes to the back, so that one that can never commit does not block the line."""
+TURN_MARGIN = 2.0
+"""A turn lasts for twice the step's longest try, plus this many seconds."""
 
 _GroupId = tuple[frozenset[str], str, str, str | None]
 
@@ -42,6 +51,9 @@ class _Place:
     job: Job
     group: _Group
     order: float
+    longest_try: float
+    expires_at: float = inf
+    has_expired: bool = False
 
 
 class RecordLines:
@@ -61,17 +73,27 @@ class RecordLines:
         self._numbers = count()
         self._last_order = 0.0
 
-    def add(self, job: Job) -> None:
-        """Let a step wait for its turn on the records in `job.awaited`. It gives up its slot."""
+    def add(self, job: Job, seconds: float = 0.0) -> None:
+        """Let a step wait for its turn on the records in `job.awaited`, after a try that took `seconds`."""
+        backlog = self._jobs.backlogs[job.queue]
+        keeps_slot = backlog.settings.concurrency == 1 and job in backlog.running
         before = self._places.get(job)
         order = job.number if before is None else self._after_lost_turn(before)
         self._last_order = max(self._last_order, order)
-        id = frozenset(job.awaited), job.queue, job.operator, job.code
+        id = frozenset(job.awaited), job.queue, job.id if keeps_slot else job.operator, job.code
         if id not in self._groups:
             self._groups[id] = _Group(id)
-        place = self._places[job] = _Place(job, self._groups[id], order)
+        place = self._places[job] = _Place(
+            job, self._groups[id], order, max(seconds, before.longest_try if before else 0.0)
+        )
         place.group.places.add(place)
+        backlog.in_line.add(job)
         begin_wait(self._jobs, job)
+        if keeps_slot:
+            backlog.regain(job)
+
+        if before is not None and before.has_expired:
+            before = None  # its group has gone on without it
         if before is not None:
             self._end_turn(before)
         self._advance(place.group)
@@ -88,10 +110,13 @@ class RecordLines:
         if place is None:
             return
         self.lost_turns.pop(job, None)
+        if place.has_expired:
+            return
         if place.group.woken is place:
             self._end_turn(place)
         else:
             place.group.places.remove(place)
+            self._jobs.backlogs[job.queue].in_line.discard(job)
             end_wait(self._jobs, job)
         self._advance(place.group)
 
@@ -100,12 +125,40 @@ class RecordLines:
         if job in self.woken:
             self._unlaunched.pop(job, None)
             place = self._places[job]
+            place.expires_at = min(place.expires_at, self._jobs.environment.now() + self.turn_seconds(job))
             if place.group.ticket is None:
                 self._request(place.group, place)
 
     def pass_turn(self, job: Job) -> None:
         """Let other groups go ahead of a woken step that cannot start for now."""
+        self._places[job].expires_at = inf
         self._request(self._places[job].group, None)
+
+    def turn_seconds(self, job: Job) -> float:
+        """Return the length of a woken step's turn."""
+        return TURN_MARGIN + 2 * self._places[job].longest_try
+
+    def expire_turns(self, now: float) -> None:
+        """Let the lines go on without the steps that have used up their turn."""
+        for place in [self._places[job] for job in self.woken]:
+            if now >= place.expires_at:
+                place.has_expired = True
+                self._end_turn(place)
+                self._advance(place.group)
+
+    def holder_before(self, job: Job) -> str:
+        """Return the id of the run whose turn a step is waiting behind, or an empty string."""
+        place = self._places.get(job)
+        seen = set()
+        groups = [place.group] if place else []
+        while groups:  # the group ahead may itself be waiting for another key
+            group = groups.pop()
+            if group.woken is not None:
+                return group.woken.job.id
+            seen.add(group)
+            tickets = filter(None, map(self._queues.ahead, sorted(group.id[0])))
+            groups += [self._owners[ticket] for ticket in tickets if self._owners[ticket] not in seen]
+        return ""
 
     def pass_unused_turns(self) -> bool:
         """Do that for the steps that their queues hold back. Return True if others are woken, and need a tick."""
@@ -155,4 +208,5 @@ class RecordLines:
             if granted.woken is None and granted.places:
                 first = granted.woken = granted.places.pop(0)
                 self.woken[first.job] = self._unlaunched[first.job] = None
+                self._jobs.backlogs[first.job.queue].in_line.discard(first.job)
                 wake(self._jobs, first.job)

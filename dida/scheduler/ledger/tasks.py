@@ -71,6 +71,10 @@ class Tasks:
             if not self._open[id]:
                 del self._open[id]
 
+    def open_run(self, task_id: str) -> Job | None:
+        """Return the newest open run that has a framework's id."""
+        return self._open[task_id][-1] if task_id in self._open else None
+
     def revoke(self, request: Revoke) -> dict[str, list[str]]:
         """Return the ids of the tasks that are interrupted, and of those without an open run. Raises BadRequest."""
         if not self._jobs.environment.may_postpone:

@@ -147,6 +147,7 @@ class Views:
                 priority=job.priority,
                 schedule=job.schedule,
                 waiting_for=self._obstacle(job, child),
+                turn_holder=jobs.lines.holder_before(job) if job.awaited else "",
                 flow=history is not None or (phase == DONE and jobs.has_history(job.id)),
                 build=job.build or "",
                 parent=job.parent,

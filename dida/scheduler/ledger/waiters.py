@@ -12,7 +12,10 @@ from sortedcontainers import SortedDict, SortedKeyList
 from dida.base.versions import Version
 from dida.scheduler.ledger.flows import DEADLINE_TIMER
 from dida.scheduler.ledger.lifecycle import Lifecycle
-from dida.scheduler.ledger.rows import QUEUED, Job
+from dida.scheduler.ledger.rows import QUEUED, RUNNING, Job
+
+TURN_SECONDS = 10.0
+"""A woken step that has been running for so long no longer holds back the others, since it may have stalled."""
 
 _LineId = tuple[frozenset[str], str, str, str, str | None]
 
@@ -33,6 +36,8 @@ class Waiters:
         """The lines of each awaited key."""
         self.unread: dict[str, None] = {}
         """The awaited keys that may have changed since their version was last read."""
+        self.woken: dict[Job, float] = {}
+        """The steps that hold back a line, each with the last time at which it was not running."""
         self._jobs = jobs
         self._lines: dict[_LineId, _Line] = {}
         self._line_of: dict[Job, _Line] = {}
@@ -50,6 +55,7 @@ class Waiters:
         begin_wait(self._jobs, job)
         if before is not None:
             before.woken = None
+            self.woken.pop(job, None)
             self._advance(before)
 
     def remove(self, job: Job) -> None:
@@ -58,10 +64,19 @@ class Waiters:
             return
         if line.woken is job:
             line.woken = None
+            del self.woken[job]
         else:
             line.jobs.remove(job)
             end_wait(self._jobs, job)
         self._advance(line)
+
+    def expire_turns(self, now: float) -> None:
+        """Let the lines go on without the steps that have been running for too long."""
+        for job, since in list(self.woken.items()):
+            if job.phase != RUNNING:
+                self.woken[job] = now
+            elif now >= since + TURN_SECONDS:
+                self.remove(job)
 
     def on_version(self, key: str, version: Version | None) -> None:
         """Take note of a record's current version, and wake the steps that have read another one, oldest first."""
@@ -83,6 +98,7 @@ class Waiters:
                     self.unread.pop(key, None)
         elif any(self._has_changed(*read) for read in line.jobs[0].awaited.items()):
             job = line.woken = line.jobs.pop(0)
+            self.woken[job] = self._jobs.environment.now()
             wake(self._jobs, job)
 
     def _has_changed(self, key: str, read: Version | None) -> bool:

@@ -52,6 +52,10 @@ class Pools:
         """Return the number of free processes of each worker that has some. That of a run counts as free."""
         return dict(self._with_free(workers, self.workers.get(run, "") if run is not None else ""))
 
+    def is_needed_by(self, run: RunRecord) -> bool:
+        """Return True if a run's current step has a process, or waits for one."""
+        return run in self.workers or run in self.waiting
+
     def taken_at(self, worker: str) -> int:
         """Return the number of steps that have one of a worker's processes."""
         return self._taken.get(worker, 0)

@@ -52,6 +52,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     priority: int = 0
     schedule: str = ""
     waiting_for: str = ""
+    turn_holder: str = ""
+    """The run that has the turn for which this one is waiting."""
     flow: bool = False
     parent: str = ""
     failed_compensations: list[str] = []
@@ -379,6 +381,8 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
             "attempt": max(step.attempt, execution.retry_at(0 if run.durable else step.position)[0]),
             "ms": round(max(0.0, now - execution.current_since) * 1000, 3),
         }
+        if execution.wait and execution.wait.runs:
+            members["awaits"] = list(execution.wait.runs)
     if (
         execution
         and not run.durable

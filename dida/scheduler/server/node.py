@@ -273,7 +273,7 @@ class SchedulerNode(ClientVerbs):
         )
 
     def _election_status(self) -> dict[str, Any]:
-        members = self.election.status()
+        members = self.machine.status()
         if self.machine.term is not None and (late := self.workers.late_reporters):
             problem = f"durable runs are waiting for {', '.join(late[:MAX_NAMED])} to report to the new leader"
             members["problems"] = [*members.get("problems", ()), f"{problem}: check the load and the network"]

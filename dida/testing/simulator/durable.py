@@ -20,7 +20,18 @@ from dida.testing.simulator.flows import FLOWS, SIGNALS
 from dida.testing.simulator.live import LiveClients
 from dida.testing.simulator.needs import TASKS
 from dida.testing.simulator.node import Node
-from dida.testing.simulator.operators import BLOCKER, GATE, INITIAL, PROGRAMS, SENDER, SQL_STEP, TILLS, Done
+from dida.testing.simulator.operators import (
+    BLOCKER,
+    GATE,
+    INITIAL,
+    PROGRAMS,
+    SENDER,
+    SQL_STEP,
+    STALLER,
+    TILLS,
+    WAITER,
+    Done,
+)
 from dida.testing.simulator.periodic import PeriodicClients
 from dida.testing.simulator.process import Process
 from dida.testing.simulator.releases import Releases
@@ -29,6 +40,7 @@ from dida.testing.simulator.runs import LOSS, SimulatedRuns
 from dida.testing.simulator.scheduler import STORAGE, Scheduler
 from dida.testing.simulator.sql import SqlSteps
 from dida.testing.simulator.tasks import TaskClients
+from dida.testing.simulator.waits import WaitingClients
 
 AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 """Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
@@ -51,6 +63,7 @@ class DurableRuns(SimulatedRuns):
         self._sql = SqlSteps(self, self._submit, lambda run: self.audit.jobs[run])
         self._tasks = TaskClients(self, self._submit, self.audit)
         self._periodic = PeriodicClients(self, self._submit, self.audit)
+        self._waits = WaitingClients(self, self._submit, self.audit)
         self.candidates = [Scheduler(name, self, failover=True) for name in ("sc1", "sc2")]
         return self.candidates
 
@@ -69,6 +82,7 @@ class DurableRuns(SimulatedRuns):
         self._sql.begin()
         self._tasks.begin()
         self._periodic.begin()
+        self._waits.begin()
         self._ended.begin()
         self._results.begin()
         self._releases.begin(self.candidates)
@@ -214,7 +228,7 @@ class DurableRuns(SimulatedRuns):
                 self.cut |= {(other.name, worker), (worker, other.name)}
             self.cluster.at(seconds, self.cut.clear)
         for job in map(self.audit.jobs.__getitem__, self.audit.open):  # the successor ends steps behind its back
-            is_spared = job.flow or job.parent or job.operator in (*TASKS, SENDER, BLOCKER)
+            is_spared = job.flow or job.parent or job.operator in (*TASKS, SENDER, BLOCKER, WAITER, STALLER)
             if job.began and not is_spared and self.rng.random() < 0.3:
                 self._submit(Cancel(job.id), delay=LOSS)
         self.cluster.at(seconds + self.rng.uniform(0.5, 3), self._depose)
@@ -228,6 +242,8 @@ class DurableRuns(SimulatedRuns):
             return self._tasks.attempt(request)
         if request.assignment.operator in (SENDER, BLOCKER):
             return self._periodic.attempt(request.assignment.operator)
+        if request.assignment.operator in (WAITER, STALLER):
+            return self._waits.attempt(request)
         return super().program(request)
 
     def answer_turn(self, worker: Process, turn: Turn, then: Callable[[dict[str, Any] | None], None]) -> None:

@@ -17,6 +17,8 @@ QUEUE_LABELS = {"local": "eu"}
 OPERATOR_RATES = {RATED_TASK: 3.0}
 RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
 """That queue exists only in a plan that reserves the worker."""
+NESTED_QUEUE = "nested"
+"""Its tasks wait for others in the same queue."""
 TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 

@@ -44,6 +44,8 @@ RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
 STARVED_SHARE = 0.3
 """The share of the seeds with durable runs whose nodes are also slow."""
+WAITING_SHARE = 0.25
+"""The share of the seeds with durable runs in which tasks wait for tasks."""
 PACKING_SHARE = 0.85
 """The share of the seeds with durable runs that pack them."""
 
@@ -69,6 +71,8 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         dice = Random(f"{seed} periodic")
         if "durable" not in given and dice.random() < 0.4:
             plan = evolve(plan, periodic=dice.choice(OBSTACLES))
+        if "durable" not in given and Random(f"{seed} waiters").random() < WAITING_SHARE:
+            plan = evolve(plan, waiters=12)
         dice = Random(f"{seed} packs")
         if "durable" not in given and dice.random() < PACKING_SHARE:
             plan = plan.with_packs(dice)

@@ -44,12 +44,13 @@ from dida.testing.simulator.needs import (
     WORKER_LABELS,
 )
 from dida.testing.simulator.network import Cluster
-from dida.testing.simulator.operators import ATOMIC, BLOCKER, LIVE, PROGRAMS, SENDER, SQL_STEP, Done
+from dida.testing.simulator.operators import ATOMIC, BLOCKER, LIVE, PROGRAMS, SENDER, SQL_STEP, STALLER, WAITER, Done
 from dida.testing.simulator.placements import check_pool
 from dida.testing.simulator.plan import Plan
 from dida.testing.simulator.process import Later, Process
 
 RUN_DEADLINE = 60.0
+STALLED_AFTER = 3.0
 STORAGE = "storage"
 """The name of all storage nodes in a partition."""
 REPORT_TIMEOUT = 0.5
@@ -125,7 +126,7 @@ class Scheduler(Process):
         self.table = Runs(LeastActive(), self.incarnation, deadline=RUN_DEADLINE)
         for id in self.world.workers:
             self.table.policy.on_worker(id)
-            operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS, SENDER, BLOCKER]
+            operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS, SENDER, BLOCKER, WAITER, STALLER]
             self.table.catalog.on_list(id, operators, flows=FLOWS, rates=OPERATOR_RATES)
             self.table.catalog.on_labels(id, WORKER_LABELS[id], OPERATOR_LABELS)
             self.table.catalog.threads[id] = THREADS
@@ -144,6 +145,7 @@ class Scheduler(Process):
             new_id,
         )
         self.machine = SchedulerMachine(context, self._failover)
+        self.machine.election.environment.stalled_after = STALLED_AFTER
         if self.world.plan.packs:
             self._use_small_limits()
         self._perform(effects.Introduce(ReportTo(self.url, life=self.incarnation)))

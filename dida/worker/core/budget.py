@@ -17,9 +17,10 @@ from msgspec.structs import replace
 
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.functions.link import Durability, LinkArguments
-from dida.protocols.wire.chains import Execute
+from dida.protocols.wire.chains import Execute, RunWait
 from dida.protocols.wire.exemptions import is_sending
 from dida.protocols.wire.runs import CallInfo
+from dida.worker.core.awaited import AwaitedRuns
 
 SHORT = 1024
 """Outputs of up to so many bytes always travel in lines."""
@@ -61,6 +62,10 @@ class Budget:
         """See `StepLink.ending`."""
         self.is_urgent = is_sending(request.assignment.operator)
         """True if the step does not wait for the threads of other steps."""
+        self.is_borrower = bool(request.parent and request.parent.lender)
+        """True if the step may take the place of one that is waiting for other runs."""
+        self.awaited: AwaitedRuns | None = None
+        """Set once the current attempt has asked for another run."""
         self.is_repeatable = True
         """False once the step has said that it must not begin again."""
         self.defaults = ""
@@ -98,6 +103,10 @@ class Budget:
         self._left, self._since = self.left(now), self._time(now)
         self.exempt, self.granted = exempt and self.flexible, self._left
         self.changed |= self.exempt
+
+    def run_wait(self, now: float) -> RunWait | None:
+        """Return the step's wait for other runs, if it has one."""
+        return None if self.awaited is None else self.awaited.current(now)
 
     # --- waits for DIDA ---------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from dida.protocols.wire.messages import Request
 from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import Mark, StepMeta
 from dida.protocols.wire.results import AttemptId
+from dida.worker.core.awaited import AwaitedRuns
 from dida.worker.core.budget import Budget, Timeout, link_arguments
 from dida.worker.core.effects import NotDeterministic, Outcome, StepFailed, StepLost, StepSuperseded
 from dida.worker.runner import messages as m
@@ -97,8 +98,8 @@ class Connection:
         """Why the worker has stopped waiting for the attempt, with the text for the abort hooks."""
         self.is_heard = False
         """True if the attempt has failed by itself, so that its middleware has seen an error."""
-        self.awaited_runs = 0
-        """The number of other runs for whose outcome the attempt is waiting."""
+        self.on_run_wait: Callable[[Budget], None] | None = None
+        """Called when the attempt begins or ceases to wait for other runs."""
         self.on_close: Callable[[], None] | None = None
         self.on_timeout_change: Callable[[float], None] | None = None
         """A host that can kill the attempt sets this. It gets the seconds that the step allows itself from now on."""
@@ -122,6 +123,11 @@ class Connection:
     def waited(self) -> float:
         """The seconds for which the attempt has waited for DIDA, which extend its timeout."""
         return self.budget.waited(self._now()) - self._waited_before
+
+    @property
+    def awaited_runs(self) -> bool:
+        """True while the attempt is waiting for other runs."""
+        return self.budget.run_wait(self._now()) is not None
 
     # --- for hosts --------------------------------------------------------------------------------
 
@@ -153,6 +159,17 @@ class Connection:
         elif self.is_open and not self.interruption and self._may_stop_clock():
             self._sends.add(message.number)
             self.budget.begin_wait(key, "the leader", self._now())
+
+    def _on_awaiting_run(self, message: m.AwaitingRun) -> None:
+        if not self.is_open or self.interruption:
+            return
+        awaited = self.budget.awaited = self.budget.awaited or AwaitedRuns()
+        if message.is_over:
+            awaited.end(message.number)
+        else:
+            awaited.begin(message.number, message.runs, message.timeout, self._now())
+        if self.on_run_wait is not None:
+            self.on_run_wait(self.budget)
 
     def _on_importing(self, message: m.Importing) -> None:
         """An import stops the clock once in an attempt, and only while its process makes progress."""
@@ -218,7 +235,7 @@ class Connection:
         elif isinstance(message, m.Sending):
             self._on_sending(message)
         elif isinstance(message, m.AwaitingRun):
-            self.awaited_runs += -1 if message.is_over else 1
+            self._on_awaiting_run(message)
         elif isinstance(message, m.Print):
             self.printed.keep(message.data)
             self.printed.skip(message.skipped)
@@ -315,6 +332,7 @@ class Connection:
                 if self.is_open:
                     self.give_up("cancelled")
                 self.budget.queued = False
+                self.budget.awaited = None
                 storage.close(ENDED)
                 storage.after_effects = self._settled = None  # they would be reference cycles
             output = self._output(done)

@@ -192,9 +192,12 @@ class Sending(Message):
 
 
 class AwaitingRun(Message):
-    """Says that the step begins or has ceased to wait for the outcome of another run."""
+    """Says that the step begins or has ceased to wait for the outcome of other runs."""
 
     is_over: bool
+    number: int = 0
+    runs: tuple[str, ...] = ()
+    timeout: float | None = None
 
 
 class Settled(Message):

@@ -1,16 +1,18 @@
 """Tells a worker when its step waits for the leader to accept a run, because that is not the step's time.
 
-It also tells of a wait for the end of a run, which could deadlock the worker's stop.
+It also tells of a wait for the end of a run (`dida.worker.core.awaited`).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import count
+from itertools import count, islice
 
+from dida.functions.origin import DescribeWait
 from dida.protocols.clock import monotonic
+from dida.protocols.wire.chains import MAX_AWAITED
 from dida.worker.core.budget import BRIEF_WAIT
 from dida.worker.runner import messages as m
 
@@ -43,13 +45,19 @@ class Sends:
             self._tell(m.Sending(self._id, number, is_over=True))
 
     @contextmanager
-    def awaiting_run(self) -> Iterator[None]:
-        """Count a block as a wait for another run."""
-        self._tell(m.AwaitingRun(self._id, is_over=False))
+    def awaiting_run(self) -> Iterator[DescribeWait]:
+        """Count a block as a wait for other runs. Yield a function that names them."""
+        number = next(self._numbers)
+
+        def describe(runs: Iterable[str], timeout: float | None) -> None:
+            names = tuple(map(str, islice(runs, MAX_AWAITED)))
+            self._tell(m.AwaitingRun(self._id, False, number, names, None if timeout is None else float(timeout)))
+
+        self._tell(m.AwaitingRun(self._id, False, number))
         try:
-            yield
+            yield describe
         finally:
-            self._tell(m.AwaitingRun(self._id, is_over=True))
+            self._tell(m.AwaitingRun(self._id, True, number))
 
     def _tell(self, message: m.Message) -> None:
         if not self.is_closed and os.getpid() == self._pid:  # threads and forks may outlive the step

@@ -7,9 +7,11 @@ does not keep the process alive. `dida.client.blocking.blocking` is the other di
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from queue import SimpleQueue
 from threading import Thread
 from typing import Any, TypeVar
@@ -24,6 +26,8 @@ from dida.protocols.wire.exemptions import SENDING_THREADS
 from dida.worker.core.budget import Budget, Timeout
 
 _T = TypeVar("_T")
+_URGENT, _BORROWER, _ORDINARY = range(3)
+_rank_of = attrgetter("rank")
 
 
 @frozen
@@ -57,9 +61,13 @@ class Task:
     ended: bool = False
 
     @property
-    def is_urgent(self) -> bool:
-        """True if it goes before the other calls, and may use a few threads beyond the limit."""
-        return self.budget is not None and self.budget.is_urgent
+    def rank(self) -> int:
+        """Waiting calls start by rank: urgent ones, then those that a waiting step has lent its slot, then the rest."""
+        if self.budget is None:
+            return _ORDINARY
+        if self.budget.is_urgent:
+            return _URGENT
+        return _BORROWER if self.budget.is_borrower else _ORDINARY
 
 
 class Threads:
@@ -90,6 +98,7 @@ class Threads:
         """True if the reactor is about to collect the results."""
         self._threads = 0
         self._busy = 0
+        self._running: set[Task] = set()
         self._remote = 0
         """How many of the busy threads are in other processes."""
         self._dispatching = False
@@ -123,16 +132,21 @@ class Threads:
         end within `left` seconds. To cancel the Deferred gives the call up. The rest: as in `Task`."""
         task = Task(call, limit, self._reactor.seconds() + left, budget, remote, extension)
         task.result = Deferred(lambda cancelled: self._give_up(task))
-        if task.is_urgent:
-            self._waiting.insert(sum(each.is_urgent for each in self._waiting), task)
-        else:
+        if task.rank == _ORDINARY:
             self._waiting.append(task)
+        else:
+            insort(self._waiting, task, key=_rank_of)
         self._dispatch()
         if not (task.started or task.ended):
             if budget is not None:
                 budget.set_queued(True, self._reactor.seconds())
             task.deadline = self._deadlines.add(left, lambda: self._too_late(task))
         return task.result
+
+    def admit_borrowers(self) -> None:
+        """Look at the waiting calls again, because a step has become a borrower or has begun to wait for a run."""
+        self._waiting = deque(sorted(self._waiting, key=_rank_of))
+        self._dispatch()
 
     def stop(self) -> None:
         """Let idle threads end."""
@@ -183,7 +197,7 @@ class Threads:
     def _start_waiting(self) -> None:
         room = self.size + min(self.stuck, self.spare)
         while self._waiting and not self._stopped:
-            if self._busy >= room and not (self._waiting[0].is_urgent and self._busy < room + SENDING_THREADS):
+            if self._busy >= room and self._busy >= room + self._extra_room(self._waiting[0]):
                 return
             task = self._waiting.popleft()
             now = self._reactor.seconds()
@@ -200,6 +214,7 @@ class Threads:
                 continue
             self._busy += 1
             task.started = True
+            self._running.add(task)
             if task.budget is not None:
                 if task.budget.queued:
                     task.budget.set_queued(False, now)
@@ -213,6 +228,15 @@ class Threads:
             self._ready.append(task)
             if len(self._ready) == 1:
                 self._wake.put(True)
+
+    def _extra_room(self, task: Task) -> int:
+        """Return the threads beyond the limit that a call may use. Steps that wait for other runs leave theirs idle."""
+        if task.rank == _ORDINARY:
+            return 0
+        now = self._reactor.seconds()
+        budgets = (each.budget for each in self._running if each.budget is not None and not each.given_up)
+        idle = sum(budget.run_wait(now) is not None for budget in budgets)
+        return idle + SENDING_THREADS if task.rank == _URGENT else idle
 
     def _returned(self, result: Any, task: Task) -> None:
         self._remote -= 1
@@ -262,6 +286,7 @@ class Threads:
             done.append(self._done.popleft())
         for task, _ in done:
             self._busy -= 1
+            self._running.remove(task)
             self.stuck -= task.given_up
             task.ended = True
             self._met(task)

@@ -64,7 +64,7 @@ class Contender:
         self._contention = contention
         self._reactor = contention.reactor
         self._age = start, number
-        self._timeout = timeout
+        self._held_for = min(timeout, MAX_WAIT)
         self._conflicts = 0
         self._stale: Collection[str] = ()
         self._wanted: frozenset[str] = frozenset()
@@ -80,8 +80,12 @@ class Contender:
         """The conflicts since its last successful commit, in words; empty if there were none."""
         return describe_conflicts(self._conflicts, self._stale) if self._conflicts else ""
 
-    def use_lines(self, held: Collection[str], reserved: Collection[str]) -> None:
-        """Let an atomic step wait in the ledger. It has the turn on `held`, and `reserved` are the keys with a line."""
+    def use_lines(self, held: Collection[str], reserved: Collection[str], seconds: float = 0.0) -> None:
+        """Let an atomic step wait in the ledger. It has the turn on `held`, and `reserved` are the keys with a line.
+
+        `seconds` is the length of that turn, if the leader limits it.
+        """
+        self._held_for = seconds or self._held_for
         self._has_lines = True
         self._held = held
         self._reserved = reserved
@@ -127,7 +131,7 @@ class Contender:
 
     def on_turn(self) -> None:
         """Begin its turn, which expires so that a stuck step does not block the others."""
-        seconds = min(self._timeout, MAX_WAIT) if self._held else 2 * self._try_seconds  # its last try was elsewhere
+        seconds = self._held_for if self._held else 2 * self._try_seconds  # its last try was elsewhere
         self._expiry = self._reactor.callLater(TURN_MARGIN + seconds, self.leave)
         self._wake()
 

@@ -103,6 +103,8 @@ class Operators:
         """Records the defaults that were generated for a step's input, and returns the first that were."""
         self.on_abort: Callable[[Connection], None] = lambda connection: None
         """Takes each attempt that was given up or lost, if its application has abort hooks."""
+        self.on_run_wait: Callable[[Budget], None] | None = None
+        """See `Connection.on_run_wait`."""
         self.moment: Callable[[], object] = object
         """Returns the same as before as long as no change of a file can matter to the steps that begin."""
         self._reactor = reactor
@@ -242,11 +244,14 @@ class Operators:
         storage.budget = budget
         storage.contender = self._contention.contender(request.start, limit)
         if request.parent is not None and request.parent.lines:
-            storage.contender.use_lines(request.parent.held_keys, request.parent.reserved_keys)
+            storage.contender.use_lines(
+                request.parent.held_keys, request.parent.reserved_keys, request.parent.turn_seconds
+            )
         if self._tracer_provider is not None:
             request = _in_own_span(request, self._tracer_provider)
         connection = Connection(request, policy, storage, limit, budget, printed)
         connection.attached = attached
+        connection.on_run_wait = self.on_run_wait
         self._connections.add(connection)
         try:
             return await connection.execute(host, history)

@@ -1,5 +1,7 @@
 """Tells schedulers which steps are waiting or running long, so that they extend those runs' default deadlines.
 
+It also says which steps are waiting for other runs, and learns to which of its steps they have lent their slots.
+
 Each message is a snapshot, so a lost one or a restarted scheduler needs no special care. Steps that start at once and
 have no limits of their own are never mentioned.
 """
@@ -7,7 +9,7 @@ have no limits of their own are never mentioned.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -18,7 +20,7 @@ from twisted.logger import Logger
 from dida.base.addresses import Address
 from dida.errors import UNKNOWN_VERB, DidaError
 from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.wire.chains import HOP_TIMEOUT, Defaults, Execute, Holding
+from dida.protocols.wire.chains import BORROWERS, HOP_TIMEOUT, Defaults, Execute, Holding
 from dida.protocols.wire.messages import Ok, Reply, expect_ok
 from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
@@ -32,7 +34,9 @@ STALL = 3.0
 """Seconds by which a snapshot must be late for a hint in the log."""
 LONG_WAIT = 10.0
 """The seconds after which a wait for the storage or the leader is a problem in the worker's status."""
-ENTRY_BYTES = 2000
+WAIT_DELAY = 0.005
+"""The seconds for which new waits for other runs gather before they are reported."""
+ENTRY_BYTES = 4000
 """The most that one step adds to a line."""
 
 _log = Logger()
@@ -44,6 +48,10 @@ class HeldSteps:
     def __init__(
         self, reactor: Any, state: WorkerState, pool: ConnectionPool, max_line: int, cancel: Callable[[str], object]
     ) -> None:
+        self.on_loans: Callable[[], None] = lambda: None
+        """Called when a step may be able to take the place of a waiting one."""
+        self._new_waits: dict[Budget, None] = {}
+        self._wait_timer: IDelayedCall | None = None
         self._reactor = reactor
         self._me = state.id
         self._pool = pool
@@ -60,6 +68,25 @@ class HeldSteps:
         self._latest = request.assignment.operator
         if self._timer is None:
             self._plan()
+
+    def on_run_wait(self, budget: Budget) -> None:
+        """Report a step's wait for other runs ahead of the next snapshot, since its slot is idle until then."""
+        budget.changed = True
+        self._new_waits[budget] = None
+        if self._wait_timer is None and self._timer is not None:
+            self._wait_timer = self._reactor.callLater(WAIT_DELAY, self._report_waits)
+
+    def _report_waits(self) -> None:
+        self._wait_timer = None
+        changed, self._new_waits = self._new_waits, {}
+        now = self._reactor.seconds()
+        waits = {budget: wait for budget in changed if budget in self._steps and (wait := budget.run_wait(now))}
+        if not waits:
+            return
+        awaited = {run for wait in waits.values() for run in wait.runs}
+        queued = [budget for budget, request in self._steps.items() if budget.queued and request.place[0] in awaited]
+        self._send([*queued, *waits], now)
+        self.on_loans()
 
     async def announce(self, request: Execute, seconds: float) -> None:
         """Report a long timeout before the operator starts: if it holds the GIL, no snapshot gets out."""
@@ -102,9 +129,9 @@ class HeldSteps:
 
     def stop(self) -> None:
         """Send no more snapshots."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        for timer in filter(None, (self._timer, self._wait_timer)):
+            timer.cancel()
+        self._timer = self._wait_timer = None
 
     def _plan(self) -> None:
         self._looked = self._reactor.seconds()
@@ -128,20 +155,26 @@ class HeldSteps:
         if not self._steps:
             return
         self._plan()
+        now = self._looked
+        self._send(
+            [each for each in self._steps if each.waited(now) or each.changed or each.retry or each.progress], now
+        )
+
+    def _send(self, budgets: Iterable[Budget], now: float) -> None:
         held: dict[str, list[tuple[Budget, Execute]]] = {}
-        for budget, request in self._steps.items():
-            if budget.waited(self._looked) or budget.changed or budget.retry or budget.progress:
-                held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
+        for budget in budgets:
+            request = self._steps[budget]
+            held.setdefault(self._leader.scheduler_of(request), []).append((budget, request))
         for url, steps in held.items():
             to = Address.parse(url)
             for first in range(0, len(steps), self._per_line):
-                message = self._snapshot(steps[first : first + self._per_line])
+                message = self._snapshot(steps[first : first + self._per_line], now)
                 self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
 
-    def _snapshot(self, steps: list[tuple[Budget, Execute]]) -> Holding:
+    def _snapshot(self, steps: list[tuple[Budget, Execute]], now: float) -> Holding:
         times, progress, retries, failures = [], [], [], {}
         for budget, request in steps:
-            left = max(budget.allowance, budget.left(self._looked))
+            left = max(budget.allowance, budget.left(now))
             if budget.flexible and budget.oldest_wait:
                 left = max(left, SHORT_DEADLINE)  # its clock stands still, even if the next snapshot is late
             times.append((request.meta.run, round(left, 3), budget.queued))
@@ -151,8 +184,15 @@ class HeldSteps:
                 retries.append((request.meta.run, request.next, *budget.retry))
                 failures[request.meta.run] = budget.failures
         paused = tuple(request.meta.run for budget, request in steps if budget.paused)
-        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures, paused)
+        awaits = {request.meta.run: wait for budget, request in steps if (wait := budget.run_wait(now))}
+        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures, paused, awaits)
 
     def _answered(self, reply: Reply | DidaError) -> None:
-        for run in reply.words if isinstance(reply, Ok) else ():
+        if not isinstance(reply, Ok):
+            return
+        for run in reply.words:
             self._cancel(run)
+        if borrowers := set(reply.object.get(BORROWERS, ())):
+            for budget, request in self._steps.items():
+                budget.is_borrower |= request.meta.run in borrowers
+            self.on_loans()

@@ -194,6 +194,8 @@ class WorkerNode(NodeCommands):
         )
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
+        self._held.on_loans = operators.threads.admit_borrowers
+        operators.on_run_wait = self._held.on_run_wait
         operators.announce = self._held.announce
         operators.keep_defaults = self._held.keep_defaults
         self._aborts = Aborts(reactor, self._call_abort_hooks, self.departure.on_idle)

@@ -66,3 +66,14 @@ def test_a_step_without_a_worker_passes_its_turn_on(leader):
     leader.end(leader.reply(leader.request_of(first)))
     leader.tick()
     assert leader.request_of(last).request.parent.held_keys == ("key",)
+
+
+def test_a_turn_expires_at_the_leader_and_its_worker_is_told_when(leader):
+    first = leader.conflict(leader.submit("a"))
+    second = leader.conflict(leader.submit("b"))
+    assert leader.machine.term.views.of(second).durable.turn_holder == first.id
+    seconds = leader.reply(leader.request_of(first)).parent.turn_seconds
+    leader.tick(seconds / 2)
+    assert second.phase == "waiting"
+    leader.tick(seconds / 2)
+    assert second.phase == "running"

@@ -8,7 +8,8 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger import jobs
 from dida.scheduler.ledger.problems import MANY_LOST_TURNS, problems_of
-from dida.scheduler.ledger.record_lines import TURNS_IN_A_ROW
+from dida.scheduler.ledger.queue_load import QueueLoad
+from dida.scheduler.ledger.record_lines import TURN_MARGIN, TURNS_IN_A_ROW
 from dida.scheduler.ledger.rows import Failure, Postponed
 from tests.support.ledgers import StoredLedger
 
@@ -29,6 +30,12 @@ class Contended(StoredLedger):
         runs = [self.started(str(number), "ab"[number % 2], **options) for number in range(count)]
         assert [self.conflict(run) for run in runs] == [runs[:1]] + [[]] * (count - 1)
         return runs
+
+    def stall(self, seconds):
+        self.advance(seconds)
+        self.jobs.lines.expire_turns(self.now)
+        self.jobs.waiters.expire_turns(self.now)
+        return self.advance()
 
     def succeed(self, run):
         self.finish(run)
@@ -145,3 +152,62 @@ def test_a_conflict_does_not_wake_the_steps_that_wait_for_the_same_change(it):
         it.jobs.on_wait(it.jobs.all[run], {"k": None})
     it.jobs.waiters.on_version("k", Version(1, 1))
     assert (it.advance(), it.conflict(first), it.succeed(first)) == ([first], [first], [second])
+
+
+def test_a_stalled_step_is_named_and_loses_its_turn(it):
+    stalled, second, third = it.line(3)
+    assert it.jobs.lines.holder_before(it.jobs.all[second]) == stalled
+    assert QueueLoad(it.jobs, it.ledger.turns).figures(it.jobs.backlogs["default"])["queued"] == 2
+    assert it.stall(TURN_MARGIN) == [second]
+    assert it.succeed(second) == [third]
+    assert it.succeed(stalled) == it.succeed(third) == []
+    assert not it.jobs.lines.contended("k")
+
+
+def test_a_slow_step_keeps_its_place_and_gets_a_turn_that_is_long_enough(it):
+    slow, second, third = it.line(3)
+    assert it.stall(30) == [second]
+    it.jobs.on_conflict(it.jobs.all[slow], {"k": OUTDATED}, (0, 0), 30.0)
+    assert it.succeed(second) == [slow]
+    assert it.stall(45) == []
+    assert it.succeed(slow) == [third]
+
+
+def test_a_stalled_step_does_not_hold_back_those_that_wait_for_the_same_change(it):
+    runs = [it.started(), it.started()]
+    for run in runs:
+        it.jobs.on_wait(it.jobs.all[run], {"k": None})
+    it.jobs.waiters.on_version("k", Version(1, 1))
+    assert [it.advance(), it.stall(1), it.stall(60)] == [runs[:1], [], runs[1:]]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_a_queue_with_one_slot_keeps_its_order_through_a_conflict(it, fails_over):
+    it.answer(ChangeQueue("set", "serial", concurrency=1))
+    holder, rival = it.line(2)
+    first, second = it.started(queue="serial"), it.submit(queue="serial")
+    assert it.conflict(first) == []
+    if fails_over:
+        it.fail_over()
+    assert it.succeed(holder) == [rival]
+    assert it.succeed(rival) == [first]
+    assert it.succeed(first) == [second]
+
+
+def test_a_step_that_keeps_the_only_slot_never_waits_behind_one_that_needs_it(it):
+    (holder,) = it.line(1)
+    it.answer(ChangeQueue("set", "serial"))
+    older, younger = it.started(queue="serial"), it.started(queue="serial")
+    it.conflict(older)
+    it.answer(ChangeQueue("set", "serial", concurrency=1))
+    it.conflict(younger)
+    assert it.succeed(holder) + it.advance() == [younger]
+    assert it.succeed(younger) == [older]
+
+
+def test_a_wait_for_a_change_frees_the_only_slot(it):
+    it.answer(ChangeQueue("set", "default", concurrency=1))
+    first, second = it.started(), it.submit()
+    assert it.conflict(first) == [first]
+    it.jobs.on_wait(it.jobs.all[first], {"k": None})
+    assert it.advance() == [second]

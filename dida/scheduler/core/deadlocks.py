@@ -1,0 +1,153 @@
+"""Finds the steps whose wait for other runs cannot end, and describes them for the status.
+
+It builds a wait-for graph. A node can move if it depends on nothing, or if one of the nodes that it depends on can.
+So a step that is executing frees all that wait for it, or for a slot, a key, a thread or a process that it holds.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from itertools import chain
+from math import inf
+from typing import Literal, NamedTuple
+
+from dida.protocols.wire.run_ids import is_run_id
+from dida.scheduler.core.loans import MAX_DEPTH, Loans
+from dida.scheduler.core.waits import OpenRun, Waits
+from dida.scheduler.ledger.queue_load import is_waiting
+from dida.scheduler.ledger.rows import Job
+from dida.scheduler.runs.run_record import RunRecord
+
+INTERVAL = 1.0
+REPORT_AFTER = 3.0
+"""The seconds for which a deadlock must last, since the reports of workers lag."""
+REPORT_BOUNDED_AFTER = 20.0
+"""The seconds for which it must last if the step may give up by itself."""
+MAX_NAMED = 3
+
+
+class _Shared(NamedTuple):
+    """What several runs hold. `name` is the queue of slots, the worker of threads, or the label of the others."""
+
+    kind: Literal["slots", "threads", "labelled threads", "processes", "due runs"]
+    name: str = ""
+
+
+_Node = OpenRun | _Shared
+
+
+class Deadlocks:
+    """It costs nothing while no step is waiting for a run."""
+
+    def __init__(self, waits: Waits, loans: Loans) -> None:
+        self._waits = waits
+        self._loans = loans
+        self._runs = waits.runs
+        self._searched_at = -inf
+        self._stuck_since: dict[RunRecord, float] = {}
+
+    def tick(self, now: float) -> None:
+        """Search again if that is due."""
+        if now < self._searched_at + INTERVAL:
+            return
+        self._searched_at = now
+        self._stuck_since = {run: self._stuck_since.get(run, now) for run in self._stuck_waiters()}
+        self._loans.active.clear()
+
+    def problems(self, now: float) -> list[str]:
+        """Return the line for the status, if there is a deadlock."""
+        stuck = []
+        for run, since in self._stuck_since.items():
+            if run.wait and now >= since + (REPORT_BOUNDED_AFTER if run.wait.is_bounded else REPORT_AFTER):
+                stuck.append((run, run.wait.runs))
+        if not stuck:
+            return []
+
+        waits = [f"run {run.public_id} is waiting for {awaited[0]}" for run, awaited in stuck[:MAX_NAMED]]
+        if len(stuck) > MAX_NAMED:
+            waits.append(f"and {len(stuck) - MAX_NAMED} more")
+        cause = "waiting tasks hold what those runs need"
+        if any(self._loans.depth_of(run) >= MAX_DEPTH for run, _ in stuck):
+            cause = f"their waits are nested more than {MAX_DEPTH} deep"
+        advice = "cancel one, and wait in a workflow with flow.call instead"
+        return [f"tasks are deadlocked ({', '.join(waits)}), because {cause}: {advice}"]
+
+    def _stuck_waiters(self) -> list[RunRecord]:
+        dependents: defaultdict[_Node, list[_Node]] = defaultdict(list)
+        moving: list[_Node] = []
+        unvisited: list[_Node] = [*self._waits.waiters]
+        stuck = set(unvisited)
+        while unvisited:
+            node = unvisited.pop()
+            needed = self._needed_by(node)
+            if not needed:
+                moving.append(node)
+            for other in needed:
+                dependents[other].append(node)
+                if other not in stuck:
+                    stuck.add(other)
+                    unvisited.append(other)
+
+        while moving:
+            node = moving.pop()
+            stuck.discard(node)
+            moving += dependents.pop(node, ())
+        return [run for run in self._waits.waiters if run in stuck]
+
+    def _needed_by(self, node: _Node) -> Collection[_Node]:
+        if isinstance(node, _Shared):
+            return self._holders(node)
+        return self._needed_by_job(node) if isinstance(node, Job) else self._needed_by_step(node)
+
+    def _needed_by_step(self, run: RunRecord) -> Collection[_Node]:
+        if run.queued is not None:
+            if self._runs.pools.is_needed_by(run):
+                return [_Shared("processes", run.label)]
+            return [_Shared("threads", run.active_worker)]
+        if run.wait is None or not run.wait.runs or run in self._loans.active:
+            return ()
+        # The end of a Celery chain has no run until the tasks before it have ended.
+        may_be_unsent = not (run.wait.is_bounded or any(map(is_run_id, run.wait.runs)))
+        return self._waits.awaited_by(run) or ([_Shared("due runs")] if may_be_unsent else [])
+
+    def _needed_by_job(self, job: Job) -> Collection[_Node]:
+        jobs = self._waits.jobs
+        assert jobs is not None
+        backlog = jobs.backlogs[job.queue]
+        if job in backlog.returning or job in backlog.resuming:
+            return [_Shared("slots", job.queue)]
+        if execution := self._waits.execution_of(job):
+            return [execution]
+        if not backlog.is_due(job) or backlog.is_paused_for(job):
+            return jobs.families.children.get(job.id, ())
+
+        if holders := backlog.key_holders(job):
+            return holders
+        need = jobs.labels.first_need(job)
+        if need is not None and need.operator:
+            return ()  # a missing worker has its own report
+        if need is not None and not jobs.labels.has_place(need):
+            return [_Shared("processes" if need.pool else "labelled threads", need.label)]
+        if backlog.is_too_early(job, jobs.environment.now()):
+            return ()
+        return [_Shared("slots", job.queue)] if backlog.is_full else ()
+
+    def _holders(self, shared: _Shared) -> Collection[_Node]:
+        jobs, pools = self._waits.jobs, self._runs.pools
+        if shared.kind == "threads":
+            return [run for run in self._executing() if run.active_worker == shared.name and run not in pools.workers]
+        if shared.kind == "processes":
+            workers = self._runs.catalog.with_label(shared.name, dict.fromkeys(pools.workers.values(), ("", 0)))
+            return [run for run, worker in pools.workers.items() if worker in workers]
+        if jobs is None:
+            return ()
+        if shared.kind == "slots":
+            return jobs.backlogs[shared.name].running
+        if shared.kind == "labelled threads":
+            return [job for each in jobs.active for job in each.running if jobs.labels.label_of(job) == shared.name]
+        due = [*(job for backlog in jobs.active for job in backlog.first_due()), *pools.waiting]
+        return [*due, *self._executing()] if due else ()
+
+    def _executing(self) -> Iterator[RunRecord]:
+        return (run for run in chain(self._runs.open, self._runs.children.values()) if not is_waiting(run))

@@ -1,0 +1,78 @@
+"""The steps that are waiting for other runs, as their workers report them. Nothing here is stored.
+
+`dida.scheduler.core.loans` resolves such waits, and `dida.scheduler.core.deadlocks` reports those that it cannot.
+"""
+
+from __future__ import annotations
+
+from dida.protocols.wire.chains import Holding
+from dida.protocols.wire.run_ids import own_run
+from dida.protocols.wire.runs import GOING_ON
+from dida.scheduler.ledger.jobs import Jobs
+from dida.scheduler.ledger.rows import ENDED, Job
+from dida.scheduler.runs.run_record import RunRecord
+from dida.scheduler.runs.runs import Runs
+
+FORGET_AFTER = 10.0
+"""The seconds after which a wait that is no longer reported has ended. Workers repeat it several times a second."""
+
+OpenRun = Job | RunRecord
+"""A durable run or a plain one."""
+
+
+class Waits:
+    """Each waiter is an execution, and has its wait in `RunRecord.wait`."""
+
+    def __init__(self, runs: Runs) -> None:
+        self.runs = runs
+        self.jobs: Jobs | None = None
+        """The ledger's runs, while this scheduler leads."""
+        self.waiters: dict[RunRecord, float] = {}
+        """Each waiter, with the time of its last report."""
+
+    def on_report(self, report: Holding, now: float) -> list[RunRecord]:
+        """Take a worker's snapshot, and return its waiters."""
+        found = []
+        for id, _, _ in report.steps:
+            run = self.runs.get(id)
+            if run is None or run.active_worker != report.worker:
+                continue
+            run.wait = report.awaits.get(id)
+            if run.wait is None:
+                self.waiters.pop(run, None)
+            else:
+                self.waiters[run] = now
+                found.append(run)
+        return found
+
+    def expire(self, now: float) -> None:
+        """Forget the waits of steps that have ended, or of which nothing is heard."""
+        for run, reported_at in list(self.waiters.items()):
+            if not self.is_open(run) or now > reported_at + FORGET_AFTER:
+                run.wait = None
+                del self.waiters[run]
+
+    def is_open(self, run: RunRecord) -> bool:
+        """Return True if an execution has neither ended nor been left to another leader."""
+        return run.state == GOING_ON and self.runs.get(run.id) is run
+
+    def awaited_by(self, waiter: RunRecord) -> list[OpenRun]:
+        """Return the open runs for which a step is waiting. To poll its own state is no wait."""
+        if waiter.wait is None:
+            return []
+        found = [run for run in map(self._find, waiter.wait.runs) if run is not None]
+        return [run for run in found if not (waiter.wait.is_bounded and run.id == waiter.public_id)]
+
+    def _find(self, name: str) -> OpenRun | None:
+        id = own_run(name)
+        if (plain := self.runs.get(id)) and plain.state == GOING_ON:
+            return plain
+        if self.jobs is None:
+            return None
+        joined = self.jobs.retention.joined_by_row(id) or self.jobs.retention.joined_by_task(name)
+        job = self.jobs.all.get(joined or id) or self.jobs.tasks.open_run(name)
+        return job if job is not None and job.phase not in ENDED else None
+
+    def execution_of(self, run: OpenRun) -> RunRecord | None:
+        """Return the execution of a run's current step, if that has been launched."""
+        return run if isinstance(run, RunRecord) else self.runs.children.get(run.child)

@@ -1,0 +1,195 @@
+"""A step that waits for other runs lends them its slot, or else the status names it."""
+
+import pytest
+
+from dida.protocols.wire.chains import BORROWERS, Execute, Holding, RunWait
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.runs import Cancel, Run
+from dida.scheduler.core.loans import MAX_DEPTH
+from dida.scheduler.runs.run_view import still_running
+from tests.support.leaders import LeadingScheduler
+
+SLOTS = 8
+
+
+class Waiting(LeadingScheduler):
+    def restart(self):
+        super().restart()
+        self.snapshots = {}
+
+    def step_of(self, run):
+        return self.runs.get(run.id) or self.runs.children[run.child]
+
+    def hold(self, run, *awaited, is_queued=False, is_bounded=False):
+        """Report a step as its worker would, now and with every `idle`. Return the borrowers in the reply."""
+        step = self.step_of(run)
+        names = tuple(getattr(each, "id", each) for each in awaited)
+        awaits = {step.id: RunWait(names, is_bounded)} if names else {}
+        self.snapshots[run.id] = Holding(step.active_worker, ((step.id, 60.0, is_queued),), awaits=awaits)
+        return self.report(self.snapshots[run.id])[0].object.get(BORROWERS, [])
+
+    def idle(self, seconds=5):
+        """Return the problems after that time."""
+        for _ in range(seconds):
+            for snapshot in self.snapshots.values():
+                self.report(snapshot)
+            self.tick(1)
+        return self.machine.status().get("problems", [])
+
+    def request_of(self, job):
+        return next(each.request for each in self.asked(Execute) if each.request.meta.run == job.child)
+
+    def fill(self):
+        """Take every slot, queue a backlog, and return the running jobs."""
+        return [self.submit("a") for _ in range(SLOTS + 3)][:SLOTS]
+
+    def set_queue(self, action="set", name="default", **limits):
+        self.ledger.answer(ChangeQueue(action, name, **limits))
+
+
+@pytest.fixture
+def leader():
+    return Waiting()
+
+
+def test_an_awaited_run_starts_ahead_of_the_backlog_beside_its_lender(leader):
+    for parent in leader.fill()[::2]:
+        child = leader.submit("b")
+        assert child.phase == "queued"
+        leader.hold(parent, child)
+        request = leader.request_of(child)
+        assert (request.parent.lender, request.assignment.worker) == (
+            parent.child,
+            leader.step_of(parent).active_worker,
+        )
+    assert len(leader.ledger.jobs.backlogs["default"].queued) == 3
+
+
+def test_a_slot_is_lent_to_one_run_at_a_time(leader):
+    parent = leader.fill()[0]
+    children = [leader.submit("b"), leader.submit("b")]
+    leader.hold(parent, *children)
+    assert not leader.idle()
+    assert [each.phase for each in children] == ["running", "queued"]
+    leader.end(leader.request_of(children[0]))
+    leader.idle(1)
+    assert children[1].phase == "running"
+
+
+def test_a_slot_is_passed_on_only_so_often_and_the_status_says_so(leader):
+    for root in leader.fill():
+        waiter = root
+        for _ in range(MAX_DEPTH + 1):
+            child = leader.submit("b")
+            leader.hold(waiter, child)
+            waiter = child
+        assert waiter.phase == "queued"
+    (problem,) = leader.idle()
+    assert f"nested more than {MAX_DEPTH} deep" in problem
+
+
+@pytest.mark.parametrize(
+    ("limits", "options"),
+    [
+        ({"action": "pause"}, {}),
+        ({}, {"delay": 60}),
+        ({"concurrency": SLOTS}, {}),
+        ({"rate": 0.001}, {}),
+        ({"on": "gpu"}, {}),
+        ({"per_key": 1}, {"queue_key": "k"}),
+        ({"per_key_rate": 0.001}, {"queue_key": "k"}),
+    ],
+    ids=str,
+)
+def test_a_loan_lifts_no_other_limit(leader, limits, options):
+    parent = leader.submit("a", queue_key="k")
+    other = leader.fill()[0]
+    leader.set_queue(**limits)
+    leader.hold(other, leader.submit("b", **options))  # a rate allows this first start
+    child = leader.submit("b", **options)
+    leader.hold(parent, child)
+    leader.idle()
+    assert child.phase == "queued"
+
+
+def test_a_loan_keeps_the_order_of_a_key(leader):
+    parent = leader.fill()[0]
+    first, second = leader.submit("b", queue_key="k"), leader.submit("b", queue_key="k")
+    leader.hold(parent, second)
+    assert (first.phase, second.phase) == ("running", "queued")
+    leader.end(leader.request_of(first))
+    leader.idle(1)
+    assert second.phase == "running"
+
+
+def test_a_queue_with_one_slot_keeps_its_order(leader):
+    leader.set_queue(name="serial", concurrency=1)
+    first, second, third = (leader.submit("b", queue="serial") for _ in range(3))
+    leader.hold(leader.submit("a"), third)
+    leader.end(leader.request_of(first))
+    assert (second.phase, third.phase) == ("running", "queued")
+
+
+def test_a_run_is_awaited_by_the_id_of_its_celery_task(leader):
+    parent = leader.fill()[0]
+    child = leader.submit("b", tags={"task_id": "uuid"})
+    leader.hold(parent, "uuid")
+    assert child.phase == "running"
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_a_step_that_lacks_a_thread_learns_of_its_loan(leader, is_durable):
+    def start():
+        (reply,) = leader.start(leader.machine.submit(Run("in", ("a",), durable=is_durable)))
+        return leader.runs.get(reply.words[0]) or leader.ledger.jobs.all[reply.words[0]]
+
+    parent, child = start(), start()
+    assert leader.hold(child, is_queued=True) == []
+    leader.hold(parent, child)
+    assert leader.hold(child, is_queued=True) == [leader.step_of(child).id]
+
+
+@pytest.mark.parametrize("limits", [{"concurrency": 1}, {"per_key": 1}], ids=str)
+def test_a_deadlock_is_reported_until_it_ends(leader, limits):
+    leader.set_queue(**limits)
+    parent, child = leader.submit("a", queue_key="k"), leader.submit("b", queue_key="k")
+    leader.hold(parent, child)
+    (problem,) = leader.idle()
+    assert f"run {parent.id} is waiting for {child.id}" in problem
+    assert "flow.call" in problem
+    assert still_running(leader.machine.view_of(parent), True, 0.0).object["awaits"] == [child.id]
+    leader.ledger.answer(Cancel(parent.id))
+    assert leader.idle(2) == []
+
+
+@pytest.mark.parametrize("is_sent", [True, False])
+def test_waiters_that_fill_the_pool_are_reported(leader, is_sent):
+    for worker in leader.workers.reachable:
+        leader.runs.catalog.on_pool(worker, 1, ["a"])
+    *parents, child = (leader.submit("a") for _ in range(3))
+    awaited = child if is_sent else "the-end-of-a-chain"
+    leader.hold(parents[0], awaited)
+    assert leader.idle() == []
+    leader.hold(parents[1], awaited)
+    assert "deadlocked" in leader.idle()[0]
+
+
+def test_a_cycle_is_reported_although_slots_are_free(leader):
+    first, second = leader.submit("a"), leader.submit("a")
+    leader.hold(first, second)
+    assert leader.idle() == []
+    leader.hold(second, first)
+    assert "deadlocked" in leader.idle()[0]
+
+
+def test_a_wait_that_may_give_up_is_reported_later(leader):
+    leader.set_queue(concurrency=1)
+    leader.hold(leader.submit("a"), leader.submit("b"), is_bounded=True)
+    assert leader.idle(10) == []
+    assert leader.idle(15)
+
+
+def test_a_task_may_poll_its_own_state(leader):
+    task = leader.submit("a")
+    leader.hold(task, task, is_bounded=True)
+    assert leader.idle(30) == []
