@@ -85,6 +85,19 @@ def test_compensations_and_hooks_have_the_queues_of_their_own_tasks(dida_client)
     assert places(dida_client, "alert")[0][0] == "alerts"
 
 
+def test_a_compensation_does_not_wait_for_a_key_that_its_workflow_holds_in_the_tasks_queue(dida_client):
+    @dida.flow
+    async def calling(flow) -> None:
+        await flow.options(undo=refund, queue_key="order-1").call(send)
+        raise ValueError
+
+    dida_client.set_queue("refunds", per_key=1)
+    run = calling.options(queue="refunds", queue_key="order-1").enqueue()
+    dida_client.advance("1m")
+    assert run.status().phase == "failed"
+    assert places(dida_client, "refund") == [("refunds", 0)]
+
+
 def test_an_atomic_task_with_a_queue_does_not_run_ahead_of_it():
     assert not dida.task(lambda: None, name="sell", atomic=True, queue="sales").__dida__.may_run_ahead
 

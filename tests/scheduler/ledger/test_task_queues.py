@@ -79,3 +79,32 @@ def test_a_run_says_so_if_its_queue_cannot_be_created(it, monkeypatch):
     monkeypatch.setattr(ledger, "MAX_QUEUES", 1)
     declare(it, "mail", None)
     assert "a stays in queue default, because there are 1 queues" in it.jobs.all[it.submit()].warnings[0]
+
+
+def test_a_debounced_run_waits_for_its_predecessor_when_the_task_changes_its_queue(it):
+    it.room = 10
+    declare(it, "mail", None)
+    first = it.submit(unique="key", debounce=5)
+    assert it.advance(5) == [first]
+
+    declare(it, "other", None)
+    second = it.submit(unique="key", debounce=5)
+    assert it.advance(60) == []
+    it.finish(first)
+    assert it.advance() == [second]
+
+
+def test_a_run_that_started_before_its_task_was_listed_stays_where_it_is(it):
+    it.room = 10
+    run = it.submit()
+    assert it.advance() == [run]
+    declare(it, "mail", 5)
+    assert place(it, run) == ("default", 0)
+
+
+def test_the_newest_declaration_counts_while_workers_differ(it):
+    declare(it, "mail", 5)
+    it.environment.catalog.on_list("w2", ["a"])
+    it.environment.catalog.on_task_queues("w2", {"a": ("other", 9)})
+    declare(it, "mail", 5)  # the older worker repeats its list
+    assert place(it, it.submit()) == ("other", 9)
