@@ -210,6 +210,21 @@ def test_a_workflow_passes_shapes_to_calls_compensations_and_restarts(new):
     assert seen == [{"price": 3}] * 3
 
 
+def test_a_workflow_that_is_retried_afresh_keeps_its_unset_fields(new):
+    @dida.flow
+    async def update(flow, patch: Patch) -> dict:
+        if not await flow.signal("approved"):
+            raise ValueError
+        return shown(patch)
+
+    run = update.enqueue(Patch(price=3))
+    run.signal("approved", False)
+    assert run.outcome().reason
+    retried = run.retry(fresh=True)
+    retried.signal("approved", True)
+    assert retried.value() == {"price": 3}
+
+
 @pytest.mark.filterwarnings("ignore::dida.DidaWarning")
 @pytest.mark.parametrize(("first", "then", "expected"), [("0.7", "0.8", ALL_SET), ("0.8", "0.7", {"price": 3})])
 def test_a_workflow_keeps_its_input_when_the_defaults_change_in_mid_history(tmp_path, first, then, expected):
