@@ -1,6 +1,7 @@
 """The errors of each driver are recognized by their shape, since no driver is imported."""
 
 import pytest
+import sqlalchemy
 
 from dida.sql.errors import Failure, classify, describe, is_lock_refusal
 
@@ -57,6 +58,18 @@ def pg8000_error(state):
 )
 def test_an_error_has_its_kind(vendor, error, kind):
     assert classify(vendor, error) is kind
+
+
+def test_an_unknown_code_is_an_outage_only_while_connecting():
+    refusal = mariadb_error(1049)  # unknown database
+    assert classify("mysql", refusal) is Failure.OTHER
+
+    def connect():
+        raise refusal
+
+    with pytest.raises(Exception, match="refused") as raised:
+        sqlalchemy.create_engine("sqlite://", creator=connect).connect()
+    assert classify("mysql", raised.value) is Failure.DISCONNECTED
 
 
 def test_the_description_of_a_pg8000_error_has_only_its_message():
