@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import chain, count
@@ -30,6 +31,10 @@ from dida.functions.transactions import AsyncTransaction, Caller, StepCommit, tr
 MAX_ATOMIC_OUTPUT = 128 * 1024
 """The most bytes of an atomic step's output, which shares a line with its writes."""
 NOT_ATOMIC = "only an atomic step can raise dida.Wait: add atomic=True"
+PLAIN_WRAPPER = (
+    "the task is an async def inside a plain def, so it did not run:"
+    " make the decorator's wrapper an async def that awaits it"
+)
 
 
 class FunctionCall:
@@ -52,7 +57,7 @@ class FunctionCall:
     def execute(self, text: str) -> Any:
         """Call the function with the arguments in a text, and return its encoded result."""
         arguments = finish(self._arguments(awaitable(self._storage.call), text))
-        call = partial(self._call, Context, arguments)
+        call = partial(self._call_plain, arguments)
         if self._definition.atomic:
             return finish(self._atomically(awaitable(self._storage.call), awaitable(call)))
         step = self._announce_sql_step(Context, text)
@@ -61,6 +66,14 @@ class FunctionCall:
         except Wait as wait:
             raise InvalidValue(NOT_ATOMIC) from wait
         return output if step is None else step.original(output)
+
+    def _call_plain(self, arguments: Iterator[Bound], state: AsyncState | None) -> Any:
+        result = self._call(Context, arguments, state)
+        # Only the result tells a wrapper that passes the coroutine on from one that runs it, as with `asyncio.run`.
+        if inspect.iscoroutine(result) and inspect.iscoroutinefunction(inspect.unwrap(self._definition.function)):
+            result.close()
+            raise InvalidValue(PLAIN_WRAPPER)
+        return result
 
     def _announce_sql_step(self, context: type[Context | AsyncContext], text: str) -> SqlStep | None:
         step = None

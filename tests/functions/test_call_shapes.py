@@ -1,5 +1,6 @@
 """The worker makes the call that the sender wrote."""
 
+import asyncio
 import functools
 import random
 import socket
@@ -332,3 +333,16 @@ def test_advice_on_newer_defaults_does_not_fail_a_strict_test(old):
         return patch.price
 
     assert price_of.enqueue(Patch(price=3)).value() == 3
+
+
+def test_a_plain_wrapper_of_an_async_task_is_told_to_await_it(new):
+    async def fetch(session: str = "") -> str:
+        return session
+
+    @functools.wraps(fetch)
+    def blocking():
+        return asyncio.run(fetch("own loop"))
+
+    with pytest.raises(dida.RunFailed, match="make the decorator's wrapper an async def"):
+        new.call(dida.task(supplying(fetch)))
+    assert new.call(dida.task(blocking, name="blocking")) == "own loop"
