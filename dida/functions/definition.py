@@ -459,6 +459,8 @@ def encode_call(
         definition = definition_of(target)
         signature = definition.legacy_signature if legacy else definition.signature
         input, result = signature.encode(args, kwargs), signature.result
+        if isinstance(signature, Signature) and not legacy:  # an adapter has a signature class of its own
+            args, kwargs = signature.as_received(args, kwargs)
     elif args and kwargs:
         raise InvalidValue(f"to call {name_of(target)} by name, give its arguments all by position or all by keyword")
     else:

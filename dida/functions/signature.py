@@ -55,7 +55,7 @@ from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
 from dida.functions.signature_advice import SUPPLIED, USE_WRAPS, annotation_problem, check_not_method_call
-from dida.functions.unset_fields import restore_unset
+from dida.functions.unset_fields import describe_unset, in_received_order, restore_unset
 from dida.functions.warnings import warn
 
 _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -260,6 +260,20 @@ class Signature:
                 raise
             return Input("", "named")  # a default need not fit its annotation
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
+
+    def as_received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Return the arguments of a valid call, with their items in the order that Pydantic's validation gives them."""
+        return Arguments(
+            list(map(self._reordered, self._positional, args)),
+            {name: self._reordered(name, value) for name, value in kwargs.items()},
+        )
+
+    def _reordered(self, name: str, value: Any) -> Any:
+        decoder = self._codecs[name]
+        if decoder.by_pydantic and not is_model(type(value)) and describe_unset(value):
+            with suppress(InvalidValue):
+                return in_received_order(value, decoder.decode_json(to_json(value, name), name))
+        return value
 
     def _advice_on(self, mismatch: TypeError) -> list[str]:
         if self._legacy or not self._is_wrapped:

@@ -18,7 +18,7 @@ import msgspec
 
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_model
-from dida.functions.json_text import SCALARS
+from dida.functions.json_text import SCALARS, to_json
 
 MAX_BYTES = 32 * 1024
 """The longest description after compression. It shares a line with the input."""
@@ -64,6 +64,29 @@ def restore_unset(value: Any, description: str) -> None:
                     key += _UNSET
                     getattr(part, "model_fields_set", set()).discard(field.name)
                 waiting.append((getattr(part, field.name, None), node.get(key)))
+
+
+def in_received_order(sent: Any, received: Any) -> Any:
+    """Return a sent value with its items where the receiver has them, since a description goes by position.
+
+    Raises InvalidValue if an item has no JSON form.
+    """
+    if isinstance(sent, Mapping) and isinstance(received, Mapping) and received.keys() <= sent.keys():
+        return {key: in_received_order(sent[key], item) for key, item in received.items()}
+    if not (isinstance(sent, list | tuple | deque) and isinstance(received, list | tuple | deque)):
+        return sent
+
+    sent_by_text: dict[str, deque[Any]] = {}
+    for item in sent:
+        sent_by_text.setdefault(to_json(item, "an item"), deque()).append(item)
+
+    ordered = []
+    for item in received:
+        matches = sent_by_text.get(to_json(item, "an item"))
+        if not matches:  # the items themselves have changed, so only their positions can pair them
+            return list(map(in_received_order, sent, received))
+        ordered.append(matches.popleft())
+    return ordered
 
 
 def _tree_of(value: Any) -> Any:

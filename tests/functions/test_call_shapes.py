@@ -7,10 +7,12 @@ import socket
 import sys
 from copy import copy
 from dataclasses import dataclass
+from typing import Annotated
 
 import pydantic
 import pytest
 from msgspec.structs import replace
+from typing_extensions import TypedDict
 
 import dida
 from dida.functions import definition, unset_fields
@@ -346,3 +348,30 @@ def test_a_plain_wrapper_of_an_async_task_is_told_to_await_it(new):
     with pytest.raises(dida.RunFailed, match="make the decorator's wrapper an async def"):
         new.call(dida.task(supplying(fetch)))
     assert new.call(dida.task(blocking, name="blocking")) == "own loop"
+
+
+class Pair(TypedDict):
+    left: Patch
+    right: Patch
+
+
+def by_price(patches):
+    return sorted(patches, key=lambda patch: patch.price or 0)
+
+
+def test_unset_fields_follow_the_keys_that_pydantic_reorders(new):
+    @dida.task
+    def update(pair: Annotated[Pair, pydantic.AfterValidator(dict)]) -> list:
+        return [shown(pair["left"]), shown(pair["right"])]
+
+    assert new.call(update, {"right": Patch(price=1), "left": Patch(inStock=2)}) == [{"stock": 2}, {"price": 1}]
+
+
+@pytest.mark.filterwarnings("ignore:.*arrives changed")
+def test_unset_fields_follow_the_items_that_a_validator_sorts(new):
+    @dida.task
+    def update(patches: Annotated[list[Patch], pydantic.AfterValidator(by_price)]) -> list:
+        return list(map(shown, patches))
+
+    patches = [Patch(price=2), Patch(price=1, inStock=None)]
+    assert new.call(update, patches=patches) == [{"price": 1, "stock": None}, {"price": 2}]

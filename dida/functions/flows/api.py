@@ -279,7 +279,8 @@ class Flow:
     def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Continue as the same run with new arguments and an empty history. Unread signals and compensations stay."""
         with self._replay.converting:
-            input = self._definition.signature.encode(args, kwargs)._replace(shape=shape_of(args, kwargs))
+            signature = self._definition.signature
+            input = signature.encode(args, kwargs)._replace(shape=shape_of(*signature.as_received(args, kwargs)))
         raise Restart(self._replay.fitting(input))
 
     def now(self) -> datetime:
