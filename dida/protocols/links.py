@@ -35,7 +35,18 @@ from dida.protocols.endpoints import ClientService
 from dida.protocols.tls import auth_for, close, endpoint, mine
 from dida.protocols.tuning import tune
 from dida.protocols.wire import grammar
-from dida.protocols.wire.messages import MAX_SEVERAL, Auth, Error, Ok, Reply, Request, Several, expect_ok, form_of
+from dida.protocols.wire.messages import (
+    MAX_SEVERAL,
+    PORT_IS_CLOSED,
+    Auth,
+    Error,
+    Ok,
+    Reply,
+    Request,
+    Several,
+    expect_ok,
+    form_of,
+)
 from dida.protocols.writing import Writer
 
 MAX_WAITING = 100_000
@@ -507,7 +518,8 @@ class ReconnectingClient(LineClientListener):
         if failure.check(CancelledError) and not self._stopped:
             return failure  # the caller has cancelled the request
         known = failure.value if failure.check(Unreachable, errors.Forbidden) else None  # these explain the refusal
-        problem = Failure(known or Unreachable(f"no connection to {self.address}"))
+        members = {PORT_IS_CLOSED: True} if failure.check(ConnectionRefusedError) else None
+        problem = Failure(known or Unreachable(f"no connection to {self.address}", object=members))
         if self._stopped:
             return problem
         # The service is still running: the caller, called in another turn, may ask again or stop the link.

@@ -25,6 +25,8 @@ from dida.errors import BadRequest, DidaError, UserError
 
 DURABLE_TTL = 7 * 86_400.0
 """The seconds for which the storage keeps a durable step's journal. It must outlast an outage of all schedulers."""
+PORT_IS_CLOSED = "port_is_closed"
+"""A member of `Unreachable`: the machine has refused the connection."""
 IN_DOUBT = "in_doubt"
 """The member of an `unavailable` or `timed-out` whose request may have been applied, and can be repeated as it was."""
 DEFAULT_DEADLINE = 10.0

@@ -66,4 +66,4 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
 def may_delete(machine: SchedulerMachine) -> bool:
     """Return True if no ledger can name a blob that `named_blobs` does not return."""
     election = machine.election
-    return election.has_no_ledger or (election.state.certain and election.state.ledger is not None)
+    return election.has_no_ledger or election.state.is_sole_leader

@@ -11,8 +11,8 @@ from typing import Any, Protocol, TypeVar
 from msgspec.structs import asdict
 
 from dida import errors
-from dida.base.addresses import NodeAddress
-from dida.errors import BadRequest, DidaError, Unavailable, plain
+from dida.base.addresses import Address, NodeAddress
+from dida.errors import BadRequest, DidaError, Unavailable, Unreachable, plain
 from dida.protocols.wire.live import (
     HAS_OLDER_SCHEDULER,
     LEDGER_FORMAT,
@@ -24,7 +24,7 @@ from dida.protocols.wire.live import (
     TASKS_FORMAT,
 )
 from dida.protocols.wire.loading import LOADING, describe
-from dida.protocols.wire.messages import LedgerList, Ok, Reply, Status
+from dida.protocols.wire.messages import PORT_IS_CLOSED, LedgerList, LedgerRead, Ok, Ping, Reply, Status
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
@@ -33,6 +33,7 @@ from dida.scheduler.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvir
 from dida.scheduler.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.problems import status_members
+from dida.scheduler.ledger.table import LEADER
 
 T = TypeVar("T")
 
@@ -48,6 +49,8 @@ MAX_NAMED = 20
 """The most nodes that the status names as holding the format back."""
 RESTART_DELAY = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
+RELEASE_TIMEOUT = 2.0
+"""The seconds for which a stopping leader tries to hand over. After that, its standbys take it for dead."""
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
 NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
 CANNOT_LEAD = "{0} cannot take over, because the ledger has format {1}: upgrade every scheduler"
@@ -99,6 +102,10 @@ class Election:
         self._sharing: set[int] = set()
         self._refusal = ""
         self._not_before = float("-inf")
+        self._is_pinging = False
+        self._storage_hosts: set[str] = set()
+        """The machines on which a storage node has been seen."""
+        environment.is_server_removed = self._is_server_removed
 
     @property
     def active(self) -> bool:
@@ -180,6 +187,47 @@ class Election:
             text = f"the leader is loading the ledger ({describe(loading)}): try again"
             raise NotLeading(text, object={LOADING: loading})
         raise NotLeading(f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again")
+
+    def check_no_earlier_lease(self) -> None:
+        """Raise NotLeading while an earlier leader may still answer reads, and so contradict a change."""
+        if self.state.ledger is not None and self.state.earlier_lease is not None:
+            raise NotLeading("the new leader is waiting for the lease of the last one to end: try again")
+
+    def confirm_lead(self) -> Work[None]:
+        """Raise NotLeading if another scheduler may have accepted runs, as it can even during this one's lease."""
+        ledger = self.ledger()
+        reply = yield AskLedger(LedgerRead(LEADER, latest=True))
+        if isinstance(reply, DidaError):
+            raise NotLeading(f"the storage has not said which scheduler leads ({plain(reply)}): try again")
+        self.state.on_confirmation(reply.words[0])
+        if not (self.state.certain and self.state.ledger is ledger):
+            self.wake()
+            raise NotLeading(LEADER_CHANGED)
+
+    def ping_leader(self) -> None:
+        """As a standby, find out whether the leader's process is still there."""
+        if self.state.leader is not None and not self._is_pinging:
+            self._is_pinging = True
+            self._tasks.start(self._ping(self.state.leader.url, self.state.leader.term))
+
+    def _ping(self, url: str, term: int) -> Work[None]:
+        reply = yield AskScheduler(url, Ping())
+        self._is_pinging = False
+        is_refused = isinstance(reply, Unreachable) and PORT_IS_CLOSED in reply.object
+        if is_refused or isinstance(reply, Ok):
+            self.state.succession.on_ping(term, is_refused, self.environment.now())
+
+    def _is_server_removed(self, url: str) -> bool:
+        living = {member.address.host for member in self._context.storage.living}
+        self._storage_hosts |= living
+        return Address.parse(url).host in self._storage_hosts - living
+
+    def release(self) -> Work[None]:
+        """Stop leading, and let a standby take over at once."""
+        if self.state.ledger is not None:
+            self.state.release()
+            self.wake()
+            yield Wait(self.state, RELEASE_TIMEOUT)
 
     @property
     def unsure(self) -> bool:
@@ -399,6 +447,8 @@ class Election:
                         result = yield AskLedger(step)
                     elif (yield Wait(self if step.light else None, step.seconds)):
                         yield Wait(seconds=0.0)
+        except StopIteration:
+            self._tasks.notify(state)
         except DidaError as problem:
             hint = ": upgrade the storage nodes" if problem.code == errors.UNKNOWN_VERB else ""
             if state.leader is not None and state.leader.url == self.url and problem.code == errors.BAD_REQUEST:

@@ -25,7 +25,7 @@ class TurnSender:
     def send(self) -> bool:
         """Return True if a turn was sent. Its reply wakes the ledger, so its events and commands can share a batch."""
         ledger = self._election.state.ledger
-        if ledger is None or not ledger.jobs.flows.runnable:
+        if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:
             return False
         due = list(ledger.turns.due(self._context.workers.reachable))
         for worker, turn in due:

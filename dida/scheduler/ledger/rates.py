@@ -28,7 +28,7 @@ class Starts:
         """Until when each name is kept for one run (`dida.scheduler.ledger.bookings`)."""
         self.store: Callable[[str, float, float], None] = lambda name, time, interval: None
         """Takes a start of a slow rate. Without an interval, it only corrects one that is stored."""
-        self._unknown_until = unknown_until
+        self.unknown_until = unknown_until
         self._inherited: dict[str | None, float] = {}
         """The starts of earlier leaders. That under None stands for any name."""
         self._last_inherited = -inf
@@ -48,7 +48,7 @@ class Starts:
         """Return the earliest time that is far enough from the name's last start."""
         if name in self._last:
             return self._last[name] + interval
-        return max(self.last(name) + interval, self._unknown_until + min(interval, MAX_PAUSE))
+        return max(self.last(name) + interval, self.unknown_until + min(interval, MAX_PAUSE))
 
     def inherit(self, name: str | None, time: float) -> None:
         """Note a start of an earlier leader, which need not have been its last."""

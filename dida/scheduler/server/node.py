@@ -180,6 +180,12 @@ class SchedulerNode(ClientVerbs):
         self._ticking.start(TICK, now=False)
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
+    def leave(self) -> Deferred[None] | None:
+        """Hand the lead over, while the connections to the storage still work."""
+        if self.machine.term is None or not self._other_schedulers():
+            return None
+        return self.driver.run(self.election.release())
+
     def stop(self) -> Deferred[None] | None:
         """Close the connections, fail the requests that wait, and save what is not on disk yet."""
         if self._ticking.running:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import Any
 
 from dida.protocols.wire.chains import Execute
@@ -11,6 +12,7 @@ from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
+from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 from dida.testing.simulator.audit import FRESH, QUEUES, SCHEDULE, Audit
@@ -42,6 +44,7 @@ from dida.testing.simulator.sql import SqlSteps
 from dida.testing.simulator.tasks import TaskClients
 from dida.testing.simulator.waits import WaitingClients
 
+LEADER_FAULTS = ("dies", "stops", "seems dead", "pauses", "pauses", "is cut off", "is cut off")
 AWAY_FOR = (0.1, 4.0, 4.5, 5.0, 6.0, 7.0)
 """Seconds for which a leader is dead, paused or cut off: shorter and longer than a takeover takes."""
 
@@ -196,6 +199,8 @@ class DurableRuns(SimulatedRuns):
             self.cluster.at(7.5, self._end_staging)
 
     def _tick(self) -> None:
+        acting = [each.name for each in self.candidates if each.alive and each.machine.election.state.is_sole_leader]
+        assert len(acting) < 2, f"{acting} may dispatch steps at the same time"
         reserved = set(self.reserved_workers)
         if reserved and any(each.alive and each.there <= reserved for each in self.candidates):
             running = (job for job in map(self.audit.jobs.__getitem__, self.audit.open) if job.phase == RUNNING)
@@ -209,15 +214,26 @@ class DurableRuns(SimulatedRuns):
     def _by_role(self) -> list[Scheduler]:
         return sorted(self.candidates, key=lambda each: each.alive and each.machine.election.state.certain)
 
+    def _stop(self, leader: Scheduler, seconds: float) -> None:
+        def stop() -> Work[None]:
+            yield from leader.machine.election.release()
+            self._kill(leader, [seconds])
+
+        leader.tasks.start(stop())
+
     def _depose(self) -> None:
-        """Kill or pause the leader, or cut it off from the storage together with some workers."""
+        """Kill, stop or pause the leader, let it seem dead, or cut it off from the storage with some workers."""
         if self.calm or self.staged:
             return
         standby, leader = self._by_role()
-        fault, seconds = self.rng.choice(("dies", "pauses", "is cut off")), self.rng.choice(AWAY_FOR)
+        fault, seconds = self.rng.choice(LEADER_FAULTS), self.rng.choice(AWAY_FOR)
         self.cluster.say(f"{leader.name} {fault} for {seconds} s")
         if fault == "dies":
             self._kill(leader, [seconds])
+        elif fault == "stops":
+            leader.do(leader.life, partial(self._stop, leader, seconds))
+        elif fault == "seems dead":
+            leader.refuses_until = self.cluster.now + seconds
         elif fault == "pauses":
             self._pause(leader, seconds)
         else:

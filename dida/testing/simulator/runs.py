@@ -37,6 +37,7 @@ from dida.protocols.wire.runs import DONE, Cancel, ListRuns, Run
 from dida.scheduler.core.ended import Ended as EndedRuns
 from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNSURE
+from dida.scheduler.core.tasks import Work
 from dida.scheduler.runs.run_record import RunRecord
 from dida.storage.replication.store import Store
 from dida.testing.simulator.bank import Bank
@@ -295,7 +296,7 @@ class SimulatedRuns:
         if isinstance(request, Cancel | Tree | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
             return machine.on_request(run, request, request.deadline)
         if isinstance(request, Tree | AboutLiveRun):
-            raise NoSuchRun(request.run)
+            return _missing(scheduler, request.run)
         return machine.requests.change(request) if machine.election.active else Ok()
 
     def _meddle(self) -> None:
@@ -711,3 +712,8 @@ class SimulatedRuns:
                 return f"{what} was at {known}, and the one before it at {at}"
             at = min(times)
         return ""
+
+
+def _missing(scheduler: Scheduler, run: str) -> Work[Ok]:
+    yield from scheduler.machine.election.confirm_lead()
+    raise NoSuchRun(run)

@@ -11,12 +11,25 @@ from typing import Protocol
 from dida import errors
 from dida.base.addresses import Address, NodeAddress
 from dida.base.versions import Version
-from dida.errors import BadRequest, DidaError, Unavailable
+from dida.errors import BadRequest, DidaError, Unavailable, Unreachable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import CancelStep, Ended, Execute, ReportTo
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
-from dida.protocols.wire.messages import Commit, Error, Fence, LedgerList, No, Ok, Reply, Request, Status, WatchKey
+from dida.protocols.wire.messages import (
+    PORT_IS_CLOSED,
+    Commit,
+    Error,
+    Fence,
+    LedgerList,
+    No,
+    Ok,
+    Ping,
+    Reply,
+    Request,
+    Status,
+    WatchKey,
+)
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import DONE
 from dida.scheduler.core import effects
@@ -112,6 +125,8 @@ class Scheduler(Process):
         self.world = world
         self.installed_format = LEDGER_FORMAT
         """The format that its next life knows (`dida.testing.simulator.releases`)."""
+        self.refuses_until = 0.0
+        """Until then a firewall rejects the connections of other schedulers."""
         self._failover = failover
 
     def start(self) -> None:
@@ -289,6 +304,8 @@ class Scheduler(Process):
             case effects.AskScheduler(url, Status()):
                 other = world.schedulers[url]
                 world.ask(self, other, partial(self._format_with, other), partial(self.tasks.resume, effect))
+            case effects.AskScheduler(url, Ping()):
+                self._ping(world.schedulers[url], partial(self.tasks.resume, effect))
             case effects.AskScheduler(url, request):
                 world.cluster.say(f"{self.name} HANDS a run over to {url}")
                 leader = world.schedulers[url]
@@ -334,6 +351,12 @@ class Scheduler(Process):
     def _loads_slowly(self) -> bool:
         """Loading takes virtual time, so that heartbeats and faults fall between its pages and slices."""
         return bool(self.world.plan.packs) and self.machine.election.state.loading is not None
+
+    def _ping(self, other: Scheduler, then: Callable[[object], None]) -> None:
+        if other.alive and self.now() >= other.refuses_until:
+            self._later(PING_TIMEOUT if other.paused else 0.002, partial(then, Unavailable() if other.paused else Ok()))
+        else:
+            self._later(0.002, partial(then, Unreachable(object={PORT_IS_CLOSED: True})))
 
     def _format_with(self, other: Scheduler) -> Ok:
         """An older release uses no later format than its own, whatever the other scheduler says."""

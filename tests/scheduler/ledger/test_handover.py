@@ -1,0 +1,96 @@
+"""A standby takes over early from a leader that has stopped or died, but never acts during its lease."""
+
+import pytest
+
+from dida.scheduler.ledger.leadership import POLL, TAKEOVER
+from dida.scheduler.ledger.table import LEADER
+from tests.scheduler.ledger.test_leadership import Scheduler, elected
+
+SOON = 2 * POLL
+
+
+def ping(standby, *refusals):
+    for is_refused in refusals:
+        standby.succession.on_ping(standby.leader.term, is_refused, standby.storage.now)
+
+
+def release(storage, leader):
+    leader.release()
+    assert not leader.certain
+    leader.wakes = storage.now
+    with pytest.raises(StopIteration):
+        storage.run(SOON, leader)
+
+
+def test_a_released_leader_commits_what_it_has_and_is_replaced_at_once():
+    storage, leader, standby = elected()
+    leader.submit("last")
+    release(storage, leader)
+    storage.run(SOON, standby)
+    assert (standby.is_sole_leader, standby.inputs, standby.leader.released) == (True, ["last"], False)
+
+
+def test_after_a_refusal_runs_are_accepted_at_once_and_start_when_the_lease_has_ended():
+    storage, leader, standby = elected()
+    standby._environment.room = lambda: 1
+    ping(standby, False, True)
+    storage.run(SOON, standby)
+    standby.submit("new")
+    storage.run(1, standby)
+    (job,) = standby.ledger.jobs.all.values()
+    assert (standby.acknowledged, job.phase, standby.is_sole_leader) == (["new"], "queued", False)
+
+    assert leader.certain
+    leader.on_confirmation(storage.records[LEADER])
+    assert not leader.certain
+    storage.run(TAKEOVER, standby)
+    assert (job.phase, standby.is_sole_leader) == ("running", True)
+
+
+@pytest.mark.parametrize("url", ["b:1", "c:1"])
+def test_a_lease_survives_a_second_takeover(url):
+    storage, leader, standby = elected()
+    ping(standby, False, True)
+    storage.run(SOON, standby)
+    release(storage, standby)
+    storage.run(SOON, third := Scheduler(storage, url))
+    assert (leader.is_sole_leader, third.certain, third.is_sole_leader) == (True, True, False)
+    storage.run(TAKEOVER, third)
+    assert third.is_sole_leader
+
+
+def test_schedulers_that_cannot_reach_each_other_change_places_once():
+    storage, leader, standby = elected()
+    ping(standby, False, True)
+    storage.run(2, leader, standby)
+    term = standby.ledger.term
+    for _ in range(20):
+        ping(leader, True)
+        storage.run(1, leader, standby)
+    assert (standby.ledger.term, leader.ledger) == (term, None)
+
+
+@pytest.mark.parametrize("obstacle", ["splittable storage", "a leader of release 0.7"])
+def test_a_refusal_is_not_enough_with(obstacle):
+    storage, leader, standby = elected()
+    storage.run(2, leader, standby)
+    if obstacle == "splittable storage":
+        standby._environment.splittable = True
+    else:
+        storage.records[LEADER] = storage.records[LEADER].replace(',"confirms_reads":true', "")
+    ping(standby, False, True)
+    storage.run(1, standby)
+    assert standby.ledger is None
+
+
+@pytest.mark.parametrize(("is_removed", "answers"), [(True, False), (True, True), (False, False)])
+def test_only_the_removal_of_a_silent_leader_does_not_restart_the_wait(is_removed, answers):
+    storage, _, standby = elected()
+    storage.down = True
+    storage.run(TAKEOVER - 1, standby)
+    storage.down = False
+    standby._environment.is_server_removed = lambda url: is_removed
+    if answers:
+        ping(standby, False)
+    storage.run(1 + SOON, standby)
+    assert standby.is_sole_leader == (is_removed and not answers)
