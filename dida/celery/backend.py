@@ -123,7 +123,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         while known:
             wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
             pending = len(known)
-            with waiting_for((ids[key] for key in known), None if ends == inf else wait):
+            with waiting_for((ids[key] for key in known), None if ends == inf else max(0.0, ends - monotonic())):
                 changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait)
             for key, (revision, value) in changes.items():
                 known[key] = revision

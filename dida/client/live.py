@@ -149,7 +149,7 @@ def ask_text(
     while True:
         request = build(AskFlow, run=run, name=name, value=text, id=id, wait=min(POLL, max(0.0, ends - talk.now())))
         try:
-            with waiting_for([run], None if timeout is None else request.wait):
+            with waiting_for([run], None if timeout is None else max(0.0, ends - talk.now())):
                 return (yield from _ask(talk, request)).words[0]
         except DidaError as problem:
             may_have_arrived |= IN_DOUBT in problem.object or "delivered" in problem.object

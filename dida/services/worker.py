@@ -21,6 +21,7 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import MAX_INSTALL_TIMEOUT
 from dida.protocols.wire.messages import DRAIN
 from dida.protocols.wire.reservation import parse_queues
+from dida.protocols.wire.stops import LONG_DRAIN
 from dida.services import engines
 from dida.services.memory import MIB, cores, half_of_memory, memory_size
 from dida.services.node import (
@@ -46,7 +47,6 @@ from dida.worker.runner.printing import Streams
 from dida.worker.runner.process.sandbox import check
 from dida.worker.runner.process.table import resident_memory
 from dida.worker.server.build import build_of
-from dida.worker.server.departure import LONG_DRAIN
 from dida.worker.server.execution import Operators
 from dida.worker.server.node import WorkerNode
 from dida.worker.server.own_app import AppOrigin

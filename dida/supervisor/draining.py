@@ -6,13 +6,14 @@ It only reads the worker's status. `dida.supervisor.control` asks for that, and 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from enum import Enum, auto
 from typing import Any
 
 from attrs import Factory, define
 
 from dida.machine.pcs.messages import HURRIED, NodeEntry
 from dida.protocols.wire.defaults import LATEST
+from dida.protocols.wire.stops import Awaited as Awaited
+from dida.protocols.wire.stops import StepKind, StopSettings, seconds_for
 
 REPORT_TIME = 5.0
 """Seconds for the outcomes of the last durable steps to reach the scheduler."""
@@ -21,14 +22,6 @@ LAST_SECOND = 1
 RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
 DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
 SET_DEFAULTS = f'dida down --wait lets runs finish, and defaults = "{LATEST}" under [app] makes every stop wait'
-
-
-class Awaited(Enum):
-    """The steps that get a worker's `drain` time. A step that cannot run again is always awaited, without a limit."""
-
-    NONE = auto()
-    DURABLE = auto()
-    ALL = auto()
 
 
 def awaited_steps(status: Mapping[str, Any]) -> list[str]:
@@ -65,7 +58,7 @@ class DrainWatch:
         durable, plain = status.get("durable_steps", []), status.get("plain_steps", [])
         seconds = status.get("drain_left", 0)
         self._running = [*unrepeatable, *durable, *plain]
-        uses_drain = self._awaited is Awaited.ALL or (self._awaited is Awaited.DURABLE and bool(durable))
+        uses_drain = seconds_for(StopSettings(self._awaited), StepKind(is_durable=bool(durable))) > HURRIED
         self.is_waiting = bool(unrepeatable or (uses_drain and seconds))
         if self.is_waiting:
             self._last_waited = now

@@ -64,3 +64,13 @@ def test_a_wait_is_reported_at_once_and_the_reply_marks_the_borrowers():
     assert report.awaits == {"r1": RunWait(("child",), is_bounded=False)}
     answered(Ok((), {BORROWERS: ["r1"]}))
     assert budget.is_borrower
+
+
+def test_a_stop_honours_a_timeout_but_not_a_loop_of_them():
+    awaited = AwaitedRuns()
+    awaited.begin(0, ["a"], 50, 0.0)
+    assert awaited.will_time_out(49.0, began_before=100.0)
+    awaited.begin(0, ["a"], 50, 50.0)
+    assert not awaited.will_time_out(51.0, began_before=100.0)
+    awaited.begin(0, ["b"], 50, 101.0)
+    assert not awaited.will_time_out(102.0, began_before=100.0)

@@ -53,7 +53,7 @@ class Stop:
         )
         self.draining.finishes_all = finishes_all
         patience = Patience(self.clock, lambda: self.attempts, lambda: succeed(self.clock.seconds() < others_until))
-        self.draining.be_patient(patience, 0.0 if drain else LONG_DRAIN)
+        self.draining.be_patient(patience, uses_default=not drain)
         self.answer = self.draining.begin(Drain(within=drain or DRAIN), ends=True)
 
     def ends_at(self, limit=2 * LONG_DRAIN):

@@ -12,6 +12,7 @@ from dida.base.versions import MAX_REPLICA
 from dida.protocols.wire.backups import BackupSetup, ExchangeGeneration
 from dida.protocols.wire.cluster import CLUSTER
 from dida.protocols.wire.messages import NODE, Counter, Milliseconds, Name, Request, Seconds, vocabulary
+from dida.protocols.wire.stops import HURRIED as HURRIED
 from dida.protocols.wire.tokens import TOKEN_VERBS
 
 STOP_DEADLINE = 40.0
@@ -20,8 +21,6 @@ END_DEADLINE = 10.0
 """Time-out for a PCS to end a node that has no such work, in seconds."""
 STOP_ORDER = ((("worker", "http"), END_DEADLINE), (("scheduler",), END_DEADLINE), (("storage",), STOP_DEADLINE))
 """The roles that are stopped together, each with its time-out."""
-HURRIED = 1.0
-"""Time for a worker to finish its current work when nobody waits for it any more, in seconds."""
 ROLES = ("storage", "worker", "scheduler", "http")
 """The roles of the nodes that a PCS starts."""
 

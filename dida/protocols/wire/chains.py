@@ -437,6 +437,8 @@ MAX_AWAITED = 8
 """The most runs that a worker names for one waiting step. It names the next ones as these end."""
 BORROWERS = "borrowers"
 """The member of the reply to `holding` that lists the steps to which a waiting step has lent its slot."""
+HOPELESS = "hopeless"
+"""The member of that reply which lists a stopping worker's steps whose awaited runs cannot go on."""
 
 
 class RunWait(msgspec.Struct, frozen=True, gc=False):
@@ -465,6 +467,8 @@ class Holding(Request, frozen=True):
     """The runs among those that are between two attempts, and so need no process of a pool."""
     awaits: dict[str, RunWait] = {}
     """The waits of those steps that are waiting for other runs."""
+    lenders: tuple[Name, ...] = ()
+    """Those of them in whose slots the worker accepts a run, although it is stopping."""
     permission: ClassVar[Permission] = Permission.NODE
 
 

@@ -55,6 +55,10 @@ class Deadlocks:
         self._stuck_since = {run: self._stuck_since.get(run, now) for run in self._stuck_waiters()}
         self._loans.active.clear()
 
+    def has(self, waiter: RunRecord) -> bool:
+        """Return True if the last search has found a step stuck."""
+        return waiter in self._stuck_since
+
     def problems(self, now: float) -> list[str]:
         """Return the line for the status, if there is a deadlock."""
         stuck = []

@@ -7,19 +7,18 @@ the limit while another one is idle in such a wait. Everything else that holds a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from dida.protocols.wire.chains import Holding
+from dida.scheduler.core.stopping_workers import StoppingWorkers
 from dida.scheduler.core.waits import OpenRun, Waits
 from dida.scheduler.ledger.rows import Job
+from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_DEPTH = 8
 """How often a slot may be passed on."""
-MAX_CANDIDATES = 32
-"""The most runs that are considered for one waiter. A workflow may have thousands of open calls."""
 
 
 class Loan(NamedTuple):
@@ -33,12 +32,13 @@ class Loan(NamedTuple):
 class Loans:
     """The loans of one scheduler. A new leader begins without any, and hears of the waits again."""
 
-    def __init__(self, waits: Waits) -> None:
+    def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
         """The waiters that have a slot to lend, and await a queued run."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
+        self._stopping = stopping
         self._by_borrower: dict[str, Loan] = {}
         self._by_lender: dict[RunRecord, Loan] = {}
 
@@ -51,18 +51,23 @@ class Loans:
             elif execution.queued is not None and not self._waits.runs.pools.is_needed_by(execution):
                 self._lend(waiter, run)
                 return
+            elif (execution.unassigned or execution.redispatch_reason) and run in self._stopping.last_resorts:
+                placement.withdraw(self._waits.runs, execution)
+                self._lend(waiter, run)
+                return
 
     def start_borrowers(self, room: int, now: float) -> Iterator[Job]:
         """Yield the queued runs that start now in a borrowed slot. The caller must launch each before the next."""
         jobs = self._waits.jobs
-        if jobs is None:
+        if jobs is None or jobs.halted or not self.offers:
             return
+        last_resorts = self._stopping.last_resorts
         for waiter in list(self.offers):
             due = [it for it in self._candidates(waiter) if isinstance(it, Job) and jobs.backlogs[it.queue].is_due(it)]
             if not due:
                 del self.offers[waiter]
             for awaited in due:
-                if job := jobs.backlogs[awaited.queue].start_early(awaited, room, now):
+                if job := jobs.backlogs[awaited.queue].start_early(awaited, room, now, awaited in last_resorts):
                     self._lend(waiter, job)
                     yield job
                     break
@@ -97,14 +102,7 @@ class Loans:
             return []
         if not self._waits.is_open(waiter) or self.depth_of(waiter) >= MAX_DEPTH:
             return []
-        runs = islice(self._with_calls(self._waits.awaited_by(waiter)), MAX_CANDIDATES)
-        return [run for run in runs if not self.lender_of(run.id)]
-
-    def _with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
-        for run in runs:
-            yield run
-            if self._waits.jobs is not None:
-                yield from self._with_calls(self._waits.jobs.families.children.get(run.id, ()))
+        return [run for run in self._waits.needed_by(waiter) if not self.lender_of(run.id)]
 
     def _lend(self, lender: RunRecord, borrower: OpenRun) -> None:
         if earlier := self._by_lender.get(lender):
@@ -124,4 +122,6 @@ class Loans:
         if isinstance(run, RunRecord):
             return self._waits.is_open(run)
         backlog = jobs.backlogs.get(run.queue) if jobs else None
-        return backlog is not None and run in backlog.running
+        if backlog is None or run not in backlog.started:
+            return False
+        return run in backlog.running or (run.child in self._waits.runs.children and run in self._stopping.last_resorts)

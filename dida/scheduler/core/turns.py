@@ -11,6 +11,7 @@ from dida.protocols.wire.reasons import WaitKind
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker
 from dida.scheduler.core.election import Election
+from dida.scheduler.core.stopping_workers import StoppingWorkers
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.ledger import Ledger
 
@@ -18,7 +19,8 @@ from dida.scheduler.ledger.ledger import Ledger
 class TurnSender:
     """Sends the due turns of whichever ledger this scheduler leads. The end of each notifies `("turn", run)`."""
 
-    def __init__(self, context: Context, election: Election) -> None:
+    def __init__(self, context: Context, election: Election, stopping: StoppingWorkers) -> None:
+        self._stopping = stopping
         self._context = context
         self._election = election
 
@@ -27,7 +29,7 @@ class TurnSender:
         ledger = self._election.state.ledger
         if ledger is None or not ledger.jobs.flows.runnable or self._election.state.earlier_lease:
             return False
-        due = list(ledger.turns.due(self._context.workers.reachable))
+        due = list(ledger.turns.due(self._context.workers.reachable, self._stopping.last_resorts))
         for worker, turn in due:
             self._context.tasks.start(self._take(ledger, worker, turn))
         return bool(due)

@@ -5,6 +5,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
 from dida.protocols.wire.chains import Holding
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import GOING_ON
@@ -15,6 +18,8 @@ from dida.scheduler.runs.runs import Runs
 
 FORGET_AFTER = 10.0
 """The seconds after which a wait that is no longer reported has ended. Workers repeat it several times a second."""
+MAX_NEEDED = 32
+"""The most runs that are considered for one waiter. A workflow may have thousands of open calls."""
 
 OpenRun = Job | RunRecord
 """A durable run or a plain one."""
@@ -60,10 +65,21 @@ class Waits:
         """Return the open runs for which a step is waiting. To poll its own state is no wait."""
         if waiter.wait is None:
             return []
-        found = [run for run in map(self._find, waiter.wait.runs) if run is not None]
+        found = [run for run in map(self.find, waiter.wait.runs) if run is not None]
         return [run for run in found if not (waiter.wait.is_bounded and run.id == waiter.public_id)]
 
-    def _find(self, name: str) -> OpenRun | None:
+    def needed_by(self, waiter: RunRecord) -> list[OpenRun]:
+        """Return the first of the runs for which a step is waiting, and of their open calls."""
+        return list(islice(self._with_calls(self.awaited_by(waiter)), MAX_NEEDED))
+
+    def _with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
+        for run in runs:
+            yield run
+            if self.jobs is not None:
+                yield from self._with_calls(self.jobs.families.children.get(run.id, ()))
+
+    def find(self, name: str) -> OpenRun | None:
+        """Return the open run that has this id, or that has it from its framework."""
         id = own_run(name)
         if (plain := self.runs.get(id)) and plain.state == GOING_ON:
             return plain

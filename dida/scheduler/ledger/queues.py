@@ -443,30 +443,37 @@ class Backlog:
         job = self._next_is_booked or self._pop(self._line_of_next)[3]  # a booked run leaves its entry behind
         self._start(job, self.next_place, now)
 
-    def start_early(self, awaited: Job, room: int, now: float) -> Job | None:
+    def start_early(self, awaited: Job, room: int, now: float, has_host: bool) -> Job | None:
         """Start a due run in a borrowed slot, or the run with its key that must go first. Return it if it may start.
 
         Only the limits that follow from the number of threads are lifted, since the lender's thread is idle.
+        `has_host` means that the lender's worker takes this very run, although it is stopping.
         """
         settings = self.settings
-        if settings.paused or settings.undeclared or not (room and self._labels.threads_for(settings.id, room)):
-            return None
-        if settings.concurrency == 1:  # such a queue keeps its order
+        if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):
             return None
         if self._slots_taken + len(self._bookings.open) >= (settings.concurrency or NEVER):
             return None
-        if holders := self.key_holders(awaited):  # a holder may itself be waiting for a slot, as for its retry
-            awaited = next(filter(self.is_due, holders), awaited)
-        if self._blocker(awaited) or self.is_too_early(awaited, now):
+        if settings.concurrency == 1 and not (has_host and self._is_first(awaited)):  # such a queue keeps its order
             return None
 
-        job = awaited if awaited in self.started else self._first_of_its_keys(awaited)
-        need = self._labels.first_need(job)
-        if self._blocker(job) or self.is_too_early(job, now) or (need and not self._labels.admits_borrower(need)):
+        job = next(filter(self.is_due, self.key_holders(awaited)), awaited)  # a holder may be due for its retry
+        if not (job in self.started or self._blocker(job) or self.is_too_early(job, now)):
+            job = self._first_of_its_keys(job)
+        if self._blocker(job) or self.is_too_early(job, now):
             return None
+        need = self._labels.first_need(job)
+        has_place = job is awaited if has_host else need is None or self._labels.admits_borrower(need)
+        if not has_place:
+            return None
+
         self._cancelled += 1  # it leaves its entry behind
-        self._start(job, need, now)
+        self._start(job, self._labels.need_of(job), now)
         return job
+
+    def _is_first(self, job: Job) -> bool:
+        place = rank_of(job), job.number
+        return all(place <= (rank_of(other), other.number) for other, ticket in self.queued.items() if ticket)
 
     def is_too_early(self, job: Job, now: float) -> bool:
         """Return True if one of its rates does not let a run start now."""

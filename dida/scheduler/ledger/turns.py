@@ -9,7 +9,7 @@ recorded it, and reports both together. Those commands count only if the history
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import count
 
@@ -69,15 +69,17 @@ class Turns:
         if self._paused.pop(job, None) is not None:
             self._flows.review(job)
 
-    def due(self, workers: Places) -> Iterator[tuple[str, Turn]]:
+    def due(self, workers: Places, last_resorts: Mapping[Job, Places] | None = None) -> Iterator[tuple[str, Turn]]:
         """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
         jobs, flows = self._jobs, self._flows
-        while workers and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
+        while (workers or last_resorts) and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
             job, _ = flows.runnable.popitem(last=False)
             if job.id in self.in_flight or job in self.proposals.open or job in self._paused:
                 continue
             session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
             allowed = catalog.with_label(jobs.labels.of_queue(job), workers)
+            if last_resorts:
+                allowed = last_resorts.get(job, allowed)
             if session is None or session.worker not in allowed:
                 able = flows.builds.candidates(job, allowed)
                 if not able:

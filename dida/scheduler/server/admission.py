@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
@@ -54,6 +55,7 @@ class Admission:
         self._reactor = reactor
         self._runs = runs = machine.runs
         self._known = machine.known
+        self._is_sent_during_stop = machine.is_sent_during_stop
         self._check_code = machine.election.check_code
         self._expects_images = machine.election.environment.expects_images
         self._workers = workers
@@ -69,6 +71,8 @@ class Admission:
         for name in request.operator:
             if not is_operator_name(name):
                 raise BadRequest(f"{name!r} is not a class name of an operator; expected: {Run.usage}")
+        if not (request.durable or self._has_worker_for(request)) and self._is_sent_during_stop(request):
+            request = replace(request, durable=True)  # only a queued run can borrow its sender's slot
         if (request.durable and self._may_await_operators(request)) or self._known(request) is not None:
             return self._start(request)
         if request.durable and self._has_operators(request):

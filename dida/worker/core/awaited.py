@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain, islice
+from math import inf
 
 from dida.protocols.wire.chains import MAX_AWAITED, RunWait
 
@@ -18,7 +19,10 @@ class AwaitedRuns:
     """Each request for an outcome has a number. One look at a run is no wait, but a second one is."""
 
     def __init__(self) -> None:
+        self._last_timed = ""
         self._open: dict[int, RunWait] = {}
+        self._timeout = (inf, -inf)
+        """The beginning and the end of the latest wait with a timeout. To ask for the same run again extends none."""
         self._asked_at: dict[str, float] = {}
         self._polled_until: dict[str, float] = {}
 
@@ -29,6 +33,9 @@ class AwaitedRuns:
         if timeout != 0 and len(self._open) < MAX_WAITS:
             self._open[number] = RunWait(names, is_bounded=timeout is not None)
 
+        if timeout and names and names[0] != self._last_timed:
+            self._timeout = now, now + timeout
+            self._last_timed = names[0]
         for run in names:
             self._polled_until.pop(run, None)
             if run in self._asked_at:
@@ -43,6 +50,16 @@ class AwaitedRuns:
     def end(self, number: int) -> None:
         """Note that a request has returned."""
         self._open.pop(number, None)
+
+    @property
+    def is_blocked(self) -> bool:
+        """True if a request is waiting, as opposed to polls."""
+        return bool(self._open)
+
+    def will_time_out(self, now: float, began_before: float) -> bool:
+        """Return True if the attempt is within a timeout that it has given before that time."""
+        began, ends = self._timeout
+        return began < began_before and now < ends and all(wait.is_bounded for wait in self._open.values())
 
     def current(self, now: float) -> RunWait | None:
         """Return the oldest runs on which the attempt blocks, or else those that it has polled last."""

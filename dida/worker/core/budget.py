@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from typing import Literal
 
 from msgspec.structs import replace
@@ -66,6 +67,10 @@ class Budget:
         """True if the step may take the place of one that is waiting for other runs."""
         self.awaited: AwaitedRuns | None = None
         """Set once the current attempt has asked for another run."""
+        self.lends_until = inf
+        """Once its worker is stopping, the time until which runs may start in its slot."""
+        self.is_hopeless = False
+        """True if the leader has said that the runs which it awaits cannot go on during that stop."""
         self.is_repeatable = True
         """False once the step has said that it must not begin again."""
         self.defaults = ""

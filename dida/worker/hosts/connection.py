@@ -126,8 +126,11 @@ class Connection:
 
     @property
     def awaited_runs(self) -> bool:
-        """True while the attempt is waiting for other runs."""
-        return self.budget.run_wait(self._now()) is not None
+        """True while the attempt cannot end without other runs. One that only polls them may be working meanwhile."""
+        awaited = self.budget.awaited
+        if awaited is None or awaited.will_time_out(self._now(), self.budget.lends_until):
+            return False
+        return awaited.is_blocked or self.budget.is_hopeless
 
     # --- for hosts --------------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 """Graceful shutdown of a worker (`drain`): it finishes and reports its steps, takes no new ones, then ends.
 
 The schedulers are notified at once, so that they give it no more operators. A request that comes all the same is
-refused, and its sender takes another worker. The time limit does not apply while a step that cannot run again is open.
-With `defaults = "0.7"`, running tasks extend it, and a deadlock ends it (`dida.worker.server.patience`).
+refused, and its sender takes another worker. `dida.protocols.wire.stops` says how long each step may take.
+With `defaults = "0.7"`, a deadlock ends the wait too (`dida.worker.server.patience`).
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from dida.base.addresses import Address
 from dida.errors import DidaError
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT, Execute, Leaving
-from dida.protocols.wire.messages import Ok, Reply
+from dida.protocols.wire.messages import DRAIN, Ok, Reply
 from dida.protocols.wire.runs import Drain
+from dida.protocols.wire.stops import LONG_DRAIN as LONG_DRAIN
+from dida.protocols.wire.stops import StepKind, StopSettings, lending_seconds, seconds_for
 from dida.worker.server.patience import Patience
 
-LONG_DRAIN = 3600.0
-"""Seconds for running tasks, if the application's defaults say that a stop waits for them and `drain` is not set."""
 MAX_SCHEDULERS = 10
 """The most schedulers that are notified."""
 MAX_NAMED = 20
@@ -63,8 +63,9 @@ class Draining:
         self._within = 0.0
         self._ends = 0.0
         self._patience: Patience | None = None
-        self._tasks_end: float | None = None
-        """The time until which running tasks extend the time limit, if they do."""
+        self._began = 0.0
+        self._has_own_limit = True
+        """False if `_within` is only a default, which tasks may exceed."""
         self._has_waited = False
         """True while the timer only looks whether the awaited steps have ended."""
         self._deadlocked: list[str] = []
@@ -98,8 +99,21 @@ class Draining:
             members |= self._repeatable(set(names))
         return members
 
+    @property
+    def _settings(self) -> StopSettings:
+        drain = self._ends - self._began if self._has_own_limit else None
+        return StopSettings(drain=drain, waits_for_tasks=self._patience is not None, finishes_all=self.finishes_all)
+
+    @property
+    def _tasks_end(self) -> float:
+        return self._began + seconds_for(self._settings, StepKind())
+
+    def lends_until(self, may_never_end: bool) -> float:
+        """Return the time until which a run may start in the slot of a step that awaits it."""
+        return self._began + lending_seconds(self._settings, StepKind(may_never_end=may_never_end))
+
     def _interrupts_at(self, timer: IDelayedCall) -> float:
-        if self._tasks_end is None:
+        if self._has_own_limit:
             return timer.getTime()
         if self._awaits_tasks():
             return self._tasks_end
@@ -122,15 +136,12 @@ class Draining:
     @property
     def time_left(self) -> float:
         """The seconds of the time limit that the steps have not used. The runners may take them to end."""
-        if self.finishes_all:
-            return self._within
-        ends = self._ends if self._tasks_end is None else self._tasks_end
-        return max(0.0, min(self._within, float(ends - self._reactor.seconds())))
+        return max(0.0, min(self._within, float(self._tasks_end - self._reactor.seconds())))
 
-    def be_patient(self, patience: Patience, seconds: float) -> None:
-        """Have the coming shutdown end at a deadlock, and give running tasks `seconds`, unless that is 0."""
+    def be_patient(self, patience: Patience, uses_default: bool) -> None:
+        """Have the coming shutdown wait for tasks, and end at a deadlock. `uses_default` means that no limit is set."""
         self._patience = patience
-        self._tasks_end = self._reactor.seconds() + seconds if seconds else None
+        self._has_own_limit = not uses_default
         patience.watch(self._on_deadlock)
 
     def know(self, scheduler: Address) -> None:
@@ -157,7 +168,8 @@ class Draining:
         if not self.begun:
             self.begun = True
             self._within = request.within
-            self._ends = self._reactor.seconds() + request.within
+            self._began = self._reactor.seconds()
+            self._ends = self._began + request.within
             self._late = self._reactor.callLater(request.within, self._on_late)
             _log.info("draining: {count} active steps", count=self._in_hand())
             if self._awaits_tasks():
@@ -227,16 +239,20 @@ class Draining:
                 _log.warn("waiting for {name}, which cannot run again; a second signal forces the end", name=name)
 
     def _awaits_tasks(self) -> bool:
-        if self._patience is None or self._tasks_end is None or self._deadlocked:
+        if self._patience is None or self._has_own_limit or self._deadlocked:
             return False
-        return bool(self._patience.tasks) and (self.finishes_all or self._reactor.seconds() < self._tasks_end)
+        return bool(self._patience.tasks) and self._reactor.seconds() < self._tasks_end
 
     def _is_held_up(self) -> bool:
+        """Return True if a step has more time than the timer, which runs for the least that any step gets."""
         if self._unrepeatable():
-            return True
-        if self._tasks_end is None:
-            return self.finishes_all and bool(self._in_hand())
-        return self._awaits_tasks()
+            step = StepKind(is_repeatable=False)
+        elif self._in_hand():
+            step = StepKind(may_never_end=not self._awaits_tasks())
+        else:
+            return False
+        least = self._ends - self._began if self._has_own_limit else DRAIN
+        return seconds_for(self._settings, step) > least
 
     def _on_deadlock(self) -> None:
         assert self._patience is not None
@@ -254,7 +270,7 @@ class Draining:
             self._name_unrepeatable()
             self._late = self._reactor.callLater(LOOK_INTERVAL, self._on_late, True)
         elif has_waited:
-            has_only_reports = self._tasks_end is not None and not self._in_hand()
+            has_only_reports = not (self._has_own_limit or self._in_hand())
             seconds = max(self._within, REPORT_TIME) if self.finishes_all or has_only_reports else REPORT_TIME
             self._late = self._reactor.callLater(seconds, self._on_late)
         else:

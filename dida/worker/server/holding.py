@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from math import inf
 from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall
@@ -20,7 +22,7 @@ from twisted.logger import Logger
 from dida.base.addresses import Address
 from dida.errors import UNKNOWN_VERB, DidaError
 from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.wire.chains import BORROWERS, HOP_TIMEOUT, Defaults, Execute, Holding
+from dida.protocols.wire.chains import BORROWERS, HOP_TIMEOUT, HOPELESS, Defaults, Execute, Holding
 from dida.protocols.wire.messages import Ok, Reply, expect_ok
 from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
@@ -50,6 +52,8 @@ class HeldSteps:
     ) -> None:
         self.on_loans: Callable[[], None] = lambda: None
         """Called when a step may be able to take the place of a waiting one."""
+        self.lends_until = inf
+        """`Budget.lends_until` for the steps that begin during a stop."""
         self._new_waits: dict[Budget, None] = {}
         self._wait_timer: IDelayedCall | None = None
         self._reactor = reactor
@@ -72,6 +76,7 @@ class HeldSteps:
     def on_run_wait(self, budget: Budget) -> None:
         """Report a step's wait for other runs ahead of the next snapshot, since its slot is idle until then."""
         budget.changed = True
+        budget.lends_until = min(budget.lends_until, self.lends_until)
         self._new_waits[budget] = None
         if self._wait_timer is None and self._timer is not None:
             self._wait_timer = self._reactor.callLater(WAIT_DELAY, self._report_waits)
@@ -168,8 +173,8 @@ class HeldSteps:
         for url, steps in held.items():
             to = Address.parse(url)
             for first in range(0, len(steps), self._per_line):
-                message = self._snapshot(steps[first : first + self._per_line], now)
-                self._pool.send(to.host, to.port, message, HOP_TIMEOUT, self._answered)
+                part = steps[first : first + self._per_line]
+                self._pool.send(to.host, to.port, self._snapshot(part, now), HOP_TIMEOUT, partial(self._answered, part))
 
     def _snapshot(self, steps: list[tuple[Budget, Execute]], now: float) -> Holding:
         times, progress, retries, failures = [], [], [], {}
@@ -185,14 +190,17 @@ class HeldSteps:
                 failures[request.meta.run] = budget.failures
         paused = tuple(request.meta.run for budget, request in steps if budget.paused)
         awaits = {request.meta.run: wait for budget, request in steps if (wait := budget.run_wait(now))}
-        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures, paused, awaits)
+        lenders = tuple(it.meta.run for budget, it in steps if it.meta.run in awaits and now < budget.lends_until < inf)
+        return Holding(self._me, tuple(times), tuple(progress), tuple(retries), failures, paused, awaits, lenders)
 
-    def _answered(self, reply: Reply | DidaError) -> None:
+    def _answered(self, steps: list[tuple[Budget, Execute]], reply: Reply | DidaError) -> None:
         if not isinstance(reply, Ok):
             return
         for run in reply.words:
             self._cancel(run)
-        if borrowers := set(reply.object.get(BORROWERS, ())):
-            for budget, request in self._steps.items():
-                budget.is_borrower |= request.meta.run in borrowers
+        borrowers, hopeless = reply.object.get(BORROWERS, ()), reply.object.get(HOPELESS, ())
+        for budget, request in steps:
+            budget.is_borrower |= request.meta.run in borrowers
+            budget.is_hopeless = request.meta.run in hopeless
+        if borrowers:
             self.on_loans()

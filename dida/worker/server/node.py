@@ -72,7 +72,7 @@ from dida.worker.server.aborts import Aborts
 from dida.worker.server.bundles import Bundles
 from dida.worker.server.collector import DebugReporter
 from dida.worker.server.commands import Commands
-from dida.worker.server.departure import LONG_DRAIN, Draining
+from dida.worker.server.departure import Draining
 from dida.worker.server.driver import StepDriver
 from dida.worker.server.execution import Operators
 from dida.worker.server.holding import HeldSteps
@@ -280,7 +280,7 @@ class WorkerNode(NodeCommands):
 
     def _accept(self, request: Execute) -> Ok:
         """Accept a request; Unavailable if there are too many, or the worker is leaving."""
-        reply, todo = self.state.on_execute(request, self._refusal())
+        reply, todo = self.state.on_execute(request, self._refusal(bool(request.parent and request.parent.lender)))
         if isinstance(todo, Execute):
             self._stats.count(todo)
             self._accepted.append(todo)
@@ -298,9 +298,9 @@ class WorkerNode(NodeCommands):
         scheduler = self.state.leader.scheduler_of(request)
         await self.versions.run(request.code, scheduler, None, partial(self.operators.call_abort_hooks, aborted))
 
-    def _refusal(self) -> str:
+    def _refusal(self, is_borrower: bool = False) -> str:
         """Return why this worker takes no further operators; empty if it does."""
-        if self.departure.begun:
+        if self.departure.begun and not is_borrower:
             return "is leaving"
         if (moment := self._moment()) != self._looked_in:
             self._looked_in, self._lacks = moment, self.shortage.now()
@@ -391,9 +391,12 @@ class WorkerNode(NodeCommands):
         if not self.departure.begun and self.versions.stop_waits_for_tasks:
             patience = Patience(self._reactor, self.operators.attempts, self._others_work)
             has_own_limit = self._drain is not None or not (ends or request.within == Drain().within)
-            self.departure.be_patient(patience, 0.0 if has_own_limit else LONG_DRAIN)
+            self.departure.be_patient(patience, uses_default=not has_own_limit)
         self.departure.wait_for(self.versions.announce_stop())
         answer = self.departure.begin(request, ends)
+        for attempt in self.operators.attempts():
+            attempt.budget.lends_until = self.departure.lends_until(attempt.policy.may_never_end)
+        self._held.lends_until = self.departure.lends_until(may_never_end=False)
         self.departure.on_idle()
         return answer
 
@@ -401,6 +404,8 @@ class WorkerNode(NodeCommands):
         def ask(to: Address, request: Request) -> Deferred[Reply]:
             return self._pool.ask(to.host, to.port, request, HOP_TIMEOUT)
 
+        if all(each.budget.is_hopeless or each.policy.may_never_end for each in self.operators.attempts()):
+            return False
         return await others_work(self.me.id, self.state.leader.url, ask)
 
     def leave(self) -> Deferred[Any]:

@@ -1,8 +1,8 @@
 """Decides whether a stopping worker still has tasks that are worth waiting for.
 
 A step that declares an infinite timeout is not, since it may never end. A step that waits for another run is, but only
-while that run can get anywhere: some worker must take new steps, or be executing one. Otherwise the stop would wait
-for the step, and the step for the end of the stop.
+within its own timeout, or while that run can get anywhere (`dida.scheduler.core.stopping_workers`). Otherwise the stop
+would wait for the step, and the step for the end of the stop.
 """
 
 from __future__ import annotations

@@ -1,0 +1,62 @@
+"""How long a stop waits for a step. Workers, the PCS and `dida up` all follow `seconds_for`."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from math import inf
+from typing import NamedTuple
+
+from dida.protocols.wire.messages import DRAIN
+
+HURRIED = 1.0
+"""The seconds for a step that the stop does not await."""
+LONG_DRAIN = 3600.0
+"""The seconds for a task, if the application's defaults say that a stop waits for tasks."""
+
+
+class Awaited(Enum):
+    """The steps that get more than a moment."""
+
+    NONE = auto()
+    DURABLE = auto()
+    ALL = auto()
+
+
+class StopSettings(NamedTuple):
+    """What decides a stop. `dida.protocols.wire.defaults` has the table for `defaults`."""
+
+    awaited: Awaited = Awaited.ALL
+    drain: float | None = None
+    """The user's own limit, in seconds."""
+    waits_for_tasks: bool = False
+    finishes_all: bool = False
+    """True for `dida worker`, whose platform sets the limit."""
+
+
+class StepKind(NamedTuple):
+    """What a stop needs to know about a running step."""
+
+    is_durable: bool = True
+    is_repeatable: bool = True
+    may_never_end: bool = False
+
+
+def seconds_for(settings: StopSettings, step: StepKind) -> float:
+    """Return the seconds after the beginning of a stop for which a step holds it up."""
+    if not step.is_repeatable:
+        return inf
+    if settings.awaited is Awaited.NONE or (settings.awaited is Awaited.DURABLE and not step.is_durable):
+        return HURRIED
+
+    if settings.waits_for_tasks and settings.drain is None and step.may_never_end:
+        return DRAIN
+    if settings.finishes_all:
+        return inf
+    if settings.drain is not None:
+        return settings.drain
+    return LONG_DRAIN if settings.waits_for_tasks else DRAIN
+
+
+def lending_seconds(settings: StopSettings, step: StepKind) -> float:
+    """Return for how long runs may still start in a waiting step's slot. It is finite, since the step may loop."""
+    return seconds_for(settings._replace(finishes_all=False), step._replace(is_repeatable=True))

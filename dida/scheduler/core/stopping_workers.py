@@ -1,0 +1,76 @@
+"""Keeps a step that awaits another run from deadlocking the stop of its worker.
+
+A stopping worker takes no new steps. If no other worker can take an awaited run, it starts in its waiter's slot all
+the same (`dida.scheduler.core.loans`). If it can start nowhere, the worker is told, and interrupts the waiter.
+"""
+
+from __future__ import annotations
+
+from dida.protocols.wire.chains import Holding
+from dida.scheduler.core.context import WorkerDirectory
+from dida.scheduler.core.waits import OpenRun, Waits
+from dida.scheduler.ledger.rows import Job
+from dida.scheduler.runs.catalog import Places
+from dida.scheduler.runs.run_record import RunRecord
+
+
+class StoppingWorkers:
+    """It follows their snapshots."""
+
+    def __init__(self, waits: Waits, workers: WorkerDirectory) -> None:
+        self._waits = waits
+        self._workers = workers
+        self._offers: dict[RunRecord, dict[Job, Places]] = {}
+
+    @property
+    def last_resorts(self) -> dict[Job, Places]:
+        """The awaited runs that only a stopping worker can take, each with that worker."""
+        return {job: host for offer in self._offers.values() for job, host in offer.items()}
+
+    def on_report(self, report: Holding, waiters: list[RunRecord]) -> None:
+        """Note for which runs a worker makes an exception."""
+        for waiter in waiters:
+            self._offers.pop(waiter, None)
+            step = waiter.current
+            if waiter.id not in report.lenders or step is None:
+                continue
+            host = {step.worker: (step.host, step.port)}
+            jobs = (run for run in self._waits.needed_by(waiter) if isinstance(run, Job))
+            unserved = (job for job in jobs if not self._is_served(job, self._workers.reachable))
+            self._offers[waiter] = {job: host for job in unserved if self._is_served(job, host)}
+
+    def expire(self) -> None:
+        """Forget the waits that have ended."""
+        self._offers = {waiter: offer for waiter, offer in self._offers.items() if waiter in self._waits.waiters}
+
+    def is_hopeless(self, waiter: RunRecord) -> bool:
+        """Return True if nothing that a step awaits is executing, or can start on a worker that is not stopping."""
+        if waiter.wait is None or not self._waits.awaited_by(waiter):  # the run may not have been sent yet
+            is_unbounded = waiter.wait is not None and not waiter.wait.is_bounded
+            return is_unbounded and not self._waits.runs.catalog.with_label(waiter.label, self._workers.reachable)
+
+        seen, unvisited = {waiter}, [waiter]
+        while unvisited:
+            for run in self._waits.needed_by(unvisited.pop()):
+                execution = self._waits.execution_of(run)
+                if execution is None or execution.wait is None:
+                    if self._can_go_on(run, execution):
+                        return False
+                elif execution not in seen:
+                    seen.add(execution)
+                    unvisited.append(execution)
+        return True
+
+    def _can_go_on(self, run: OpenRun, execution: RunRecord | None) -> bool:
+        jobs, reachable = self._waits.jobs, self._workers.reachable
+        if execution is not None and not (execution.unassigned or execution.redispatch_reason):
+            return execution.queued is None or execution.active_worker in reachable
+        if isinstance(run, RunRecord):
+            return bool(self._waits.runs.catalog.with_label(run.label, reachable))
+        assert jobs is not None
+        if run.id in jobs.families.children or jobs.backlogs[run.queue].is_paused_for(run):
+            return False  # the calls of a flow speak for it
+        return self._is_served(run, reachable)
+
+    def _is_served(self, job: Job, workers: Places) -> bool:
+        return self._waits.jobs is not None and self._waits.jobs.labels.is_served_by(job, workers)

@@ -1,0 +1,69 @@
+"""A stopping worker gets the runs that its steps await, or hears that they wait in vain."""
+
+import pytest
+
+from dida.protocols.wire.chains import HOPELESS, Execute, Holding, RunWait
+from dida.protocols.wire.flows import Turn
+from dida.protocols.wire.runs import CallInfo, Run
+from tests.scheduler.core.test_waits import Waiting
+
+
+class Stopping(Waiting):
+    """Its worker w1 has the parent, and is stopping. The other one is reserved for another queue."""
+
+    def __init__(self):
+        super().__init__()
+        self.runs.catalog.on_reservation("w2", ["urgent"])
+        self.parent = self.submit("a")
+        self.workers.reachable = {"w2": ("w2", 1)}
+
+    def is_hopeless(self, awaited, lends=True):
+        step = self.parent.child
+        awaits = {step: RunWait((awaited.id,), is_bounded=False)}
+        report = Holding("w1", ((step, 60.0, False),), awaits=awaits, lenders=(step,) * lends)
+        self.report(report)
+        self.tick(0.25)
+        return HOPELESS in self.report(report)[0].object
+
+
+@pytest.mark.parametrize("queue", ["default", "serial"])
+def test_only_the_awaited_run_starts_on_the_stopping_worker(queue):
+    leader = Stopping()
+    leader.set_queue(name="serial", concurrency=1)
+    other, child = leader.submit("b"), leader.submit("b", queue=queue)
+    assert not leader.is_hopeless(child)
+    request = leader.request_of(child)
+    assert (request.assignment.worker, request.parent.lender, other.phase) == ("w1", leader.parent.child, "queued")
+
+
+def test_an_awaited_workflow_gets_its_turn_there():
+    leader = Stopping()
+    leader.is_hopeless(leader.submit("main"))
+    assert [each.worker for each in leader.asked(Turn)] == ["w1"]
+
+
+@pytest.mark.parametrize("obstacle", ["the deadline", "a pause", "the concurrency"])
+def test_a_reserved_worker_gives_no_hope_to_a_run_that_cannot_start(obstacle):
+    leader = Stopping()
+    if obstacle == "a pause":
+        leader.set_queue("pause")
+    if obstacle == "the concurrency":
+        leader.set_queue(concurrency=1)
+    assert leader.is_hopeless(leader.submit("b"), lends=obstacle != "the deadline")
+    assert len(leader.asked(Execute)) == 1
+
+
+def test_a_run_that_another_worker_serves_goes_there():
+    leader = Stopping()
+    leader.set_queue(name="urgent")
+    child = leader.submit("b", queue="urgent")
+    assert not leader.is_hopeless(child)
+    assert leader.request_of(child).assignment.worker == "w2"
+
+
+def test_the_leader_knows_which_runs_come_from_a_stopping_worker():
+    leader = Stopping()
+    request = Run("in", ("b",), call=CallInfo(sent_by=leader.parent.id))
+    assert leader.machine.is_sent_during_stop(request)
+    leader.workers.reachable = leader.workers.there
+    assert not leader.machine.is_sent_during_stop(request)
