@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
+from msgspec.structs import replace
 
 from dida.base.addresses import entry_address
+from dida.client.shared import TIMEOUT, Destination, shared_client
 from dida.client.shared import TIMEOUT_IN_TASK as TIMEOUT_IN_TASK
-from dida.client.shared import Destination, shared_client
 from dida.errors import BadRequest, DidaError, UserError, plain
 from dida.functions.warnings import collector as collector
 from dida.protocols.clock import monotonic
@@ -26,8 +27,6 @@ SCHEME = "dida://"
 TRANSPORT = "dida.celery:Transport"
 URL_PREFIX = f"{TRANSPORT}+"
 """Names the transport within the URL, which kombu allows before its version 5.7."""
-TIMEOUT = 15.0
-"""The default for the seconds of one call, which outlasts the election of a new leader."""
 
 
 def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: str) -> Destination:
@@ -47,7 +46,8 @@ def destination_of(url: str | None, options: Mapping[str, Any] | None, setting: 
         timeout = as_seconds(timeout, "timeout")
     if not (isinstance(timeout, int | float) and 0 < timeout <= 3600):
         raise ImproperlyConfigured(f"the timeout in the transport options of {setting} must be 0 to 3600 seconds")
-    return Destination(urls, timeout, os.fspath(options.get("tls") or ""), options.get("token") or "", setting)
+    tls, token = os.fspath(options.get("tls") or ""), options.get("token") or ""
+    return Destination(urls, timeout, tls, token, setting, is_explicit=bool(options.get("timeout")))
 
 
 def broker_of(app: Any) -> Destination:
@@ -61,6 +61,8 @@ def broker_of(app: Any) -> Destination:
 @contextmanager
 def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
+    if collector.get(None) is not None:  # a timeout that suits a web request must not lose a result or a canvas
+        destination = replace(destination, is_explicit=False)
     try:
         with shared_client(destination, monotonic() + destination.timeout + wait, action) as client:
             yield client

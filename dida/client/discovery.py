@@ -93,10 +93,15 @@ class Discovery:
         self.token = ""
         """In a gateway, the caller's token. It is sent with admin verbs, which a gateway may not use itself."""
         self._warned: set[str] = set()
-        self._met_slow_node = False
-        """True if a node was too late for the last search."""
+        self.slow_nodes = 0
+        """The number of nodes that were too late for the last search."""
         self._shared = False
         """True if the session is shared by many clients, as in a gateway."""
+
+    @property
+    def has_explicit_deadline(self) -> bool:
+        """True if the client was given its deadline, even one that equals the default."""
+        return self.deadline is not DEFAULT_DEADLINE
 
     def after(self, after: Timestamp) -> Self:
         """Return the conversation of another client, which has seen `after`, over the same connections."""
@@ -144,7 +149,7 @@ class Discovery:
             except Unreachable:
                 took = max(self.probe_time, self._now() - began)
                 left -= took
-                if not self._met_slow_node or left < took:
+                if not self.slow_nodes or left < took:
                     raise
 
     def _ask_around(self, everywhere: bool, timeout: float) -> Call[None]:
@@ -153,7 +158,7 @@ class Discovery:
         servers.reload()
         todo = [each for each in (*todo, *servers.pcs) if each.host not in servers.former]
         asked: set[Address] = set()
-        self._met_slow_node = False
+        self.slow_nodes = 0
         silent: set[Address] = set()
         unreachable: set[str] = set()
         others: dict[str, dict[str, str]] = {}
@@ -171,7 +176,8 @@ class Discovery:
             except DidaError as caught:
                 problem = problem if problem.code in (FORBIDDEN, TLS_REQUIRED) else caught  # a refusal says most
                 silent.add(address)
-                self._met_slow_node |= is_slow(caught)
+                if is_slow(caught):
+                    self.slow_nodes += 1
                 unreachable |= {address.host} if caught.object.get("host_is_down") else set()
                 continue
             self._learn_servers(address, nodes)

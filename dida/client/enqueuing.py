@@ -19,7 +19,7 @@ from dida.client import calls
 from dida.client.conversation import Call, Conversation, check_outside_sql_step
 from dida.client.open_transactions import warn_if_in_transaction
 from dida.client.outcomes import Started
-from dida.client.shared import Destination, follow_system, shared_client, test_client
+from dida.client.shared import TIMEOUT, Destination, follow_system, sender_threads, shared_client, test_client
 from dida.client.sync import Client, Driver, Run
 from dida.client.task_options import current_options
 from dida.errors import BadRequest, DidaError, NoSuchRun, UserError
@@ -36,43 +36,38 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Function = Callable[..., Any]
+_Options = Sequence[Mapping[str, Any]]
 _Found = tuple[Conversation, Driver, Started]
 
-TIMEOUT = 15.0
-"""The seconds for one `enqueue` or `find`, which outlast the election of a new leader."""
 DESTINATION = Destination((), TIMEOUT, "", "", "that the working directory is in your project")
 
 _asyncio_drives: WeakKeyDictionary[Driver, awaited.Drive] = WeakKeyDictionary()
 
 
-def enqueue(
-    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Run:
+def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
     """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
     _check_sender(function)
-    return _blocking_run(*_send(function, options, args, kwargs))
+    return _blocking_run(*_send(function, options, args, kwargs, monotonic()))
 
 
 async def aenqueue(
-    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+    function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> awaited.Run:
     """See `Enqueuer.aenqueue`."""
     _check_sender(function)
-    return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs)))
+    return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs, monotonic())))
 
 
-def find(function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None) -> Run:
+def find(function: Function, options: _Options, run: str | None, key: str | None) -> Run:
     """See `Enqueuer.find`."""
     _check_finder(function, run, key)
-    return _blocking_run(*_find(function, options, run, key))
+    return _blocking_run(*_find(function, options, run, key, monotonic()))
 
 
-async def afind(
-    function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None
-) -> awaited.Run:
+async def afind(function: Function, options: _Options, run: str | None, key: str | None) -> awaited.Run:
     """See `Enqueuer.afind`."""
     _check_finder(function, run, key)
-    return _awaited_run(*await _off_loop(partial(_find, function, options, run, key)))
+    return _awaited_run(*await _off_loop(partial(_find, function, options, run, key, monotonic())))
 
 
 def _check_sender(function: Function) -> None:
@@ -93,18 +88,18 @@ def _check_finder(function: Function, run: str | None, key: str | None) -> None:
 
 
 def _send(
-    function: Function, options: Sequence[Mapping[str, Any]], args: Sequence[Any], kwargs: Mapping[str, Any]
+    function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any], began: float
 ) -> _Found:
     input, result = encode_call(function, args, kwargs)  # wrong arguments are refused even while the system is down
     members = reduce(merged_options, options, {"durable": True, **current_options()})
-    with _connected(f"enqueue {name_of(function)}") as client:
+    with _connected(f"enqueue {name_of(function)}", began) as client:
         talk = calls.with_members(client._talk, members)
         return talk, client._drive, client._drive(calls.start_encoded(talk, function, input, result))
 
 
-def _find(function: Function, options: Sequence[Mapping[str, Any]], run: str | None, key: str | None) -> _Found:
+def _find(function: Function, options: _Options, run: str | None, key: str | None, began: float) -> _Found:
     result = definition_of(function).signature.result
-    with _connected(f"find a run of {name_of(function)}") as client:
+    with _connected(f"find a run of {name_of(function)}", began) as client:
         talk, drive = reduce(calls.with_options, options, client._talk), client._drive
         started = Started(run or "") if key is None else drive(talk.with_key(key))
         drive(_check_found(talk, started.id, name_of(function)))
@@ -135,11 +130,11 @@ def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
         warn(f"{task}.find has found a run of {' '.join(operators)}: use the find of that task, or of a client")
 
 
-def _connected(action: str) -> AbstractContextManager[Client]:
+def _connected(action: str, began: float) -> AbstractContextManager[Client]:
     if test_client() is None and _is_under_pytest():
         text = "dida: warning: this test uses a real system to %s: add the dida_client fixture to run it in the test"
         logging.getLogger("dida").warning(text, action)
-    return shared_client(DESTINATION, monotonic() + TIMEOUT, action)
+    return shared_client(DESTINATION, began + TIMEOUT, action)
 
 
 def _is_under_pytest() -> bool:
@@ -155,7 +150,7 @@ async def _off_loop(work: Callable[[], T]) -> T:
         # The sender is a step, whose event loop the task may need.
         result = await sys.modules["asyncio"].to_thread(work)
     else:
-        result = await in_thread(work)
+        result = await in_thread(work, None if test_client() else sender_threads(DESTINATION))
     return result
 
 

@@ -33,6 +33,7 @@ from dida.protocols.wire.runs import (
     Cancel,
     ListOperators,
     ListWorkers,
+    Run,
 )
 
 AGAIN = 0.2
@@ -90,7 +91,8 @@ class LeaderCalls(Discovery):
             problem: DidaError = Unreachable("this system has no scheduler: start one, or try dida up")
             for address in self.nodes.schedulers:
                 try:
-                    reply = yield from self._ask_as_scheduler(Ask(address, request, request.deadline + GRACE, token))
+                    ask = Ask(address, request, self._reply_timeout(request, ends), token)
+                    reply = yield from self._ask_as_scheduler(ask)
                 except Unreachable as caught:
                     problem = caught
                     continue
@@ -100,7 +102,7 @@ class LeaderCalls(Discovery):
                     raise
                 leader = Address.parse(reply.object["leader"]) if "leader" in reply.object else address
                 if isinstance(reply, Error) and reply.code == errors.NOT_HERE:
-                    reply = yield Ask(leader, request, request.deadline + GRACE, token)
+                    reply = yield Ask(leader, request, self._reply_timeout(request, ends), token)
                 if self.nodes.schedulers[:1] != [leader]:
                     self.nodes.schedulers = list(dict.fromkeys([leader, *self.nodes.schedulers]))
                 for warning in reply.object.get("warning", "").splitlines():
@@ -110,6 +112,12 @@ class LeaderCalls(Discovery):
                 raise problem
             yield next(pauses)
             self.nodes.schedulers = []
+
+    def _reply_timeout(self, request: Request, ends: float) -> float:
+        """Return the seconds for a reply. A send does not wait for a late one beyond the user's deadline."""
+        if self.has_explicit_deadline and isinstance(request, Run) and not request.wait:
+            return min(request.deadline + GRACE, max(2 * AGAIN, ends - self._now()))
+        return request.deadline + GRACE
 
     def _ask_as_scheduler(self, ask: Ask) -> Call[Reply]:
         """Return the reply. Raises Unreachable if another kind of node has taken the port of a dead scheduler."""

@@ -1,4 +1,4 @@
-"""Tells a system that is on its way back from one that is down, so that a sender can wait for the former.
+"""The deadline of a sender's call. A user's timeout is a bound, and a default begins again while the system restarts.
 
 A new leader says how far it has loaded its ledger. A node that is being replaced cannot speak for itself, so the PCS of
 its machine is asked. Nothing is asked until a request has failed.
@@ -9,11 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
+from msgspec import Struct
+
 from dida import errors
 from dida.base.addresses import Address
-from dida.client.discovery import Nodes
+from dida.client.discovery import Discovery, Nodes
 from dida.client.effects import Ask, Call
 from dida.errors import DidaError
+from dida.protocols.clock import monotonic
 from dida.protocols.wire.loading import REPLACING, progress_in
 from dida.protocols.wire.messages import Status
 
@@ -29,28 +32,51 @@ def pcs_beside(nodes: Nodes, address: Address) -> list[Address]:
     return [each for each in known if each.host == address.host]
 
 
-class RestartWatch:
-    """Follows the failures of one call."""
+class Deadline(Struct):
+    """When one call gives up, in seconds on the clock `now`."""
 
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._asked = -inf
-        self._progress = 0
+    ends: float
+    began: float
+    now: Callable[[], float] = monotonic
+    is_explicit: bool = False
+    """True if the user has set the timeout."""
+    excused: float = 0.0
+    """The seconds by which `ends` has been put off."""
+    _asked: float = -inf
+    _progress: int = 0
+
+    @staticmethod
+    def of(talk: Discovery, patience: float) -> Deadline:
+        """Return the deadline of a call that begins now. A default lasts for at least `patience` seconds."""
+        seconds = talk.deadline if talk.has_explicit_deadline else max(talk.deadline, patience)
+        return Deadline(talk.now() + seconds, talk.now(), talk.now, talk.has_explicit_deadline)
+
+    def left(self) -> float:
+        """Return the seconds until the end, which are negative after it."""
+        return self.ends - self.now()
+
+    def renew(self, at: float) -> None:
+        """Let a default begin again at that time, unless it began later."""
+        extra = at - self.began - self.excused
+        if extra > 0 and not self.is_explicit:
+            self.excused += extra
+            self.ends += extra
 
     def is_returning(self, problem: DidaError, find_pcs: Callable[[], Iterable[Address]]) -> Call[bool]:
-        """Return True if the call's timeout should begin again after this failure.
+        """Return True if a request has failed because the system is on its way back.
 
         A leader counts only when it has got further than before, so one that is stuck or keeps dying holds up nobody.
         """
-        if problem.code not in _TRANSIENT or problem.object.get("host_is_down"):
+        timeout = min(PROBE_TIMEOUT, self.left()) if self.is_explicit else PROBE_TIMEOUT
+        if timeout <= 0 or problem.code not in _TRANSIENT or problem.object.get("host_is_down"):
             return False
         if (progress := progress_in(problem.object)) > self._progress:
             self._progress = progress
             return True
-        if self._now() < self._asked + PROBE_INTERVAL or (pcs := next(iter(find_pcs()), None)) is None:
+        if self.now() < self._asked + PROBE_INTERVAL or (pcs := next(iter(find_pcs()), None)) is None:
             return False
-        self._asked = self._now()
+        self._asked = self.now()
         try:
-            return REPLACING in (yield Ask(pcs, Status(), PROBE_TIMEOUT)).object
+            return REPLACING in (yield Ask(pcs, Status(), timeout)).object
         except DidaError:
             return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from copy import copy
+from math import inf
 from types import FunctionType
 from typing import Any, TypeVar
 from warnings import warn
@@ -17,11 +18,10 @@ from dida.base.addresses import Address
 from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
 from dida.client.blob_calls import BlobCalls, input_text
-from dida.client.connecting import deadline_with
 from dida.client.effects import Call, Pause
 from dida.client.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
-from dida.client.restarts import RestartWatch, pcs_beside
+from dida.client.restarts import Deadline, pcs_beside
 from dida.client.results import RunInfo, RunPage
 from dida.errors import (
     BadRequest,
@@ -35,10 +35,7 @@ from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.declarations import UNDECLARED_QUEUE
 from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
-from dida.protocols.wire.messages import (
-    DEFAULT_DEADLINE,
-    Ok,
-)
+from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import RunOptions, members_at, merged_options, sent
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
@@ -186,23 +183,22 @@ class RunCalls(BlobCalls):
         check_send(request, has_key=request.retry)
         # A wait for the outcome is the caller's own time.
         with nullcontext(0.0) if request.wait else sending.get()() as patience:
-            return (yield from self._start(request, hopeless, keep_id, is_resent, deadline_with(self, patience)))
+            return (yield from self._start(request, hopeless, keep_id, is_resent, patience))
 
     def _start(
-        self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool, seconds: float
+        self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool, patience: float
     ) -> Call[Started]:
         has_key = request.retry and not is_resent
         may_have_arrived = is_resent
-        ends = self._now() + seconds
-        pauses = self._backoff(ends)
-        watch = None
+        deadline = Deadline.of(self, patience)
+        pauses = self._backoff(inf)
         while True:
-            left = max(AGAIN, ends - self._now())
+            left = max(AGAIN, deadline.left())
             asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
             if len(self.nodes.schedulers) > 1 or request.durable:
                 asked = replace(asked, wait=min(asked.wait, STANDBY_LOOK), deadline=min(left, STANDBY_LOOK))
             try:
-                reply = yield from self._ask_scheduler(asked, ends + request.wait)
+                reply = yield from self._ask_scheduler(asked, deadline.ends + request.wait)
             except DidaError as problem:
                 if problem.code == errors.LOST_UPDATE:
                     self.seen.on_lost(problem.object)
@@ -210,21 +206,20 @@ class RunCalls(BlobCalls):
                 may_have_arrived |= lost
                 if lost and not (request.retry or keep_id):
                     request = replace(request, retry=True)
-                    ends = self._now() + seconds
-                    pauses = self._backoff(ends)
-                    continue
-                if self.deadline is DEFAULT_DEADLINE:  # a caller's own deadline holds
-                    watch = watch or RestartWatch(self._now)
-                    if (yield from watch.is_returning(problem, self._pcs_of_leader)):
-                        ends = self._now() + seconds
-                        pauses = self._backoff(ends)
-                if not (lost or problem.code == errors.UNAVAILABLE) or self._now() >= ends or hopeless():
+                    deadline.renew(self._now())
+                    if request.wait:  # the time went into waiting for the outcome
+                        deadline = Deadline.of(self, patience)
+                    if deadline.left() > 0:
+                        continue
+                if not deadline.is_explicit and (yield from deadline.is_returning(problem, self._pcs_of_leader)):
+                    deadline.renew(self._now())
+                if not (lost or problem.code == errors.UNAVAILABLE) or deadline.left() <= 0 or hopeless():
                     if request.retry or may_have_arrived:
                         problem.object = {**problem.object, "id": request.id}
                     if may_have_arrived:
                         raise in_doubt(problem, "" if has_key else advice_for(request)) from None
                     raise
-                yield next(pauses)
+                yield Pause(max(0.0, min(next(pauses).seconds, deadline.left())))
                 continue
             if "run_deadline" in reply.object.get("ignored", ()):
                 warn("the scheduler is too old for run deadlines and ignores them: upgrade it", stacklevel=1)

@@ -1,17 +1,14 @@
-"""An adapter's client: it finds the system, is shared by all threads of a process, and keeps to its timeout.
-
-The timeout begins again for as long as the system is on its way back (`dida.client.restarts`).
-"""
+"""An adapter's client: it finds the system, is shared by all threads of a process, and keeps to its timeout."""
 
 from __future__ import annotations
 
 import atexit
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -26,7 +23,7 @@ from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import Started, may_have_begun
 from dida.client.project_system import StopWatcher, locate_running
 from dida.client.relocation import following
-from dida.client.restarts import RestartWatch, pcs_beside
+from dida.client.restarts import Deadline, pcs_beside
 from dida.client.sockets import SILENT_NODE
 from dida.client.sync_driver import Driver
 from dida.errors import (
@@ -52,14 +49,19 @@ from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
     from dida.client.sync import Client
 
 T = TypeVar("T")
 
 DEFAULT_URL = "localhost:2000"
 MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
+TIMEOUT = 15.0
+"""The default for the seconds of one call, which outlasts the election of a new leader."""
 TIMEOUT_IN_TASK = 600.0
-"""The minimum timeout of a call from a task, in seconds. A failure would lose the task's result or its canvas."""
+"""The default inside a task, where a failure would lose the task's result or its canvas."""
+SENDER_THREADS = 32
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -76,17 +78,13 @@ class Destination(msgspec.Struct, frozen=True):
     """A place in which to look for the project, besides the current directory."""
     retry_connecting: bool = False
     """True if the first connection is retried until the timeout. Otherwise only a slow node is tried again."""
+    is_explicit: bool = False
+    """True if the user has set the timeout, so that nothing extends it."""
 
 
-class _Call(msgspec.Struct):
-    """One use of the client."""
+class _Call(Deadline):
+    """One use of the client, with what its error will say."""
 
-    ends: float
-    began: float
-    excused: float = 0.0
-    """The seconds that do not count, because the system was restarting."""
-    has_met_restart: bool = False
-    watch: RestartWatch | None = None
     problem: DidaError | None = None
     """The latest `unavailable` reply of a node. If there was none, it is the first error of a connection."""
     uncertain: bool = False
@@ -94,14 +92,14 @@ class _Call(msgspec.Struct):
     is_refused_in_doubt: bool = False
     """True if a scheduler has said that it may have stored the run before it lost the lead."""
 
-    def left(self, wanted: float) -> float:
-        if (left := self.ends + self.excused - monotonic()) <= 0:
+    def limit(self, wanted: float) -> float:
+        if (left := self.left()) <= 0:
             raise TimeoutError
         return min(left, wanted)
 
 
 _call: ContextVar[_Call | None] = ContextVar("call")
-_systems: dict[Destination, tuple[Conversation, Driver]] = {}
+_systems: dict[Destination, tuple[Conversation, _TimedDriver]] = {}
 """Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
 _were_local: set[Destination] = set()
 """A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
@@ -122,47 +120,42 @@ class _TimedDriver(Driver):
     """Set if the system is that of the project's `dida up`."""
     search: Callable[[], Location] | None = None
     """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
+    restart_seen_at: float | None = None
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)
         if call is None:  # `Blob.open` asks every client of the process for its store
             return await super()._reply(step)
+        if self.restart_seen_at is not None:  # perhaps by another call, while this one waited for a thread
+            call.renew(self.restart_seen_at)
         try:
-            reply = await self._reply_in_time(step, call)
+            reply = await super()._reply(msgspec.structs.replace(step, timeout=call.limit(step.timeout)))
         except DidaError as problem:
-            await self._excuse_restart(step.address, problem, call)
+            call.problem = call.problem or problem
+            await self._on_failure(step, problem, call)
             raise
         if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", None)):
-            await self._excuse_restart(step.address, DidaError(reply.code, object=reply.object), call)
+            refusal = DidaError(reply.code, *reply.words, object=reply.object)
+            call.problem = refusal if isinstance(refusal, Unavailable) else call.problem
+            await self._on_failure(step, refusal, call)
         return reply
 
-    async def _excuse_restart(self, address: Address, problem: DidaError, call: _Call) -> None:
-        call.watch = call.watch or RestartWatch(monotonic)
-        token = _call.set(None)  # the question is not subject to the call's deadline, and is not its failure
+    async def _on_failure(self, step: Ask, problem: DidaError, call: _Call) -> None:
+        if isinstance(step.request, Run) and IN_DOUBT in problem.object and isinstance(problem, Unavailable):
+            call.is_refused_in_doubt = True
+        elif isinstance(step.request, Run) and may_have_begun(problem):
+            call.uncertain = True
+        token = _call.set(None)  # the question has its own timeout, and is not the call's failure
         try:
-            if await self.result(call.watch.is_returning(problem, partial(self.find_pcs, address))):
-                call.excused, call.has_met_restart = monotonic() - call.began, True
+            if await self.result(call.is_returning(problem, partial(self.find_pcs, step.address))):
+                self.restart_seen_at = monotonic()
+                call.renew(self.restart_seen_at)
         finally:
             _call.reset(token)
 
-    async def _reply_in_time(self, step: Ask, call: _Call) -> Reply:
-        problem = None
-        try:
-            reply = await super()._reply(msgspec.structs.replace(step, timeout=call.left(step.timeout)))
-            if isinstance(reply, Error):
-                problem = DidaError(reply.code, *reply.words)
-                call.is_refused_in_doubt |= isinstance(step.request, Run) and IN_DOUBT in reply.object
-                call.problem = problem if isinstance(problem, Unavailable) else call.problem
-            return reply
-        except DidaError as caught:
-            problem, call.problem = caught, call.problem or caught
-            raise
-        finally:
-            call.uncertain |= problem is not None and isinstance(step.request, Run) and may_have_begun(problem)
-
     async def pause(self, seconds: float) -> None:
         call = _call.get(None)
-        await super().pause(seconds if call is None else call.left(seconds))
+        await super().pause(seconds if call is None else call.limit(seconds))
 
 
 class _LazyClient:
@@ -199,17 +192,18 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str) -> Iterator[Client]:
     """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
 
-    Inside a task, `ends` is put off until the timeout is at least TIMEOUT_IN_TASK. A restart puts it off too.
+    Unless the timeout is explicit, it is at least TIMEOUT_IN_TASK inside a task, and a restart renews it.
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
         yield local
         return
+    began = min(monotonic(), ends - destination.timeout)
     if collector.get(None) is not None:
-        timeout = max(destination.timeout, TIMEOUT_IN_TASK)
+        timeout = destination.timeout if destination.is_explicit else max(destination.timeout, TIMEOUT_IN_TASK)
         ends += timeout - destination.timeout
         destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
-    token = _call.set(call := _Call(ends, monotonic()))
+    token = _call.set(call := _Call(ends, began, monotonic, destination.is_explicit))
     try:
         talk, drive = _connection_to(destination)
         # It depends on nothing that a restarted system could have lost.
@@ -219,6 +213,18 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         raise _failure(call, problem, destination, action) from None
     finally:
         _call.reset(token)
+
+
+def sender_threads(settings: Hashable) -> Executor:
+    """Return the threads for awaited calls with these settings. No call waits behind one with a longer timeout."""
+    return _threads(os.getpid(), settings, collector.get(None) is not None)
+
+
+@cache
+def _threads(pid: int, settings: Hashable, is_in_task: bool) -> Executor:
+    from concurrent.futures import ThreadPoolExecutor  # a blocking sender does without
+
+    return ThreadPoolExecutor(SENDER_THREADS, "dida-sender")
 
 
 def follow_system(talk: Conversation, driver: Driver, call: Call[T]) -> Call[T]:
@@ -290,18 +296,22 @@ def _failure(call: _Call, problem: Exception, destination: Destination, action: 
     return Unavailable(f"{text}: start it with dida up, or check DIDA_URL and {destination.setting}")
 
 
-def _connection_to(destination: Destination) -> tuple[Conversation, Driver]:
+def _connection_to(destination: Destination) -> tuple[Conversation, _TimedDriver]:
     known = _systems.get(destination)
     if known is None:
-        return _share(destination, _connect(destination))
-    driver = known[1]
-    if isinstance(driver, _TimedDriver) and driver.stop_watcher and driver.stop_watcher.has_stopped():
+        new = _connect(destination)
+    elif known[1].stop_watcher and known[1].stop_watcher.has_stopped():
         # A sender that was connected waits for its system until the timeout, also after an interrupted send.
         new = _connect(msgspec.structs.replace(destination, retry_connecting=True))
         if _systems.get(destination) is known:
             _forget(destination)
-        return _share(destination, new)
-    return known
+    else:
+        return known
+
+    first = _systems.setdefault(destination, new)
+    if first is not new:  # another thread has connected meanwhile
+        new[1].connections.close()
+    return first
 
 
 def _forget(destination: Destination) -> None:
@@ -312,20 +322,13 @@ def _forget(destination: Destination) -> None:
 def _wait_for_start(destination: Destination) -> bool:
     """Pause before looking for a stopped system again. Return False if the call does not retry, or has no time left."""
     call = _call.get(None)
-    if call is None or not destination.retry_connecting or call.ends - monotonic() <= RECONNECT_SECONDS:
+    if call is None or not destination.retry_connecting or call.left() <= RECONNECT_SECONDS:
         return False
     sleep(RECONNECT_SECONDS)
     return True
 
 
-def _share(destination: Destination, new: tuple[Conversation, Driver]) -> tuple[Conversation, Driver]:
-    first = _systems.setdefault(destination, new)
-    if first is not new:  # another thread has connected meanwhile
-        new[1].connections.close()
-    return first
-
-
-def _connect(destination: Destination) -> tuple[Conversation, Driver]:
+def _connect(destination: Destination) -> tuple[Conversation, _TimedDriver]:
     project = project_near(destination.directory)
     search = partial(locate, destination.url, destination.tls, project, own_certificate=True, token=destination.token)
     found = locate_running(search, partial(_wait_for_start, destination), DEFAULT_URL)
@@ -356,11 +359,11 @@ def _connect(destination: Destination) -> tuple[Conversation, Driver]:
     return talk, drive
 
 
-def _find_nodes(talk: Conversation, drive: Driver, timeout: float, retry: bool) -> None:
+def _find_nodes(talk: Conversation, drive: _TimedDriver, timeout: float, retry: bool) -> None:
     try:
         drive(find_system(talk, timeout, retry))
     except Unavailable:
-        if retry or not ((call := _call.get(None)) and call.has_met_restart):
+        if retry or drive.restart_seen_at is None:
             raise
         drive(find_system(talk, timeout, retry=True))
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dida.client.driver import is_debugging
 from dida.client.lowlevel import load_value
 from dida.client.results import RunStatus
-from dida.client.shared import test_client
+from dida.client.shared import sender_threads, test_client
 from dida.django import api, transactions
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.client import Options, connected, read_options
@@ -90,9 +90,9 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         if self._uses_outbox():  # that thread has the transaction, and an insert does not hold it for long
             return await sync_to_async(self._enqueue_in_outbox)(task, args, kwargs)
         began = monotonic()
-        submission = await _in_thread(self._prepare)(task, args, kwargs, began)
+        submission = await self._in_thread(self._prepare)(task, args, kwargs, began)
         if not (self._options().enqueue_on_commit and await sync_to_async(self._defer)(submission)):
-            await _in_thread(submission.send)(began)
+            await self._in_thread(submission.send)(began)
             await api.library_of(task).signals.task_enqueued.asend(type(self), task_result=submission.result)
         return submission.result
 
@@ -108,7 +108,7 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
             if unsent is not None:
                 return unsent
         try:
-            return await _in_thread(self._get_result)(self._library, result_id, monotonic())
+            return await self._in_thread(self._get_result)(self._library, result_id, monotonic())
         except self._library.TaskResultDoesNotExist:
             uncommitted = await sync_to_async(transactions.uncommitted_result)(result_id)
             if uncommitted is None:
@@ -183,6 +183,11 @@ class Backend(api.DEFAULT.BaseTaskBackend):  # type: ignore[misc,name-defined]
         except UserError as problem:
             raise ImproperlyConfigured(f"TASKS[{self.alias!r}] {problem}") from None
 
+    def _in_thread(self, function: Any) -> Any:
+        if test_client() is not None:  # a test's steps need its transaction
+            return sync_to_async(function)
+        return sync_to_async(function, thread_sensitive=False, executor=sender_threads(self._options()))
+
     def _prepare(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any], began: float) -> Submission:
         self.validate_task(task)
         return Submission(task, args, kwargs, self.alias, self._options(), began)
@@ -251,10 +256,6 @@ def _status(client: Client, id: str) -> RunStatus | None:
         except Unavailable:
             client.queues()  # waits for a leader
     return client.find(id).status()
-
-
-def _in_thread(function: Any) -> Any:
-    return sync_to_async(function, thread_sensitive=test_client() is not None)  # a test's steps need its transaction
 
 
 def _refuse_in_flow(task: Any) -> None:

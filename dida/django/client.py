@@ -12,7 +12,7 @@ from django.conf import settings
 
 from dida.base import decoding
 from dida.base.addresses import entry_address
-from dida.client.shared import Destination, shared_client
+from dida.client.shared import TIMEOUT, Destination, shared_client
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import NonEmpty, known_settings
 from dida.protocols.security.client import entry_urls
@@ -26,7 +26,7 @@ class Options(msgspec.Struct, frozen=True):
     """The `OPTIONS` of a backend."""
 
     url: tuple[NonEmpty, ...] = ()
-    timeout: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 5.0
+    timeout: Annotated[float, msgspec.Meta(gt=0, le=3600)] = TIMEOUT
     """Seconds for one `enqueue` or `get_result`, connecting and retries included."""
     tls: str = ""
     token: str = ""
@@ -34,12 +34,13 @@ class Options(msgspec.Struct, frozen=True):
     """None, the default, is like False, but warns about tasks that are enqueued in a transaction."""
     outbox: str = ""
     """The alias of the database through whose outbox tasks are sent."""
+    has_timeout: bool = False
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
     """Return the options, in upper or lower case. Raises UserError."""
     table = {str(key).lower(): value for key, value in given.items() if value not in (None, "")}
-    names = [name.replace("_", "-") for name in Options.__struct_fields__]
+    names = [name.replace("_", "-") for name in Options.__struct_fields__ if name != "has_timeout"]
     try:
         table = {key.replace("-", "_"): value for key, value in known_settings(table, names, "OPTIONS").items()}
     except UserError as problem:
@@ -49,6 +50,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
     if isinstance(table.get("tls"), os.PathLike):
         table["tls"] = os.fspath(table["tls"])
     if "timeout" in table:
+        table["has_timeout"] = True
         with suppress(BadRequest):  # the conversion says what is wrong
             table["timeout"] = as_seconds(table["timeout"], "timeout")
     try:
@@ -66,4 +68,4 @@ def connected(options: Options, ends: float, action: str) -> AbstractContextMana
     directory = str(getattr(settings, "BASE_DIR", None) or "")
     setting = "the url in the OPTIONS of TASKS"
     destination = Destination(options.url, options.timeout, options.tls, options.token, setting, directory)
-    return shared_client(destination, ends, action)
+    return shared_client(msgspec.structs.replace(destination, is_explicit=options.has_timeout), ends, action)

@@ -16,6 +16,8 @@ from dida.errors import DidaError, InvalidValue
 from dida.functions.link import StepLink
 
 if TYPE_CHECKING:
+    from concurrent.futures import Executor
+
     from dida.blobs.store import BlobStore, Source
     from dida.functions.state import AsyncState
 
@@ -49,14 +51,14 @@ def any_deleted(location: str, references: Iterable[str]) -> bool:
     return False
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread(work: Callable[[], T], executor: Executor | None = None) -> T:
     """Call a blocking function off the event loop that runs the caller, which may be asyncio's or Twisted's."""
     asyncio, reactor = sys.modules.get("asyncio"), sys.modules.get("twisted.internet.reactor")
     result: T
     if may_block.get():
         result = work()
     elif asyncio and asyncio._get_running_loop() and asyncio.current_task():
-        result = await asyncio.to_thread(work)
+        result = await asyncio.get_running_loop().run_in_executor(executor, copy_context().run, work)
     elif reactor and reactor.running and sys.modules["twisted.python.threadable"].isInIOThread():
         from twisted.internet.threads import deferToThread
 
