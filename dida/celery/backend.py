@@ -124,7 +124,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
             wait = min(max(0.0, ends - monotonic()), LONGEST_WAIT)
             pending = len(known)
             with waiting_for((ids[key] for key in known), None if ends == inf else max(0.0, ends - monotonic())):
-                changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait)
+                changes = self.store.changes(dict(islice(known.items(), MAX_KEYS)), wait, ends)
             for key, (revision, value) in changes.items():
                 known[key] = revision
                 meta = self.decode_result(value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
@@ -59,12 +60,12 @@ def broker_of(app: Any) -> Destination:
 
 
 @contextmanager
-def connected(destination: Destination, action: str, wait: float = 0.0) -> Iterator[Client]:
+def connected(destination: Destination, action: str, wait: float = 0.0, latest: float = inf) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
     if collector.get(None) is not None:  # a timeout that suits a web request must not lose a result or a canvas
         destination = replace(destination, is_explicit=False)
     try:
-        with shared_client(destination, monotonic() + destination.timeout + wait, action) as client:
+        with shared_client(destination, monotonic() + destination.timeout + wait, action, latest) as client:
             yield client
     except DidaError as problem:
         raise OperationalError(plain(problem)) from problem

@@ -7,6 +7,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from hashlib import sha256
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import TimeoutError as ResultTimeout
@@ -85,9 +86,9 @@ class ResultStore:
         found, _ = self._page(GetResults({key: 0}, 0.0), on_sensitive)
         return found[key][1] if found else None
 
-    def changes(self, known: Mapping[str, int], wait: float) -> dict[str, tuple[int, Value]]:
+    def changes(self, known: Mapping[str, int], wait: float, latest: float = inf) -> dict[str, tuple[int, Value]]:
         """Return some of the values that have another revision, each with it. Wait up to so many seconds for one."""
-        return self._page(GetResults(dict(known), wait))[0]
+        return self._page(GetResults(dict(known), wait), latest=latest)[0]
 
     def parts(self, group: str, on_sensitive: Callable[[], None] | None = None) -> dict[str, Value]:
         """Return the parts of an open group in the order of their names. `on_sensitive` is as for `get`."""
@@ -99,9 +100,9 @@ class ResultStore:
         return found
 
     def _page(
-        self, request: GetResults, on_sensitive: Callable[[], None] | None = None
+        self, request: GetResults, on_sensitive: Callable[[], None] | None = None, latest: float = inf
     ) -> tuple[dict[str, tuple[int, Value]], str | None]:
-        with connected(self._destination, "read a result", request.wait) as client:
+        with connected(self._destination, "read a result", request.wait, latest) as client:
             reply = ask_leader(client, request)
             found = {key: (revision, _decoded(client, text)) for key, (revision, text) in reply["results"].items()}
         if reply.get("sensitive") and on_sensitive:

@@ -40,6 +40,8 @@ class Deadline(Struct):
     now: Callable[[], float] = monotonic
     is_explicit: bool = False
     """True if the user has set the timeout."""
+    latest: float = inf
+    """No renewal puts `ends` off beyond this."""
     excused: float = 0.0
     """The seconds by which `ends` has been put off."""
     _asked: float = -inf
@@ -57,7 +59,7 @@ class Deadline(Struct):
 
     def renew(self, at: float) -> None:
         """Let a default begin again at that time, unless it began later."""
-        extra = at - self.began - self.excused
+        extra = min(at - self.began - self.excused, self.latest - self.ends)
         if extra > 0 and not self.is_explicit:
             self.excused += extra
             self.ends += extra

@@ -23,12 +23,7 @@ from dida.client.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
 from dida.client.restarts import Deadline, pcs_beside
 from dida.client.results import RunInfo, RunPage
-from dida.errors import (
-    BadRequest,
-    DidaError,
-    Unavailable,
-    UserError,
-)
+from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.functions.origin import check_send, current_run, sending, sql_body, waiting_for, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent

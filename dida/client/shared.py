@@ -9,18 +9,18 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 
 from dida.base.addresses import Address, is_loopback
-from dida.client.connecting import RECONNECT_SECONDS as RECONNECT_SECONDS
-from dida.client.connecting import find_system
+from dida.client.connecting import RECONNECT_SECONDS, find_system
 from dida.client.conversation import Conversation
 from dida.client.effects import Ask, Call
 from dida.client.lowlevel import ask_leader
-from dida.client.outcomes import Started, may_have_begun
+from dida.client.outcomes import may_have_begun
 from dida.client.project_system import StopWatcher, locate_running
 from dida.client.relocation import following
 from dida.client.restarts import Deadline, pcs_beside
@@ -49,7 +49,7 @@ from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
-    from concurrent.futures import Executor
+    from concurrent.futures import ThreadPoolExecutor
 
     from dida.client.sync import Client
 
@@ -189,10 +189,10 @@ def test_client() -> Client | None:
 
 
 @contextmanager
-def shared_client(destination: Destination, ends: float, action: str) -> Iterator[Client]:
+def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
     """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
 
-    Unless the timeout is explicit, it is at least TIMEOUT_IN_TASK inside a task, and a restart renews it.
+    A default timeout is at least TIMEOUT_IN_TASK inside a task, and a restart renews it, but not beyond `latest`.
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
@@ -203,7 +203,7 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         timeout = destination.timeout if destination.is_explicit else max(destination.timeout, TIMEOUT_IN_TASK)
         ends += timeout - destination.timeout
         destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
-    token = _call.set(call := _Call(ends, began, monotonic, destination.is_explicit))
+    token = _call.set(call := _Call(ends, began, monotonic, destination.is_explicit, latest))
     try:
         talk, drive = _connection_to(destination)
         # It depends on nothing that a restarted system could have lost.
@@ -215,13 +215,13 @@ def shared_client(destination: Destination, ends: float, action: str) -> Iterato
         _call.reset(token)
 
 
-def sender_threads(settings: Hashable) -> Executor:
+def sender_threads(settings: Hashable) -> ThreadPoolExecutor:
     """Return the threads for awaited calls with these settings. No call waits behind one with a longer timeout."""
     return _threads(os.getpid(), settings, collector.get(None) is not None)
 
 
 @cache
-def _threads(pid: int, settings: Hashable, is_in_task: bool) -> Executor:
+def _threads(pid: int, settings: Hashable, is_in_task: bool) -> ThreadPoolExecutor:
     from concurrent.futures import ThreadPoolExecutor  # a blocking sender does without
 
     return ThreadPoolExecutor(SENDER_THREADS, "dida-sender")
@@ -244,28 +244,22 @@ def submit(client: Client, request: Run) -> str:
     try:
         started = client._drive(client._talk.start(request, keep_id=True))
     except BadRequest as problem:
-        if not _lacks_queue(problem, queue):
+        from dida.protocols.wire.older_texts import is_missing_queue  # most senders never need it
+
+        if not (MISSING_QUEUE in problem.object or is_missing_queue(" ".join(problem.words), queue)):
             raise
     if started is None:  # in a test the task runs at once, and the refusal must not become part of its traceback
         create_queue(client, queue)
         started = client._drive(client._talk.start(request, keep_id=True))
-    if started.warning and _has_undeclared_queue(started, queue):
+    if not started.warning:
+        return started.id
+    from dida.protocols.wire.older_texts import is_undeclared_queue
+
+    if started.is_queue_undeclared or is_undeclared_queue(started.warning, queue):
         # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
         with suppress(DidaError, TimeoutError):
             _set_queue(client, queue)
     return started.id
-
-
-def _lacks_queue(refusal: BadRequest, queue: str) -> bool:
-    from dida.protocols.wire import older_texts  # most senders never need it
-
-    return MISSING_QUEUE in refusal.object or older_texts.is_missing_queue(" ".join(refusal.words), queue)
-
-
-def _has_undeclared_queue(started: Started, queue: str) -> bool:
-    from dida.protocols.wire import older_texts  # most senders never need it
-
-    return started.is_queue_undeclared or older_texts.is_undeclared_queue(started.warning, queue)
 
 
 def create_queue(client: Client, queue: str) -> None:

@@ -7,6 +7,7 @@ from contextvars import copy_context
 from types import SimpleNamespace
 
 import pytest
+from celery import Celery
 from kombu.exceptions import OperationalError
 
 import dida
@@ -169,3 +170,11 @@ def test_an_awaited_call_leaves_the_default_executor_alone(machine, call):
     with pytest.raises(Unavailable):
         asyncio.run(call())
     assert threads == {"dida-sender"}
+
+
+def test_a_restart_does_not_extend_the_timeout_of_a_wait_for_a_celery_result(machine, monkeypatch):
+    monkeypatch.setattr("dida.celery.backend.monotonic", lambda: machine.now)
+    machine.back = machine.planned_until = 1000.0
+    with Celery(backend="dida://", set_as_current=False) as app, pytest.raises(OperationalError):
+        app.AsyncResult("id").get(timeout=100)
+    assert machine.now == pytest.approx(100, abs=1)
