@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 from dida.functions.warnings import add_warning, collector
 from dida.protocols.wire.results import AttemptId, PutResult
 
-LinkArguments = tuple[int, float, float, str, int, str, str, int, str]
+LinkArguments = tuple[int, float, float, str, int, str, str, int]
 """The arguments of `StepLink`, as a worker sends them."""
 
 key_suffix: ContextVar[str] = ContextVar("key_suffix", default="")

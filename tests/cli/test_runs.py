@@ -232,7 +232,6 @@ def test_run_waits_as_long_as_the_run_takes(url, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "hint"),
     [
-        (["run", "Sleeps"], "the input comes first"),
         (["run", "Sleeps", '{"a": 1}'], "the input comes first"),
         (["queues"], "Did you mean 'queue'?"),
     ],

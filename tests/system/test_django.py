@@ -141,7 +141,10 @@ LOGGING = {"version": 1, "handlers": {"file": {"class": "logging.FileHandler", "
     ("files", "expected"),
     [
         ({}, "dida.toml: ok"),
-        ({"blog/tasks/new.py": "\nimport nothing_here"}, "blog/tasks/new.py line 2: ModuleNotFoundError"),
+        (
+            {"blog/tasks/new.py": TASK + "import nothing_here\n@task\ndef new(): ..."},
+            "blog/tasks/new.py line 3: ModuleNotFoundError",
+        ),
         ({"blog/models.py": "1 / 0"}, "blog/models.py line 1: ZeroDivisionError"),
         ({"mysite/settings.py": "INSTALLED_APPS = ['shopp']"}, "dida.toml line 2: [app] django: ModuleNotFoundError"),
         (

@@ -150,7 +150,7 @@ class Deadlocks:
             return jobs.backlogs[shared.name].running
         if shared.kind == "labelled threads":
             return [job for each in jobs.active for job in each.running if jobs.labels.label_of(job) == shared.name]
-        due = [*(job for backlog in jobs.active for job in backlog.first_due()), *pools.waiting]
+        due: list[_Node] = [*(job for backlog in jobs.active for job in backlog.first_due()), *pools.waiting]
         return [*due, *self._executing()] if due else ()
 
     def _executing(self) -> Iterator[RunRecord]:

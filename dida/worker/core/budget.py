@@ -190,7 +190,7 @@ def link_arguments(request: Execute, is_live: bool) -> LinkArguments:
     durability = Durability.LIVE if is_live else Durability.DURABLE if parent else Durability.PLAIN
     scheduled, caller = (parent.scheduled, parent.caller) if parent else (0.0, "")
     attempt = request.assignment.attempt
-    return attempt, request.start, scheduled, call.form, durability, caller, request.blobs, _room(request), call.shape
+    return attempt, request.start, scheduled, call.form, durability, caller, request.blobs, _room(request)
 
 
 def _room(request: Execute) -> int:

@@ -219,6 +219,7 @@ class Connection:
             identity=AttemptId(request.meta.run, request.epoch, request.assignment.attempt) if decides else None,
             is_sensitive=request.call is not None and request.call.sensitive,
             reports_import=self.policy.isolation != "thread",
+            shape=request.call.shape if request.call and not request.place[1] else "",
         )
 
     def receive(self, message: m.Message) -> None:

@@ -119,6 +119,8 @@ class Start(Message):
     is_sensitive: bool = False
     reports_import: bool = False
     """True if a process of its own is to send `Importing`, so that the worker can stop the timeout."""
+    shape: str = ""
+    """See `StepLink.shape`."""
 
 
 class Result(Message):
