@@ -7,7 +7,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -45,27 +45,29 @@ def slow_server(bench: Bench) -> Iterator[Row]:
     yield Row(group="slow-server", what=what, dida=Figure.median(after, "/s"), beside=(beside,))
 
 
-def _longest_pause(client: Any, change: Callable[[], object]) -> float:
-    """Return the most seconds between the ends of two durable runs in a row, until shortly after the change."""
+def longest_pause(request: Callable[[], object], change: Callable[[], object]) -> float:
+    """Return the most seconds between the ends of two requests in a row, until shortly after the change."""
+    request()
     ends = [time.perf_counter()]
     with ThreadPoolExecutor(1) as thread:
         changed = thread.submit(change)
         settled = thread.submit(time.sleep, 2)
         while not settled.done():
-            client.options(durable=True).submit("empty", "").value(RUN_DEADLINE)
+            request()
             ends.append(time.perf_counter())
         changed.result()
     return max(later - earlier for earlier, later in pairwise(ends))
 
 
-def resize(bench: Bench) -> Iterator[Row]:
-    """In each turn a fourth server joins, and the oldest leaves. The first to leave is the leader."""
-    pauses: dict[str, list[float]] = {"joins": [], "leaves": []}
+@contextmanager
+def three_servers(spare: int = 0) -> Iterator[list[Any]]:
+    """Yield an admin's machine, the servers of its cluster, and `spare` machines that have not joined."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         machine: Any = Machine
-        laptop, *servers = (machine(Path(folder, str(n)), f"127.0.48.{n}") for n in range(1, bench.turns + 5))
+        laptop, *servers = (machine(Path(folder, str(n)), f"127.0.48.{n}") for n in range(1, spare + 5))
         for each in servers:
             stack.callback(each.power_off)
+
         first = servers[0]
         shutil.copy(OPERATORS / "flows.py", first.folder)
         settings = f'ports = {free_port()}\nworker-nodes = 1\n[app]\nmodules = ["flows"]\n[cluster]\n'
@@ -75,12 +77,22 @@ def resize(bench: Bench) -> Iterator[Row]:
         for each in servers[1:3]:
             each.join(first, "server")
         laptop.join(first, "admin")
-        client = stack.enter_context(laptop.connect(deadline=RUN_DEADLINE))
+        yield [laptop, *servers]
+
+
+def resize(bench: Bench) -> Iterator[Row]:
+    """In each turn a fourth server joins, and the oldest leaves. The first to leave is the leader."""
+    pauses: dict[str, list[float]] = {"joins": [], "leaves": []}
+    with three_servers(bench.turns) as (laptop, *servers), laptop.connect(deadline=RUN_DEADLINE) as client:
+
+        def run() -> None:
+            client.options(durable=True).submit("empty", "").value(RUN_DEADLINE)
+
         for old, new in zip(servers, servers[3:], strict=False):
             laptop.becomes("healthy")
-            pauses["joins"].append(_longest_pause(client, partial(new.join, old, "server")))
+            pauses["joins"].append(longest_pause(run, partial(new.join, old, "server")))
             laptop.becomes("healthy")
-            pauses["leaves"].append(_longest_pause(client, partial(old, "leave")))
+            pauses["leaves"].append(longest_pause(run, partial(old, "leave")))
     timeout = Beside("takeover timeout", Figure(TAKEOVER, "s"))
     for verb, seconds in pauses.items():
         what = f"longest pause while a server {verb}"

@@ -55,13 +55,13 @@ def find_program(name: str) -> str:
 
 
 @contextmanager
-def _process(*words: str, cwd: str, user: str | None = None) -> Iterator[None]:
-    """Run a program until the end, without its output."""
+def _process(*words: str, cwd: str, user: str | None = None) -> Iterator[int]:
+    """Run a program until the end, without its output, and yield its process id."""
     process = subprocess.Popen(
         words, cwd=cwd, user=user, env=environment(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     try:
-        yield
+        yield process.pid
     finally:
         stop(process)
 
@@ -104,6 +104,14 @@ def redis_loads(seconds: float) -> dict[str, float]:
 @contextmanager
 def etcd(nodes: int = 3) -> Iterator[int]:
     """The client port of the leader of a group of etcd nodes on this machine."""
+    with etcd_members(nodes) as members:
+        yield next(iter(members))
+
+
+@contextmanager
+def etcd_members(nodes: int = 3) -> Iterator[dict[int, int]]:
+    """The process id for each client port of a group of etcd nodes. The leader comes first."""
+    pids = {}
     program = find_program("etcd")
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
@@ -120,8 +128,9 @@ def etcd(nodes: int = 3) -> Iterator[int]:
                 "initial-advertise-peer-urls": f"http://127.0.0.1:{peer}",
             }
             words = [word for name, value in options.items() for word in (f"--{name}", value)]
-            stack.enter_context(_process(program, *words, cwd=folder))
-        yield until("etcd has a leader", lambda: next((client for client, _ in ports if _leads(client)), 0))
+            pids[client] = stack.enter_context(_process(program, *words, cwd=folder))
+        leader = until("etcd has a leader", lambda: next(filter(_leads, pids), 0))
+        yield {leader: pids[leader], **pids}
 
 
 def _leads(port: int) -> bool:

@@ -24,6 +24,7 @@ from benchmarks.delays import delays
 from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
+from benchmarks.failover import failover
 from benchmarks.history import history, on_call
 from benchmarks.keys import keys
 from benchmarks.leader import scale
@@ -381,6 +382,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "backup": backup,
     "slow-server": slow_server,
     "resize": resize,
+    "failover": failover,
     "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
