@@ -46,17 +46,46 @@ def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
     except DidaError as problem:
         return {"tasks": f"unknown: {leader['id']} did not say ({plain(problem)})"}
     running = sum(each["executing"] for each in workers)
-    return {
-        "tasks": f"{running} running, {_queued(d, leader, nodes)}, {_failed(d, leader)}",
-        "workers": _free_slots(workers),
+    queues = _queues(d, leader)
+    full = [each for each in queues or () if _is_full(each, workers)]
+    lines = {
+        "tasks": f"{running} running, {_queued(queues, nodes)}, {_failed(d, leader)}",
+        # An `async def` task takes a slot but no thread, so free threads would mislead beside a full queue.
+        "workers": _free_slots(workers, with_slots=all(each.get("concurrency") for each in full)),
     }
+    if full:
+        lines["limit"] = "; ".join(_limit_text(each, workers) for each in full)
+    return lines
 
 
-def _queued(d: Client, leader: Members, nodes: Sequence[Members]) -> str:
+def _queues(d: Client, leader: Members) -> Sequence[Members] | None:
+    if "leading" not in leader:  # before the first election there are no durable runs, and the question would start one
+        return []
     try:
-        # Before the first election there are no durable runs, and the question would start one.
-        queues = d.ask(leader["url"], ListQueues(deadline=TIMEOUT)).object["queues"] if "leading" in leader else []
+        return list(d.ask(leader["url"], ListQueues(deadline=TIMEOUT)).object["queues"])
     except DidaError:
+        return None
+
+
+def _limit(queue: Members, workers: Sequence[Members]) -> int:
+    """Return the tasks that a queue runs at once: its concurrency, or else the threads of the workers that serve it."""
+    ready = [each for each in workers if each["reachable"] and not each["leaving"] and each.get("threads")]
+    serving = [each for each in ready if not each.get("queues") or queue.get("name") in each["queues"]]
+    return int(queue.get("concurrency") or sum(each["threads"]["used"] + each["threads"]["free"] for each in serving))
+
+
+def _is_full(queue: Members, workers: Sequence[Members]) -> bool:
+    return bool(0 < _limit(queue, workers) <= queue.get("running", 0))
+
+
+def _limit_text(queue: Members, workers: Sequence[Members]) -> str:
+    limit = _limit(queue, workers)
+    cause = "its concurrency" if queue.get("concurrency") else "one per thread, async tasks included"
+    return f"queue {queue['name']} is full, at {limit} task{'s' * (limit != 1)} at once ({cause})"
+
+
+def _queued(queues: Sequence[Members] | None, nodes: Sequence[Members]) -> str:
+    if queues is None:
         return "? queued"
     due = sum(each.get("due", each["queued"]) for each in queues)
     scheduled = sum(each.get("scheduled", 0) for each in queues)
@@ -74,12 +103,12 @@ def _failed(d: Client, leader: Members) -> str:
     return f"{count} failed in the last {FAILURE_HOURS} hours"
 
 
-def _free_slots(workers: Sequence[Members]) -> str:
+def _free_slots(workers: Sequence[Members], with_slots: bool = True) -> str:
     ready = [each for each in workers if each["reachable"] and not each["leaving"]]
     if not ready:
         return "none ready"
     text = f"{len(ready)} ready" if len(ready) == len(workers) else f"{len(ready)} of {len(workers)} ready"
-    if not (measured := [each for each in ready if each.get("threads")]):
+    if not with_slots or not (measured := [each for each in ready if each.get("threads")]):
         return text
     processes, threads = (sum(each[kind]["free"] for each in measured) for kind in ("processes", "threads"))
     slots = f"{processes} process{'es' * (processes != 1)} and {threads} thread{'s' * (threads != 1)}"

@@ -140,11 +140,22 @@ def _is_old(run: Mapping[str, Any]) -> bool:
 def _report(outcome: Outcome, tree: Mapping[str, Any], published: Mapping[str, Any], page: Page) -> list[str]:
     from dida.console.run_report import Outcome as Shown
     from dida.console.run_report import run_report
+    from dida.protocols.clock import time_of_day
     from dida.protocols.wire.grammar import structure
 
     text = outcome.output or outcome.reason
     submitted = outcome.members["start"] if _is_old(outcome.members) else None
-    return run_report(outcome.state, text, structure(outcome.members, Shown), page.width, tree, published, submitted)
+    age = time_of_day() - outcome.members["start"] if outcome.members.get("start") else None
+    shown = structure(outcome.members, Shown)
+    return run_report(outcome.state, text, shown, page.width, tree, published, submitted, age)
+
+
+def _stacks(d: Client, outcome: Outcome) -> Mapping[str, Any]:
+    from dida.client.lowlevel import stacks_of
+
+    if outcome.shown["state"] != "going on":  # it may be in the archive, where `stack` does not look
+        return {"stacks": [], "note": "the run has ended"}
+    return stacks_of(d, outcome.id)
 
 
 def _children(d: Client, run: str, **page: Any) -> Mapping[str, Any]:
@@ -453,12 +464,14 @@ def delete_runs(ids: tuple[str, ...], all_: bool, url: str | None, form: str, **
 def emit_runs(form: str, found: Mapping[str, Any]) -> None:
     """Print a page of runs."""
     from dida.console.tables import runs_table
+    from dida.protocols.clock import time_of_day
 
     shown = found["runs"]
+    is_dated = any(map(_is_old, shown))
     emit(
         form,
         found,
-        lambda page: runs_table(shown, page.width, page.paint, any(map(_is_old, shown))) if shown else ["  none"],
+        lambda page: runs_table(shown, page.width, page.paint, is_dated, time_of_day()) if shown else ["  none"],
         [each["run"] for each in shown],
         "runs",
     )
@@ -470,14 +483,16 @@ def emit_runs(form: str, found: Mapping[str, Any]) -> None:
 @click.argument("run", required=False)
 @click.option("--key", "--idempotency-key", "key", help="show the run that has this idempotency key")
 @click.option("--wait", type=Seconds(0), default=0.0, help="seconds to wait for it to finish (default 0)")
+@click.option("--stack", is_flag=True, help="also show where a running task is now")
 @asks
-def show(run: str | None, key: str | None, wait: float, url: str | None, form: str) -> None:
+def show(run: str | None, key: str | None, wait: float, stack: bool, url: str | None, form: str) -> None:
     """Show a run's steps, records and output (verb: result).
 
     A flow is shown as a tree, with what it is waiting for and what it has published.
     """
     from dida.client.outcomes import Outcome
     from dida.console.flow_tree import load_tree
+    from dida.console.run_report import stack_report
     from dida.protocols.wire.hidden_errors import hide_reason
     from dida.protocols.wire.sensitive import HIDDEN, has_hidden_errors, without_messages, without_values
 
@@ -499,8 +514,10 @@ def show(run: str | None, key: str | None, wait: float, url: str | None, form: s
             outcome = Outcome(outcome.id, outcome.state, output, outcome.reason, without_values(outcome.members))
         tree = load_tree(outcome.id, partial(_children, d)) if outcome.members.get("flow") else {}
         published = _published(d, outcome.id) if outcome.members.get("flow") else {}
+        stacks = _stacks(d, outcome) if stack else {}
     members = outcome.shown | tree | ({"published": published} if published else {})
-    emit(form, members, lambda page: _report(outcome, tree, published, page), [outcome.output])
+    below = stack_report(stacks) if stack else []
+    emit(form, {**members, **stacks}, lambda page: _report(outcome, tree, published, page) + below, [outcome.output])
     if wait and outcome.shown["state"] == "going on":
         sys.exit(STATUS[TIMED_OUT][1])
 

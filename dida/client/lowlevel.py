@@ -30,6 +30,13 @@ def leader_reply(client: Client, request: Request) -> Ok:
     return client._drive(client._talk.ask_leader(request))
 
 
+def stacks_of(client: Client, run: str) -> Mapping[str, Any]:
+    """Return where a running task is, as the members of the reply to `stack`."""
+    from dida.client.stacks import read_stacks  # a sender does without
+
+    return client._drive(read_stacks(client._talk, run))
+
+
 def check_queue_limits(client: Client, change: ChangeQueue) -> None:
     """Raise BadRequest if the scheduler would ignore a limit that the request sets."""
     from dida.client.sharing import check_limits_known  # a sender does without

@@ -13,7 +13,7 @@ from dida.base.records import Access
 from dida.console.flow_tree import tree_lines
 from dida.console.live import json_text
 from dida.console.style import columns, cut, wrapped
-from dida.console.tables import WIDTH, minute, printable, table, tags_text
+from dida.console.tables import WIDTH, age_text, minute, printable, table, tags_text
 from dida.protocols.wire.records import Step, short_id
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.tracebacks import without_class_note, without_traceback
@@ -73,11 +73,12 @@ def run_report(
     tree: Mapping[str, Any] | None = None,
     published: Mapping[str, Any] | None = None,
     submitted: float | None = None,
+    age: float | None = None,
 ) -> list[str]:
     """Return the report of a run; `text` is its output, or the reason of the failure, if it has ended.
 
     `tree` is what `load_tree` has returned, if the run has a flow, and `published` are that flow's values.
-    `submitted` is the Unix time to show for the run, if any.
+    `submitted` is the Unix time to show for the run, if any, and `age` the seconds since its submission.
     """
     ended = state != "going on"
     label = outcome.phase if outcome.queue or outcome.phase == "cancelled" else state if ended else "running"
@@ -86,6 +87,8 @@ def run_report(
     lines += _paragraph(
         "arguments" if outcome.arguments else "input", _shown(outcome, outcome.arguments or outcome.input), width
     )
+    if age is not None:
+        lines += _paragraph("age", age_text(age), width)
     if submitted is not None:
         lines += _paragraph("submitted", minute(submitted), width)
     if outcome.queue:
@@ -129,6 +132,18 @@ def run_report(
     if not (outcome.flow or outcome.steps):
         return [*lines, "  no step has succeeded" if ended else "  no step has ended yet"]
     return lines + _steps(outcome, tree or {}, width)
+
+
+def stack_report(found: Mapping[str, Any]) -> list[str]:
+    """Return the lines for the reply to `stack`."""
+    lines = []
+    if found["note"]:
+        lines += _paragraph("stack", f"none: {found['note']}", None)
+    for each in found["stacks"]:
+        remark = each["problem"] or "most recent call last"
+        lines += _paragraph("stack", f"{each['operator']} on {each['worker']}: {remark}", None)
+        lines += [INDENT + printable(line) for line in each["stack"].splitlines()]
+    return lines
 
 
 def _shown(outcome: Outcome, value: str) -> str:

@@ -203,15 +203,31 @@ def minute(time: float) -> str:
     return f"{calendar.shown(time)[:16]}Z"
 
 
+def age_text(seconds: float) -> str:
+    """Return an age in its two largest units, such as `3m20s`."""
+    minutes, seconds = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days}d{hours}h"
+    if hours:
+        return f"{hours}h{minutes}m"
+    return f"{minutes}m{seconds}s" if minutes else f"{seconds}s"
+
+
 def tags_text(tags: Mapping[str, str] | None) -> str:
     """Return tags as in `customer=7, order=123`."""
     return ", ".join(f"{name}={value}" for name, value in (tags or {}).items())
 
 
 def runs_table(
-    runs: Sequence[Mapping[str, Any]], width: int | None = WIDTH, palette: Style = PLAIN, dated: bool = False
+    runs: Sequence[Mapping[str, Any]],
+    width: int | None = WIDTH,
+    palette: Style = PLAIN,
+    dated: bool = False,
+    now: float | None = None,
 ) -> list[str]:
-    """A row per run, in the order given. If `dated`, it says when each was submitted.
+    """A row per run, in the order given. If `dated`, it says when each was submitted, and with `now` how long ago.
 
     Names and queues are never cut. Where they leave no room for a run's details, those get a line of their own.
     """
@@ -220,6 +236,8 @@ def runs_table(
         "state": [_run_state(run) for run in runs],
         "ms": ["" if run["state"] == "going on" else f"{run['ms']:.{0 if run['ms'] >= 100 else 1}f}" for run in runs],
     }
+    if now is not None:
+        cells["age"] = [age_text(now - run["start"]) if run.get("start") else "" for run in runs]
     if dated:
         cells["submitted"] = [minute(run["start"]) for run in runs]
     if any(queues := [run.get("queue", "") for run in runs]):

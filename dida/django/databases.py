@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, TypeVar
 from weakref import WeakSet
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
+
+from dida.worker.runner.executor import SharedExecutor
 
 T = TypeVar("T")
 
@@ -108,7 +110,7 @@ async def on_loop() -> AsyncIterator[None]:
             await sync_to_async(connections.close_all)()
 
 
-class _Executor(ThreadPoolExecutor):
+class _Executor(SharedExecutor):
     """Runs `asyncio.to_thread`, and `sync_to_async` with `thread_sensitive=False`."""
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:

@@ -9,10 +9,12 @@ import sys
 import threading
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import partial, update_wrapper
 from typing import Any, Generic, TypeVar, overload
+
+from dida.functions.origin import current_run
 
 T = TypeVar("T")
 
@@ -21,6 +23,8 @@ CLOSE_TIMEOUT = 5.0
 
 _open: list[Resource[Any]] = []
 """The resources that this process has made, oldest first."""
+_callers: dict[object, tuple[Resource[Any], str]] = {}
+"""The resource and the run of each call that waits for a value to be made, oldest first."""
 
 
 class Resource(Generic[T]):
@@ -47,6 +51,21 @@ class Resource(Generic[T]):
         return Resource, (self._factory,)  # an engine's subtask makes its own value
 
     def _get(self) -> Any:
+        if self._values:
+            return self._get_locked()
+        with self._noting_caller():
+            return self._get_locked()
+
+    @contextmanager
+    def _noting_caller(self) -> Iterator[None]:
+        key = object()
+        _callers[key] = self, current_run.get()
+        try:
+            yield
+        finally:
+            del _callers[key]
+
+    def _get_locked(self) -> Any:
         with self._lock:
             if os.getpid() in self._values:
                 return self._values[os.getpid()]
@@ -83,7 +102,10 @@ class Resource(Generic[T]):
         if task is None or (task.done() and (task.cancelled() or task.exception())):
             # In an empty context, or it and its own tasks would be cancelled when the calling step ends.
             task = self._values[loop] = Context().run(loop.create_task, make())
-        return await asyncio.shield(task)
+        if task.done():
+            return task.result()
+        with self._noting_caller():
+            return await asyncio.shield(task)
 
     def _opened(self, close: object) -> None:
         _open.append(self)
@@ -140,6 +162,14 @@ def resource(factory: Callable[[], Any], /) -> Resource[Any]:
     On reload and shutdown, a generator is resumed after its ``yield``; a returned value's ``close()`` is called.
     """
     return Resource(factory, sys._getframe(1).f_globals)
+
+
+def awaited_resources() -> dict[Resource[Any], list[str]]:
+    """Return the resources that are being made, each with the runs that have asked for it, in that order."""
+    found: dict[Resource[Any], list[str]] = {}
+    for each, run in _callers.copy().values():
+        found.setdefault(each, []).append(run)
+    return found
 
 
 def open_resources() -> list[Resource[Any]]:

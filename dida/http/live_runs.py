@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dida.client import live
 from dida.client.conversation import Call
 from dida.client.logs import LogReader
+from dida.client.stacks import read_stacks
 from dida.errors import BAD_REQUEST, BadRequest, Forbidden
 from dida.http.durable import SignalValue
 from dida.http.events import END, EVENT_STREAM, StreamEvents
@@ -89,6 +90,10 @@ def _logs(request: Exchange) -> Call[Response]:
     return Response(200, {"run": run, "lines": lines, "cursor": reader.cursor(), "ended": reader.ended})
 
 
+def _stack(request: Exchange) -> Call[Response]:
+    return Response(200, (yield from read_stacks(request.talk, request.words[0])))
+
+
 def _upgrade(request: Exchange) -> Call[Response]:
     try:
         flows = yield from live.upgrade(request.talk, next(iter(request.words), None), request.body.dry_run)
@@ -140,6 +145,7 @@ ROUTES = (
         LogsQuery,
         statuses={200: "the lines, by time"},
     ),
+    Route("GET", "/v1/runs/*/stack", "Where a running task is now.", _stack, statuses={200: "frames, without values"}),
     _upgrade_route("/v1/runs/*/upgrade", "Move an open flow and its child flows to the current code."),
     _upgrade_route("/v1/upgrades", "Move all open flows to the current code."),
 )

@@ -162,6 +162,19 @@ class SentSignal:
     signal: str
 
 
+class TaskStack:
+    operator: str
+    worker: str
+    stack: str
+    problem: str
+
+
+class RunStacks:
+    run: str
+    stacks: list[TaskStack]
+    note: str
+
+
 class PublishedValues:
     run: str
     values: dict[str, Any]
@@ -425,6 +438,7 @@ RESPONSES: dict[str, Any] = {
     "POST /v1/runs/*/retry": AcceptedRun,
     "POST /v1/runs/*/signals/*": SentSignal,
     "GET /v1/runs/*/children": ChildList,
+    "GET /v1/runs/*/stack": RunStacks,
     "GET /v1/runs/*/published": PublishedValues,
     "GET /v1/runs/*/published/*": PublishedValue,
     "POST /v1/runs/*/requests/*": FlowReply,

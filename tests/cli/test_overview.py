@@ -247,3 +247,11 @@ def test_a_narrow_terminal_keeps_the_pid_and_the_slots(system, monkeypatch, widt
     head, first, _ = run(commands.workers).splitlines()
     assert [name for name in ("ever", "url", "pid") if name not in head] == left_out
     assert first.endswith("52 MiB")
+
+
+def test_a_full_queue_shows_its_limit_in_place_of_threads_that_it_cannot_use():
+    system = System()
+    system.answers[ListQueues] = {"queues": [{"name": "default", "queued": 5, "running": 64, "concurrency": 0}]}
+    lines = overview.overview(system, system.status())
+    assert lines["workers"] == "2 ready"
+    assert lines["limit"].startswith("queue default is full, at 64 tasks at once")

@@ -228,3 +228,9 @@ def test_progress() -> None:
 def test_status_does_not_show_the_generation_as_a_count():
     node = NodeState("pcs", "pcs", "localhost:10000", "ready", {"ready": True, "generation": 1798440080})
     assert status_lines([node], None)[-1].endswith("generation 1798440080")
+
+
+def test_each_run_has_an_age():
+    run = {"run": "r1-x", "state": "going on", "input": "", "operators": ["A"], "start": 1000.0}
+    head, row = runs_table([run], now=1200.0)
+    assert "age" in head.split() and "3m20s" in row.split()

@@ -10,6 +10,7 @@ import { signalForms, toolbar } from "./run-actions.js";
 import { logView, publishedValues, streamView } from "./run-live.js";
 import runRecords from "./run-records.js";
 import sentRuns from "./run-sent.js";
+import { stackView } from "./run-stack.js";
 import steps from "./steps.js";
 import { withoutColours } from "./text.js";
 import { tracebackView } from "./traceback.js";
@@ -18,7 +19,7 @@ import { code, facts, link, runLink, runsLink, section, state, tag, value } from
 
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
-  const views = [streamView(name, signal), logView(name, signal)];
+  const views = [stackView(name, signal), streamView(name, signal), logView(name, signal)];
   const details = h("div");
   const sent = sentRuns(signal);
   let records = {};

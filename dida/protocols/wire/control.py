@@ -1,4 +1,4 @@
-"""The verbs of remote control: an application's own commands, which run once on each worker, and workers' statistics.
+"""The verbs of remote control: an application's own commands, which run once on each worker, statistics and stacks.
 
 The scheduler passes them on and keeps nothing. Each worker remembers a command and its reply by the command's id, so a
 request may be repeated, and a new leader can collect the replies.
@@ -17,6 +17,8 @@ MAX_JSON = 250_000
 """The most characters of a command's arguments, and of one worker's reply."""
 MAX_WAIT = 1.0
 """The most seconds for which one request waits for replies. Its sender then asks again."""
+STACK_TIMEOUT = 2.0
+"""The seconds for which a worker waits for a runner to say where a task is."""
 
 Json = Annotated[str, Meta(max_length=MAX_JSON)]
 Wait = Annotated[float, Meta(ge=0, le=MAX_WAIT)]
@@ -49,6 +51,15 @@ class WorkerStats(Request, frozen=True):
     totals: bool = False
 
 
+class ReadStack(Request, frozen=True):
+    """A viewer may ask, because a stack has only what a viewer sees in the traceback of a sensitive task."""
+
+    usage: ClassVar[str] = "stack RUN"
+    about: ClassVar[str] = "where a running task is now: its frames, without values"
+    permission: ClassVar[Permission] = Permission.VIEWER
+    run: str
+
+
 class StartCommand(Request, frozen=True):
     usage: ClassVar[str] = "command ID NAME"
     about: ClassVar[str] = "run a command of the application, or of the deployment {code}, once; {arguments}"
@@ -74,7 +85,14 @@ class OwnStats(Request, frozen=True):
     totals: bool = False
 
 
-REMOTE_CONTROL = (Broadcast, CollectReplies, WorkerStats)
+class OwnStack(Request, frozen=True):
+    usage: ClassVar[str] = "own-stack RUN"
+    about: ClassVar[str] = "this worker's part of stack"
+    permission: ClassVar[Permission] = Permission.NODE
+    run: str
+
+
+REMOTE_CONTROL = (Broadcast, CollectReplies, WorkerStats, ReadStack)
 """Those of a scheduler's clients."""
-WORKER_CONTROL = (StartCommand, AwaitCommand, OwnStats)
+WORKER_CONTROL = (StartCommand, AwaitCommand, OwnStats, OwnStack)
 """Those that a scheduler sends to its workers."""

@@ -14,9 +14,20 @@ from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import ok
 from dida.protocols.links import ignored
 from dida.protocols.wire.chains import HOP_TIMEOUT
-from dida.protocols.wire.control import AwaitCommand, Broadcast, CollectReplies, OwnStats, StartCommand, WorkerStats
+from dida.protocols.wire.control import (
+    STACK_TIMEOUT,
+    AwaitCommand,
+    Broadcast,
+    CollectReplies,
+    OwnStack,
+    OwnStats,
+    StartCommand,
+    WorkerStats,
+)
 from dida.protocols.wire.messages import Error, Ok, Reply, Request
+from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.workers import Workers
 
 GATHER = 0.02
@@ -48,6 +59,26 @@ class RemoteControl:
             if id in found and "processes" in found[id]:  # the workers of one machine share the concurrency
                 found[id]["concurrency"] = share
         return ok(workers=found)
+
+    async def stacks(self, run: RunView) -> Ok:
+        """Reply with where a run's task is, or with a note on why it is nowhere."""
+        if run.state != GOING_ON:
+            return ok(run=run.id, stacks=[], note="the run has ended")
+
+        step = run.current
+        workers = [step.worker] if step and step.worker else []
+        if not (run.durable and workers):  # workers hand a plain run on before the scheduler hears of it
+            workers += self._workers.reachable
+        outcomes = await self._ask_each(workers, OwnStack(run.id), STACK_TIMEOUT + 1)
+
+        stacks = []
+        for id, outcome in outcomes.items():
+            if isinstance(outcome, Ok):
+                stacks += [{**each, "worker": id} for each in outcome.object["stacks"]]
+            elif step and id == step.worker:
+                problem = f"its worker cannot say ({_why(outcome, 'stacks')})"
+                stacks.append({"operator": step.operator, "worker": id, "stack": "", "problem": problem})
+        return ok(run=run.id, stacks=stacks, note="" if stacks else _why_no_stack(run))
 
     def replies(self, request: CollectReplies) -> Deferred[Reply]:
         """Reply soon after the first worker has. One that is not connected may come back, so it has not failed."""
@@ -92,11 +123,17 @@ class RemoteControl:
         return {id: outcome for id, (_, outcome) in zip(asked, outcomes, strict=True)}
 
 
-def _why(outcome: Reply | Failure) -> str:
+def _why_no_stack(run: RunView) -> str:
+    if run.durable and run.durable.flow:
+        return "the run is a flow, so ask for the stack of one of its running calls"
+    return "no worker is executing the run now"
+
+
+def _why(outcome: Reply | Failure, feature: str = "remote commands") -> str:
     if isinstance(outcome, Failure):
         if not isinstance(outcome.value, DidaError):
             outcome.raiseException()
         return errors.plain(outcome.value)
     if isinstance(outcome, Error) and outcome.code == errors.UNKNOWN_VERB:
-        return "it is too old for remote commands: upgrade it"
+        return f"it is too old for {feature}: upgrade it"
     return " ".join(outcome.words)

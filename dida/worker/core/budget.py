@@ -61,6 +61,8 @@ class Budget:
         """How often the step has lost its runner. From the first time on it gets a runner to itself."""
         self.ending = request.call.ending if request.call else None
         """See `StepLink.ending`."""
+        self.stack_at_timeout = ""
+        """Where an adapter's attempt was at its time limit. The next attempt reports that failure."""
         self.is_urgent = is_sending(request.assignment.operator)
         """True if the step does not wait for the threads of other steps."""
         self.is_borrower = bool(request.parent and request.parent.lender)

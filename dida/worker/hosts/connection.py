@@ -14,6 +14,7 @@ from twisted.python.failure import Failure
 from dida.base.failure_kinds import FailureKind
 from dida.client.verbs import decode_call, encode_result
 from dida.errors import BadRequest, DidaError
+from dida.functions.texts import bounded
 from dida.functions.warnings import add_warning
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.progress import ProgressDeadline, activity
@@ -31,8 +32,9 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.failures import UnawaitedCalls
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, ExecutionPolicy
 from dida.worker.runner.printing import Printed
+from dida.worker.runner.stacks import MAX_STACK
 from dida.worker.runner.storage import ENDED
-from dida.worker.runner.threads import within
+from dida.worker.runner.threads import TimedOut, within
 from dida.worker.server.run_storage import RunStorage
 
 MAX_BOUNDED_LINE = 4 * 1024 * 1024
@@ -43,6 +45,8 @@ MAX_BOUNDED_WAIT = 600.0
 """The seconds of waiting after which the worker no longer believes such a process that it is sending a run."""
 NOTABLE_WAIT = 1.0
 """The seconds from which the reason for a timeout says what the step was waiting for."""
+LAST_STACK_TIMEOUT = 0.5
+"""The seconds for which the failure of an attempt that has timed out waits for its stack."""
 JITTER = 0.25
 """The share by which a function's pause before a retry may be shortened."""
 
@@ -96,6 +100,8 @@ class Connection:
         """True from `Start` until `Done`, or until the attempt's process is lost."""
         self.interruption: tuple[m.Interruption, str] | None = None
         """Why the worker has stopped waiting for the attempt, with the text for the abort hooks."""
+        self.is_overdue = False
+        """True if its time is up, and its process lives on only to say where it is."""
         self.is_heard = False
         """True if the attempt has failed by itself, so that its middleware has seen an error."""
         self.on_run_wait: Callable[[Budget], None] | None = None
@@ -108,6 +114,9 @@ class Connection:
         self._import: ProgressDeadline | None = None
         self._sends: set[int] = set()
         self._has_begun = False
+        self._last_stack = ""
+        self._stack_waiters: tuple[Deferred[str], ...] = ()
+        self._is_stack_asked = False
         self._id = 0
         self._send: Callable[[m.Message], object] = _drop
         self._transport: m.Transport = "objects"
@@ -190,6 +199,7 @@ class Connection:
         self._transport = transport
         self._waited_before = self.budget.waited(self._now())
         self.is_open = True
+        self._is_stack_asked = False
         self.is_heard = False
         if self.done.called:  # another runner has declined it
             self.done = Deferred()
@@ -234,6 +244,8 @@ class Connection:
             self.budget.is_repeatable = message.is_repeatable
             if message.timeout and self.on_timeout_change is not None:
                 self.on_timeout_change(message.timeout)
+        elif isinstance(message, m.Stack):
+            self._on_stack(bounded(message.text, MAX_STACK))
         elif isinstance(message, m.Importing):
             self._on_importing(message)
         elif isinstance(message, m.Sending):
@@ -263,6 +275,8 @@ class Connection:
         """End the exchange of messages. A host calls this if it has got the `Done` by itself."""
         self.is_open = False
         self._send = _drop
+        if self._stack_waiters:
+            self._on_stack("")
 
     def lose(self, problem: StepFailed) -> None:
         """End the attempt, because its process has ended or has broken the rules."""
@@ -301,6 +315,7 @@ class Connection:
         failed = StepFailed(text + remark, kind=FailureKind.TIMEOUT)
         failed.final = policy.final_timeout
         failed.error = "TimeoutError", str(failed)
+        _add_traceback(failed, self._last_stack)
         return failed
 
     def found_none_free(self, what: str, seconds: float, count: int, option: str) -> StepFailed:
@@ -312,6 +327,49 @@ class Connection:
         failed.final = self.policy.final_timeout
         failed.error = "TimeoutError", str(failed)
         return failed
+
+    # --- where the attempt is ---------------------------------------------------------------------
+
+    def ask_for_stack(self) -> None:
+        """Ask where the attempt is, for the traceback of its timeout. A silent runner is asked only once."""
+        self._last_stack = ""
+        if not self._is_stack_asked:
+            self._is_stack_asked = True
+            self._send(m.AskStack(self._id))
+
+    async def stack(self, deadlines: Deadlines, seconds: float) -> str | None:
+        """Return the attempt's frames, which are empty unless it is running, or None if no answer comes in time."""
+        self.ask_for_stack()
+        return await self._await_stack(deadlines, seconds)
+
+    async def timed_out_in_process(self, deadlines: Deadlines) -> StepFailed:
+        """Return the failure of an attempt whose process is about to be killed, once that has said where it is."""
+        self.is_overdue = True
+        await self.stack(deadlines, LAST_STACK_TIMEOUT)
+        return self.timed_out()
+
+    async def add_stack(self, failed: StepFailed, deadlines: Deadlines) -> None:
+        """Wait for the answer to `ask_for_stack`, and make it the traceback of an attempt that was given up."""
+        self.storage.close(ENDED)
+        _add_traceback(failed, await self._await_stack(deadlines, LAST_STACK_TIMEOUT) or "")
+
+    async def _await_stack(self, deadlines: Deadlines, seconds: float) -> str | None:
+        if not (self._is_stack_asked and self.is_open):
+            return self._last_stack
+        answer: Deferred[str] = Deferred()
+        self._stack_waiters += (answer,)
+        try:
+            text: str | TimedOut = await within(deadlines, answer, seconds)
+        finally:
+            self._stack_waiters = tuple(each for each in self._stack_waiters if each is not answer)
+        return None if isinstance(text, TimedOut) else text
+
+    def _on_stack(self, text: str) -> None:
+        self._last_stack = text
+        self._is_stack_asked = False
+        waiters, self._stack_waiters = self._stack_waiters, ()
+        for each in waiters:
+            each.callback(text)
 
     # --- for the worker ---------------------------------------------------------------------------
 
@@ -347,6 +405,8 @@ class Connection:
         except StepFailed as problem:
             if self._has_begun or problem.continuation:
                 self.budget.ending = self.interruption
+                is_timeout = self.interruption is not None and self.interruption[0] == "timeout"
+                self.budget.stack_at_timeout = self._last_stack if is_timeout else ""
             failed = self._worst(problem)
             self._add_retry_policy(failed, history)
             raise failed from None
@@ -362,6 +422,7 @@ class Connection:
                 raise StepFailed(str(UnawaitedCalls(self.storage.unanswered)), kind=FailureKind.INVALID_OUTPUT)
             return outcome
         if outcome.timed_out:
+            self._last_stack = ""  # it has ended by itself, so an earlier answer is out of date
             raise self.timed_out()
         failed = StepFailed(outcome.why, kind=outcome.kind)
         failed.lack = outcome.lack
@@ -370,6 +431,8 @@ class Connection:
         failed.skipped_body = outcome.skipped_body
         failed.error = outcome.error
         failed.trace = outcome.trace
+        if outcome.skipped_body:
+            _add_traceback(failed, self.budget.stack_at_timeout)
         failed.error_start = outcome.error_start
         failed.retry_after = outcome.retry_after
         if outcome.retry_after is not None or outcome.wait_kind == WaitKind.IMPORT:
@@ -416,6 +479,8 @@ class Connection:
     # --- storage calls ----------------------------------------------------------------------------
 
     def _on_call(self, call: m.Call) -> None:
+        if self.is_overdue:
+            return
         if self._transport == "bounded lines" and (len(self._calls) >= MAX_BOUNDED_CALLS or call.number in self._calls):
             self.lose(StepFailed(f"made more than {MAX_BOUNDED_CALLS} storage calls at a time"))
             return
@@ -451,6 +516,11 @@ class Connection:
             if self.on_close is not None:
                 self.on_close()
             self.done.callback(ending)
+
+
+def _add_traceback(failed: StepFailed, stack: str) -> None:
+    if stack and failed.error:
+        failed.trace = f"Traceback (most recent call last):\n{stack}\n{': '.join(failed.error)}"
 
 
 def _decoded(request: Any) -> Request:

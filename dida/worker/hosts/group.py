@@ -139,6 +139,10 @@ class RunnerGroup:
         """True if the last import was too slow, but there is still hope for the next one."""
         return 0 < self.slow_imports < MAX_SLOW_IMPORTS and not import_timeout(self.source.app, 0)
 
+    def holdups(self) -> list[str]:
+        """Describe how steps are stopping others that share their runner."""
+        return []
+
     def close(self) -> None:
         """Close all runners. Later work would start new ones."""
         for runner in self._all:

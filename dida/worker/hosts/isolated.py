@@ -110,6 +110,8 @@ class IsolatedProcess(ChildProcess):
             self._connection.receive(m.Done(1, m.Failed(str(problem), wait_kind=problem.wait_kind)))
         elif self._connection.is_open and not isinstance(message, m.Declined):
             if isinstance(message, m.Done):
+                if self._connection.is_overdue:
+                    return
                 self.take_rest(*OUTPUT)
                 self._linger()
             self._connection.receive(message)
@@ -195,7 +197,7 @@ class IsolatedHost:
             await self._wait_for_import(process, connection)
             done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, connection.done)
             if isinstance(done, TimedOut):
-                raise connection.timed_out()
+                raise await connection.timed_out_in_process(self._deadlines)
             return done
         finally:
             if not (process.is_lingering or process.has_exited):

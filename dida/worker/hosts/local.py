@@ -22,6 +22,7 @@ from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.deferreds import run_on_reactor
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.finding import operator_in
+from dida.worker.runner.holdups import Holdups
 from dida.worker.runner.imports import imports
 from dida.worker.runner.lifetimes import ResourceLifetimes
 from dida.worker.runner.loader import Loader
@@ -52,6 +53,11 @@ class Loops:
             self._blocked.append(self._loop)
             self._loop = None
         return len(self._blocked)
+
+    @property
+    def watched(self) -> Loop | None:
+        """The loop that new steps go to, if it has been started."""
+        return self._loop
 
     def current(self) -> Loop:
         """Return the loop for the next step. Raises StepFailed."""
@@ -95,6 +101,10 @@ class LocalHost:
     def __init__(self, reactor: Any, loader: Loader, threads: Threads, tracer_provider: Any = None) -> None:
         self.loops = Loops()
         self.resources = ResourceLifetimes()
+        self.holdups: list[str] = []
+        """What the last look has found."""
+        self._watch = Holdups()
+        self._attempts: dict[Attempt, None] = {}
         self._reactor = reactor
         self._loader = loader
         self._threads = threads
@@ -110,6 +120,18 @@ class LocalHost:
         """Close the resources, and let the loops end."""
         self.resources.stop()
         self.loops.stop()
+
+    def look_for_holdups(self) -> None:
+        """Update `holdups`. Call this regularly while there are steps, and once after the last one."""
+        self.holdups = self._watch.look(self._attempts, self.loops.watched, self._reactor.seconds())
+
+    def _enter(self, attempt: Attempt) -> None:
+        self._attempts[attempt] = None
+        self.resources.enter(attempt)
+
+    def _leave(self, attempt: Attempt) -> None:
+        del self._attempts[attempt]
+        self.resources.leave(attempt)
 
     def known(self, folder: OperatorFolder, name: str, moment: object) -> Operator | None:
         """Return an operator that was found before, unless its files have changed. They are looked at once a moment."""
@@ -146,24 +168,25 @@ class LocalHost:
     async def _in_thread(self, attempt: Attempt, operator: Operator, connection: Connection) -> m.Done:
         budget, threads = connection.budget, self._threads
         left = budget.granted
-        self.resources.enter(attempt)
+        self._enter(attempt)
         try:
             done: m.Done | TimedOut = await threads.run(partial(attempt.run, operator), connection.limit, left, budget)
         except Lacking as problem:
             raise lacking(problem.what) from None
         finally:
-            self.resources.leave(attempt)
+            self._leave(attempt)
         if not isinstance(done, TimedOut):
             connection.close()
             return done
         if done.begun:
+            connection.ask_for_stack()
             raise connection.timed_out("; its thread can't be stopped and keeps running")
         raise connection.found_none_free("thread", left, threads.size, "--threads")
 
     async def _on_event_loop(
         self, attempt: Attempt, operator: Operator, connection: Connection, channel: m.Channel
     ) -> m.Done:
-        self.resources.enter(attempt)
+        self._enter(attempt)
         try:
             if operator.policy.loop:
                 return await self._on_asyncio(attempt, operator, connection, channel)
@@ -174,7 +197,7 @@ class LocalHost:
                 return await work
             return await self._done(connection, work)
         finally:
-            self.resources.leave(attempt)
+            self._leave(attempt)
 
     async def _on_asyncio(
         self, attempt: Attempt, operator: Operator, connection: Connection, channel: m.Channel
@@ -191,6 +214,7 @@ class LocalHost:
     async def _done(self, connection: Connection, work: Deferred[m.Done]) -> m.Done:
         done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, work)
         if isinstance(done, TimedOut):
+            connection.ask_for_stack()
             raise connection.timed_out()
         connection.close()
         return done

@@ -43,6 +43,8 @@ class PoolProcess(RunnerProcess):
     def on_message(self, message: m.ToWorker) -> None:
         if isinstance(message, m.Begun):
             self._unwinding_step = message.id
+        if isinstance(message, m.Done) and (step := self.steps.get(message.id)) and step.is_overdue:
+            return
         if not (self.was_closed and isinstance(message, m.Done)):  # a terminated step ends with its process
             super().on_message(message)
 
@@ -109,6 +111,7 @@ class Pool(RunnerGroup):
         def on_timeout(seconds: float) -> None:
             if connection.is_open:
                 connection.on_timeout_change = None
+                connection.ask_for_stack()
                 process.terminate()
                 connection.give_up("timeout", f"the step did not return within {seconds:g} s")
                 timeouts.append(self._deadlines.add(TIMEOUT_GRACE, process.kill))
@@ -122,7 +125,7 @@ class Pool(RunnerGroup):
         try:
             done: m.Done | TimedOut = await connection.within_timeout(self._deadlines, process.begin(connection))
             if isinstance(done, TimedOut):
-                raise connection.timed_out()
+                raise await connection.timed_out_in_process(self._deadlines)
             return done
         finally:
             connection.on_timeout_change = None

@@ -23,6 +23,7 @@ from dida.worker.core.effects import RunnerLost, StepFailed
 from dida.worker.hosts.child import ChildProcess
 from dida.worker.hosts.connection import AttachedTurn, Connection
 from dida.worker.runner import messages as m
+from dida.worker.runner.holdups import runs_text
 from dida.worker.runner.policy import finite
 from dida.worker.runner.printing import MAX_LOGGED
 from dida.worker.runner.process.crashes import (
@@ -78,6 +79,8 @@ class RunnerProcess(ChildProcess):
         self.spares_programs = False
         """True if the programs that it has started may go on after its orderly end."""
         self.has_lost_parent = False
+        self.is_loop_blocked = False
+        self._holdups: list[str] = []
         self.time_to_end = CLOSE_TIMEOUT
         """The seconds that it gets after it was closed. One that is stuck or has a step gets at most CLOSE_TIMEOUT."""
         self.on_closing: Callable[[], None] = lambda: None
@@ -158,6 +161,23 @@ class RunnerProcess(ChildProcess):
             self._is_given_up(id) and now >= self._due[id] + step.waited + STUCK_AFTER
             for id, step in self.steps.items()
         )
+
+    def runs(self) -> list[str]:
+        """Name the runs of its steps. The oldest of each task come first, since a long list is cut."""
+        first: dict[str, str] = {}
+        names = []
+        for step in self.steps.values():
+            operator = step.request.assignment.operator
+            names.append(f"{step.request.place[0]} ({operator})")
+            first.setdefault(operator, names[-1])
+        return list(dict.fromkeys([*first.values(), *names]))
+
+    def holdups(self) -> list[str]:
+        """Describe how steps in a shared runner are stopping others."""
+        if len(self.steps) + len(self._questions) > 1 and self.is_silent():
+            text = f"runner {self.pid} does not answer, which stops {runs_text(self.runs())}"
+            return [f'{text}: if one of them holds the GIL, give it isolation="pool"']
+        return self._holdups
 
     def memory(self) -> int:
         """Return the bytes of its resident memory, or 0 if they are not known."""
@@ -332,6 +352,8 @@ class RunnerProcess(ChildProcess):
             answer.callback(message)
         elif isinstance(message, m.Beat):
             self._stuck = message.stuck
+            self._holdups = message.holdups
+            self.is_loop_blocked = message.is_loop_blocked
         elif isinstance(message, m.Forked):
             self._pid = message.pid
             self.begin_import()

@@ -38,6 +38,7 @@ from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.code.temporary import own_folder, remove
 from dida.worker.runner.code.unpacked import write_files
 from dida.worker.runner.failures import CodeLacking, refusal_of_turn
+from dida.worker.runner.holdups import LONG_HOLD, runs_text
 from dida.worker.runner.policy import ExecutionPolicy
 from dida.worker.runner.threads import TimedOut, within
 
@@ -158,7 +159,7 @@ class Runners(RunnerGroup):
                 if isinstance(ending, m.Done):
                     return ending
                 if isinstance(ending, TimedOut):
-                    raise self._too_late(runner, connection, ending, left)
+                    raise await self._too_late(runner, connection, ending, left)
                 if isinstance(ending, m.Declined):
                     self._replace_blocked(runner)
             finally:
@@ -177,16 +178,18 @@ class Runners(RunnerGroup):
             attached = None
         return runner.begin(connection, attached) if runner.usable else succeed(None)
 
-    def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
+    async def _too_late(self, runner: RunnerProcess, connection: Connection, late: TimedOut, left: float) -> StepFailed:
         """Return the failure of a step that has timed out. It is RunnerLost if another one may have held it up."""
         if not late.begun:
             return connection.found_none_free("thread", left, self._settings.threads.size, "--threads")
         remark = "" if connection.policy.asynchronous else "; its thread runs on until its runner is replaced"
+        connection.ask_for_stack()  # first, because giving it up cancels a coroutine
         failed = connection.timed_out(remark)
         has_company = len(runner.steps) > 1 or runner.open_turns
         if not connection.budget.runners_lost and has_company and runner.is_silent(BLAMELESS_AFTER):
             self._retire(runner, "does not answer")
             return RunnerLost("timed out while its runner was blocked", kind=FailureKind.TIMEOUT)
+        await connection.add_stack(failed, self._deadlines)
         return failed
 
     def _replace_blocked(self, runner: RunnerProcess) -> None:
@@ -371,7 +374,7 @@ class Runners(RunnerGroup):
             await self._next_change()
 
     async def _take_alone(self) -> RunnerProcess:
-        """The wait is bounded by the timeouts of the steps ahead."""
+        """The steps ahead may have no timeout, so `holdups` reports a long wait."""
         while True:
             if free := next((each for each, taken in self._alone.items() if each.usable and not taken), None):
                 self._alone[free] = True
@@ -416,8 +419,28 @@ class Runners(RunnerGroup):
             self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
         elif runner is self._shared and runner.is_blocked():
             self._retire(runner, "does not answer")
+        elif runner is self._shared and runner.is_loop_blocked:
+            self._retire(runner, "has a blocked asyncio loop")
         else:
             self._retire_if_used_up(runner)
+        if runner.retired and runner.is_loop_blocked and runner.busy and not runner.is_silent():
+            runner.send(m.HandBack(0))
+
+    def holdups(self) -> list[str]:
+        texts = [text for runner in list(self._all) if runner.steps for text in runner.holdups()]
+        shared = self._shared
+        if shared and not self._may_retire() and (shared.is_stuck() or shared.is_loop_blocked or shared.is_silent()):
+            awaited = runs_text(run for each in self._all if each.retired and each.busy for run in each.runs())
+            texts.append(
+                f"runner {shared.pid} is stuck, and cannot be replaced while {self._retired()} earlier ones"
+                f" wait for {awaited}: cancel those that hang"
+            )
+
+        since = self._reactor.seconds() - LONG_HOLD
+        if self._waiting_alone and sum(each.used <= since for each in self._alone) >= MAX_ALONE:
+            awaited = runs_text(run for each in self._alone for run in each.runs())
+            texts.append(f"tasks that have lost their runner wait for {awaited}, which fill the spare runners")
+        return texts
 
     def _retire_if_used_up(self, runner: RunnerProcess) -> None:
         """Runners that are merely used up leave room for the replacement of stuck ones."""
@@ -428,8 +451,11 @@ class Runners(RunnerGroup):
     def _retired(self) -> int:
         return sum(each.retired and each.busy for each in self._all)
 
+    def _may_retire(self) -> bool:
+        return self._retired() < MAX_RETIRED + MAX_USED_UP * self._has_limits
+
     def _retire(self, runner: RunnerProcess, why: str) -> None:
-        if not runner.retired and self._retired() < MAX_RETIRED + MAX_USED_UP * self._has_limits:
+        if not runner.retired and self._may_retire():
             _log.warn("runner {pid} {why}: it is replaced once its other steps have ended", pid=runner.pid, why=why)
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared

@@ -17,7 +17,7 @@ from contextvars import Context as Variables
 from functools import partial
 from inspect import iscoroutine
 from math import inf
-from threading import RLock
+from threading import RLock, get_ident
 from typing import Any, TypeVar
 
 from dida.blobs.handle import current_store
@@ -48,6 +48,7 @@ from dida.worker.runner.printing import Printed
 from dida.worker.runner.process.children import end_forked_child
 from dida.worker.runner.programs import Programs
 from dida.worker.runner.sends import Sends
+from dida.worker.runner.stacks import stack_text
 from dida.worker.runner.storage import BlockingCalls, StorageCalls
 
 MAX_GATHERED = 256 * 1024
@@ -77,6 +78,10 @@ class Attempt:
         self.start = start
         self.variables = variables
         self.programs = Programs()
+        self.thread: int | None = None
+        """The id of the thread that executes it, from its beginning to its end."""
+        self.coroutine: object = None
+        """That of a step on the reactor."""
         self._channel = channel
         self._printed = printed
         self._on_error = on_error
@@ -138,6 +143,8 @@ class Attempt:
             self._end(message)
         elif isinstance(message, m.StopSoon):
             self._link.ended = True
+        elif isinstance(message, m.AskStack):
+            self._channel.send(m.Stack(message.id, stack_text(self.thread, self.programs.main_task, self.coroutine)))
         elif storage is None:
             return
         elif isinstance(message, m.Result):
@@ -163,6 +170,7 @@ class Attempt:
     def _enter(self, operator: Operator, storage: StorageCalls) -> None:
         """Prepare the current context for the operator. Raises StepFailed if the attempt has been ended meanwhile."""
         self._storage = storage
+        self.thread = get_ident()
         if self._interruption:
             raise StepFailed("was not executed: it has ended")
         if operator.hooks.middleware:  # it must hear of a timeout even before the worker has said so
@@ -346,6 +354,7 @@ class Attempt:
         self._link.sql_attempt = None
         self._link.on_progress = _ignore_progress
         self._storage = self.programs.main_task = None
+        self.thread = self.coroutine = None
         return m.Done(self.start.id, outcome, stop, self._link.warnings, self._link.result)
 
     # --- items and progress, which gather for a moment --------------------------------------------

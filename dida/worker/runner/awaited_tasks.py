@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from contextvars import Context
 from typing import Any, cast
 from weakref import WeakSet
@@ -108,6 +109,25 @@ def _reachable(roots: Iterable[Future]) -> list[Future]:
         seen |= new
         found.extend(new)
     return found
+
+
+def awaited_chain(main: Any) -> list[Any]:
+    """Return a task, one that it awaits, one that this awaits, and so on. Any thread may call this.
+
+    The chain leads to the task that the loop is executing, if there is such a chain. Otherwise it is a longest one.
+    """
+    current = asyncio.current_task(main.get_loop())
+    chains, seen = [[main]], {main}
+    for chain in chains:
+        if chain[-1] is current:
+            break
+        waits = getattr(chain[-1], _ATTRIBUTE, None)
+        with suppress(RuntimeError):  # the loop has changed the set meanwhile
+            for future in set(waits.awaited if waits else ()) - seen:
+                seen.add(future)
+                if not future.done():
+                    chains.append([*chain, future])
+    return [each for each in chain if isinstance(each, asyncio.Task)]
 
 
 def _tasks_of(main: Future) -> tuple[list[asyncio.Task[Any]], bool]:

@@ -62,7 +62,12 @@ def run_on_reactor(
 ) -> Deferred[m.Done]:
     """Begin an attempt in the reactor's thread. `watch` wraps its coroutine, to interrupt it if it blocks."""
     storage = attempt.new_storage(DeferredCalls)
-    coroutine = watch(lambda: attempt.run_async(operator, storage))
+
+    def begin() -> Coroutine[Any, Any, m.Done]:
+        attempt.coroutine = step = attempt.run_async(operator, storage)
+        return step
+
+    coroutine = watch(begin)
     work: Deferred[m.Done] = attempt.variables.run(Deferred.fromCoroutine, coroutine)
     storage.work = work
     return work

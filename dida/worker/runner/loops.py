@@ -29,6 +29,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner import programs
 from dida.worker.runner.attempt import Attempt
 from dida.worker.runner.awaited_tasks import StepTask, cancel_awaited, cancel_step, forget_waits, watch_gather
+from dida.worker.runner.executor import SharedExecutor
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.storage import StorageCalls
@@ -163,6 +164,10 @@ class Loop:
         self._leftovers.add(task)
         return task
 
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """Have the loop make a call, unless it is closed. Any thread may ask for that."""
+        _call_soon(self.asyncio, call)
+
     def probe(self) -> None:
         """Begin to measure how long the loop takes to react. Call this when one of its steps is cancelled."""
         if self._probed_at is None:
@@ -204,6 +209,7 @@ class Loop:
 
     def start_thread(self) -> None:
         """Run the loop in a thread of its own until `stop` is called."""
+        self.asyncio.set_default_executor(SharedExecutor())
         Thread(target=self._work, name="asyncio", daemon=True).start()
 
     def _work(self) -> None:

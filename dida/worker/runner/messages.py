@@ -142,6 +142,10 @@ class StopSoon(Message):
     """Asks the step to return early. Its storage stays open, and its outcome still counts."""
 
 
+class AskStack(Message):
+    """Asks where the attempt is now, and is answered by `Stack`."""
+
+
 class Terminate(Message):
     """Tells a process of a pool to raise SystemExit in the step, and to end once the step has unwound."""
 
@@ -204,6 +208,12 @@ class AwaitingRun(Message):
 
 class Settled(Message):
     """Answers `Settle`."""
+
+
+class Stack(Message):
+    """Has the attempt's frames as in a traceback. The text is empty if the attempt has not begun."""
+
+    text: str
 
 
 class Print(Message):
@@ -365,18 +375,49 @@ class Replace(Message):
     """Tells a forked process of a pool that it is closed to be replaced, so its programs may go on."""
 
 
+class HandBack(Message):
+    """Tells a retired runner to decline the attempts that its blocked asyncio loop has not begun."""
+
+
 class Beat(Message):
     """Shows that no step holds the GIL or blocks the reactor."""
 
     stuck: bool
     """True if an import or a flow does not end, a step has blocked the asyncio loop, or SIGTERM has hit a step."""
+    holdups: list[str] = []
+    """See `dida.worker.runner.holdups`."""
+    is_loop_blocked: bool = False
 
 
-ToAttempt = Result | Settle | StopSoon | End
+ToAttempt = Result | Settle | StopSoon | End | AskStack
 FromAttempt = (
-    Begun | Importing | Sending | AwaitingRun | Call | Abandon | Settled | Print | PrintLine | Emitted | Progress | Done
+    Begun
+    | Importing
+    | Sending
+    | AwaitingRun
+    | Call
+    | Abandon
+    | Settled
+    | Print
+    | PrintLine
+    | Emitted
+    | Progress
+    | Done
+    | Stack
 )
 ToRunner = (
-    Start | ToAttempt | Terminate | Find | Describe | TakeTurn | StartCall | Command | Fork | Warm | Stopping | Replace
+    Start
+    | ToAttempt
+    | Terminate
+    | Find
+    | Describe
+    | TakeTurn
+    | StartCall
+    | Command
+    | Fork
+    | Warm
+    | Stopping
+    | Replace
+    | HandBack
 )
 ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited

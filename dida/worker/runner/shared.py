@@ -43,6 +43,7 @@ from dida.worker.runner.commands import CommandThread, announce_stop
 from dida.worker.runner.deferreds import run_on_reactor
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.finding import check_origin, operator_in
+from dida.worker.runner.holdups import Holdups
 from dida.worker.runner.imports import imports
 from dida.worker.runner.loader import Loader
 from dida.worker.runner.loops import BLOCKED_AFTER, Loop, loop_in_thread
@@ -81,7 +82,10 @@ class SharedRunner:
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
+        self._holdups = Holdups()
         self._last_look = monotonic(), cpu_time()
+        self._beats = 0
+        """They are the clock for holdups, so that no task is blamed for a pause of the whole process."""
         self._attempts: dict[int, Attempt] = {}
         self._calls: dict[int, tuple[m.StartCall, float]] = {}
         """For each attempt that a turn follows, its message and when its step has arrived at the worker."""
@@ -107,6 +111,8 @@ class SharedRunner:
             self._answer(message.id, self._describe(message))
         elif isinstance(message, m.Command):
             self._commands.submit(message)
+        elif isinstance(message, m.HandBack):
+            self._decline_waiting()
         elif isinstance(message, m.Stopping):
             announce_stop(self._channel, message, self._on_stopping)
         elif (known := self._attempts.get(message.id)) is not None:
@@ -119,7 +125,10 @@ class SharedRunner:
         self._decline_if_blocked()
         self._turns.interrupt_late()
         was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER
-        self._channel.send(m.Beat(0, bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)))
+        is_stuck = bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)
+        holdups = self._holdups.look(list(self._attempts.values()), self._loop, self._beats * m.BEAT_INTERVAL)
+        self._beats += 1
+        self._channel.send(m.Beat(0, is_stuck, holdups, self._holdups.is_loop_blocked))
 
     def stop(self) -> None:
         """Let its idle threads end."""
@@ -180,6 +189,10 @@ class SharedRunner:
         if without_core > m.BEAT_INTERVAL:  # this thread was late too, so no step is to blame
             self._loop.excuse(without_core)
         if self._loop.delay > BLOCKED_AFTER:
+            self._decline_waiting()
+
+    def _decline_waiting(self) -> None:
+        if self._loop is not None:
             for attempt in list(self._loop.waiting):
                 if self._loop.waiting.pop(attempt, None) is not None:
                     self._finish(m.Declined(attempt.start.id))

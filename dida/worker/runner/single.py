@@ -13,7 +13,7 @@ import signal
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from threading import Thread, main_thread
+from threading import Thread, get_ident, main_thread
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
@@ -107,6 +107,7 @@ class SingleRunner:
             self._loop.run_until(self._inbox.qsize)
         if (attempt := self._inbox.get()) is None:
             return None
+        attempt.thread = get_ident()  # its stack may be that of the import
         try:
             operator = self._find(code, attempt.start)
         except StepFailed as problem:

@@ -54,6 +54,8 @@ class HeldSteps:
         """Called when a step may be able to take the place of a waiting one."""
         self.lends_until = inf
         """`Budget.lends_until` for the steps that begin during a stop."""
+        self.on_look: Callable[[], None] = lambda: None
+        """Called before each snapshot, and once after the last step."""
         self._new_waits: dict[Budget, None] = {}
         self._wait_timer: IDelayedCall | None = None
         self._reactor = reactor
@@ -157,6 +159,7 @@ class HeldSteps:
     def _report(self) -> None:
         self._timer = None
         self._note_stall()
+        self.on_look()
         if not self._steps:
             return
         self._plan()

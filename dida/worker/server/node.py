@@ -38,7 +38,7 @@ from dida.protocols.wire.chains import (
     WorkerDebug,
 )
 from dida.protocols.wire.cluster import ClusterSettings
-from dida.protocols.wire.control import AwaitCommand, OwnStats, StartCommand
+from dida.protocols.wire.control import AwaitCommand, OwnStack, OwnStats, StartCommand
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Build, Inspect, TryImport
 from dida.protocols.wire.flows import SEMANTICS, Turn
@@ -83,6 +83,7 @@ from dida.worker.server.patience import Patience, others_work
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
+from dida.worker.server.stacks import report_stacks
 from dida.worker.server.stats import Stats
 from dida.worker.server.turn_driver import TurnDriver
 from dida.worker.server.usage import Usage
@@ -195,6 +196,7 @@ class WorkerNode(NodeCommands):
         self.reports = ReportQueue(reactor, self._pool, self.departure.on_idle)
         self._held = HeldSteps(reactor, self.state, self._pool, max_line, lambda run: self.cmd_cancel(CancelStep(run)))
         self._held.on_loans = operators.threads.admit_borrowers
+        self._held.on_look = operators.local.look_for_holdups
         operators.on_run_wait = self._held.on_run_wait
         operators.announce = self._held.announce
         operators.keep_defaults = self._held.keep_defaults
@@ -492,6 +494,9 @@ class WorkerNode(NodeCommands):
     def cmd_own_stats(self, request: OwnStats) -> Answer:
         return Ok((), self._stats.report(request.totals))
 
+    def cmd_own_stack(self, request: OwnStack) -> Answer:
+        return Deferred.fromCoroutine(report_stacks(self._reactor, self.operators.attempts(), request.run))
+
     def cmd_build(self, request: Build) -> Answer:
         return Deferred.fromCoroutine(self.bundles.build(request))
 
@@ -547,7 +552,8 @@ class WorkerNode(NodeCommands):
             {"pid": pid, "code": each.source.deployment} for each in self.versions.all_runners for pid in each.pids
         ]
         relays: dict[str, Any] = self.versions.relays.status()
-        problems = [*relays.pop("problems", ()), *self._held.problems()]
+        problems = [*relays.pop("problems", ()), *self._held.problems(), *self.operators.local.holdups]
+        problems += [text for each in self.versions.all_runners for text in each.holdups()]
         return ok(
             id=self.me.id,
             role="worker",

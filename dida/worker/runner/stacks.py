@@ -1,0 +1,64 @@
+"""Finds where a running attempt is. It reads code and line numbers, never a variable, and only when it is asked."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from itertools import dropwhile
+from types import FrameType
+from typing import Any
+
+from dida.functions.texts import MAX_TRACE, bounded
+
+MAX_STACK = MAX_TRACE - 1000
+"""The most characters of a stack. It leaves room for the other lines of a traceback."""
+_CALLERS = ("dida.worker.runner", "dida.functions", "dida.celery", "dida.django", "celery.app", "contextlib")
+"""The modules whose frames lie between the start of an attempt and the user's code."""
+_ENTRANCES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
+
+
+def stack_text(thread: int | None, task: Any, coroutine: Any) -> str:
+    """Format the frames of an asyncio task, or else of a coroutine, or else of the thread. Any thread may call this."""
+    if task is not None:
+        frames = frames_of_task(task, thread)
+    elif coroutine is not None:
+        frames = _frames_of_coroutine(coroutine, thread)
+    else:
+        frames = _frames_of_thread(thread)
+
+    entrance = max((at for at, frame in enumerate(frames) if module_of(frame) in _ENTRANCES), default=0)
+    own = list(dropwhile(lambda frame: module_of(frame).startswith(_CALLERS), frames[entrance:]))
+    places = ((frame, frame.f_lineno or 0) for frame in own or frames)
+    return bounded("".join(traceback.StackSummary.extract(places).format()).rstrip(), MAX_STACK)
+
+
+def module_of(frame: FrameType) -> str:
+    """Return the name of the module that a frame's code is in."""
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def frames_of_task(task: Any, thread: int | None) -> list[FrameType]:
+    """Return the frames of an asyncio task, outermost first. They continue in one of the tasks that it awaits."""
+    from dida.worker.runner.awaited_tasks import awaited_chain  # an isolated process need not import asyncio
+
+    return [frame for each in awaited_chain(task) for frame in _frames_of_coroutine(each.get_coro(), thread)]
+
+
+def _frames_of_thread(thread: int | None) -> list[FrameType]:
+    innermost = sys._current_frames().get(thread or 0)
+    if innermost is None:
+        return []
+    return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
+
+
+def _frames_of_coroutine(coroutine: Any, thread: int | None) -> list[FrameType]:
+    if getattr(coroutine, "cr_running", False):  # it awaits nothing, so only its thread knows where it is
+        running = _frames_of_thread(thread)
+        if (first := coroutine.cr_frame) in running:
+            return running[running.index(first) :]
+
+    frames = []
+    while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
+        frames.append(frame)
+        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+    return frames

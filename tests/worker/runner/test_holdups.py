@@ -1,0 +1,179 @@
+"""A task that holds what others in its runner need is named, unless they can do without it."""
+
+import asyncio
+import sys
+from contextvars import Context
+from threading import Event, Thread
+from types import SimpleNamespace
+
+import pytest
+import pytest_twisted
+from twisted.internet.task import Clock
+
+import dida
+from dida.functions.origin import current_run
+from dida.protocols.wire.deployments import Manifest
+from dida.worker.hosts import shared
+from dida.worker.hosts.process import RunnerProcess
+from dida.worker.runner import holdups, loops
+from dida.worker.runner import messages as m
+from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.source import CodeSource
+from dida.worker.runner.executor import SharedExecutor
+from dida.worker.server.execution import Operators
+from tests.support.fakes import until
+
+
+@pytest.fixture
+def released():
+    event = Event()
+    yield event
+    event.set()
+
+
+def attempt(run, thread=None, task=None):
+    start = SimpleNamespace(name="job", meta=SimpleNamespace(run=run))
+    return SimpleNamespace(start=start, thread=thread, programs=SimpleNamespace(main_task=task))
+
+
+def in_run(run, call, *arguments):
+    context = Context()
+    context.run(current_run.set, run)
+    return context.run(call, *arguments)
+
+
+def in_threads(call, *runs):
+    threads = {run: Thread(target=in_run, args=(run, call), daemon=True) for run in runs}
+    for thread in threads.values():
+        thread.start()
+    return [attempt(run, thread.ident) for run, thread in threads.items()]
+
+
+def lasting(attempts, loop=None):
+    watch = holdups.Holdups()
+    assert not watch.look(attempts, loop, 0)
+    return " ".join(watch.look(attempts, loop, holdups.LONG_HOLD))
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_resource_that_is_never_made(released):
+    @dida.resource
+    def model():
+        released.wait()
+
+    attempts = in_threads(model, "r1", "r2")
+    await until(lambda: lasting(attempts))
+    assert all(word in lasting(attempts) for word in ("resource model", "r1", "r2"))
+    released.set()
+    await until(lambda: not lasting(attempts))
+
+
+@pytest_twisted.ensureDeferred
+async def test_an_import_that_never_ends(released, tmp_path, monkeypatch):
+    (tmp_path / "never_imported.py").write_text("import sys\nsys.released.wait()")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "released", released, raising=False)
+    attempts = in_threads(lambda: __import__("never_imported"), "r1", "r2")
+    await until(lambda: "import of never_imported" in lasting(attempts))
+
+
+@pytest.fixture
+def loop():
+    made = loops.loop_in_thread()
+    yield made
+    made.stop()
+
+
+async def on_loop(loop, *bodies):
+    attempts = []
+
+    async def main(body):
+        attempts.append(attempt(f"r{len(attempts) + 1}", task=asyncio.current_task()))
+        await body()
+
+    futures = [asyncio.run_coroutine_threadsafe(main(body), loop.asyncio) for body in bodies]
+    await until(lambda: len(attempts) == len(bodies))
+    return attempts, lambda: all(each.done() for each in futures)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_blocked_loop(loop, released):
+    async def blocks():
+        released.wait()
+
+    attempts, have_ended = await on_loop(loop, lambda: asyncio.to_thread(released.wait), blocks)
+    loop.running = 2
+    assert "run r2 (job) blocks the asyncio loop" in lasting(attempts, loop)
+    released.set()
+    await until(have_ended)
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_single_thread_of_asgiref(loop, released):
+    wait = pytest.importorskip("asgiref.sync").sync_to_async(released.wait)
+    attempts, have_ended = await on_loop(loop, wait, wait)
+    await until(lambda: "sync_to_async" in lasting(attempts, loop))
+    assert "r1" in lasting(attempts, loop)
+    released.set()
+    await until(have_ended)
+
+
+def test_each_run_gets_a_thread_of_a_full_executor_and_further_waits_are_named(loop, released):
+    executor = SharedExecutor(size=1)
+    loop.asyncio.set_default_executor(executor)
+    entered = Event()
+    in_run("r1", executor.submit, lambda: (entered.set(), released.wait()))
+    entered.wait()
+    for _ in range(3):
+        in_run("r1", executor.submit, released.wait)
+    for _ in range(100):
+        assert in_run("r2", executor.submit, int).result(30) == 0
+    assert not lasting([], loop)
+
+    for _ in range(2):
+        in_run("r3", executor.submit, released.wait)
+    assert "executor has been filled by run r1" in lasting([], loop)
+
+
+def test_a_silent_runner_names_its_runs_if_it_has_several():
+    clock = Clock()
+    runner = RunnerProcess(clock, m.Launch(CodeSource("."), None, 0.0, 0), lambda runner: None, print)
+    runner.on_message(m.Loaded(0, Manifest()))
+    clock.advance(60)
+    for id in (1, 2):
+        assert not runner.holdups()
+        request = SimpleNamespace(place=(f"r{id}", 0), assignment=SimpleNamespace(operator="job"))
+        runner.steps[id] = SimpleNamespace(request=request, interruption=None)
+    assert "runs r1 (job), r2 (job)" in runner.holdups()[0]
+
+
+class StuckRunner:
+    pid, used, busy, steps = 7, 0.0, True, ()
+
+    def __init__(self, run, retired=False):
+        self.retired = retired
+        self.runs = lambda: [run]
+        self.is_stuck = lambda: True
+
+
+@pytest.fixture
+def runners(tmp_path):
+    clock = Clock()
+    clock.advance(holdups.LONG_HOLD)
+    operators = Operators(clock, OperatorFolder(str(tmp_path)), 1, None)
+    yield shared.Runners(operators.runner_settings, CodeSource(str(tmp_path)))
+    operators.stop()
+
+
+def test_the_runs_that_keep_a_stuck_runner_from_being_replaced(runners):
+    runners._shared = StuckRunner("r9")
+    assert not runners.holdups()
+    runners._all = [StuckRunner(f"r{number}", retired=True) for number in range(shared.MAX_RETIRED)]
+    assert "wait for runs r0, r1, r2, r3" in runners.holdups()[0]
+
+
+def test_the_runs_that_fill_the_runners_for_lost_tasks(runners):
+    runners._alone = {StuckRunner(f"r{number}"): True for number in range(shared.MAX_ALONE)}
+    assert not runners.holdups()
+    runners._waiting_alone[object()] = None
+    assert "runs r0, r1" in runners.holdups()[0]
