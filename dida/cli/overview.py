@@ -47,14 +47,14 @@ def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
         return {"tasks": f"unknown: {leader['id']} did not say ({plain(problem)})"}
     running = sum(each["executing"] for each in workers)
     queues = _queues(d, leader)
-    full = [each for each in queues or () if _is_full(each, workers)]
+    full = [each for each in queues or () if each.get("full_at")]
     lines = {
         "tasks": f"{running} running, {_queued(queues, nodes)}, {_failed(d, leader)}",
         # An `async def` task takes a slot but no thread, so free threads would mislead beside a full queue.
         "workers": _free_slots(workers, with_slots=all(each.get("concurrency") for each in full)),
     }
     if full:
-        lines["limit"] = "; ".join(_limit_text(each, workers) for each in full)
+        lines["limit"] = "; ".join(map(_limit_text, full))
     return lines
 
 
@@ -67,19 +67,8 @@ def _queues(d: Client, leader: Members) -> Sequence[Members] | None:
         return None
 
 
-def _limit(queue: Members, workers: Sequence[Members]) -> int:
-    """Return the tasks that a queue runs at once: its concurrency, or else the threads of the workers that serve it."""
-    ready = [each for each in workers if each["reachable"] and not each["leaving"] and each.get("threads")]
-    serving = [each for each in ready if not each.get("queues") or queue.get("name") in each["queues"]]
-    return int(queue.get("concurrency") or sum(each["threads"]["used"] + each["threads"]["free"] for each in serving))
-
-
-def _is_full(queue: Members, workers: Sequence[Members]) -> bool:
-    return bool(0 < _limit(queue, workers) <= queue.get("running", 0))
-
-
-def _limit_text(queue: Members, workers: Sequence[Members]) -> str:
-    limit = _limit(queue, workers)
+def _limit_text(queue: Members) -> str:
+    limit = queue["full_at"]
     cause = "its concurrency" if queue.get("concurrency") else "one per thread, async tasks included"
     return f"queue {queue['name']} is full, at {limit} task{'s' * (limit != 1)} at once ({cause})"
 

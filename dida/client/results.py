@@ -138,6 +138,8 @@ class QueueInfo(_Members):
     executing: int | None
     late: float | None
     """The longest wait of a run that is due, in seconds."""
+    full_at: int | None
+    """Its number of slots, while they are all taken."""
     etag: str | None
     """For `If-Match` over HTTP."""
 

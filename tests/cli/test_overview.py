@@ -251,7 +251,7 @@ def test_a_narrow_terminal_keeps_the_pid_and_the_slots(system, monkeypatch, widt
 
 def test_a_full_queue_shows_its_limit_in_place_of_threads_that_it_cannot_use():
     system = System()
-    system.answers[ListQueues] = {"queues": [{"name": "default", "queued": 5, "running": 64, "concurrency": 0}]}
+    system.answers[ListQueues] = {"queues": [{"name": "default", "queued": 5, "full_at": 64, "concurrency": None}]}
     lines = overview.overview(system, system.status())
     assert lines["workers"] == "2 ready"
     assert lines["limit"].startswith("queue default is full, at 64 tasks at once")

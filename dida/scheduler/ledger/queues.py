@@ -163,9 +163,14 @@ class Backlog:
         return len(self.running) - len(self._sending)
 
     @property
+    def slots(self) -> int:
+        """The most runs at once: its concurrency, or else the threads of the workers that serve it."""
+        return self.settings.concurrency or self._threads
+
+    @property
     def is_full(self) -> bool:
         """True if every slot is taken."""
-        return self._slots_taken >= (self.settings.concurrency or self._threads)
+        return self._slots_taken >= self.slots
 
     def is_due(self, job: Job) -> bool:
         """Return True if a run is queued, and not delayed."""
