@@ -115,6 +115,8 @@ class StorageClient(AsyncListableStorage):
         self._learnt: tuple[int, tuple[str, ...]] | None = None
         self._links: dict[StorageAddress, ReconnectingClient] = {}
         self._watching: dict[int, Deferred[None]] = {}
+        self._open_watches: dict[StorageAddress, Callable[[Reply | DidaError], None]] = {}
+        """For each node that has been asked for the next view, the function that takes its reply."""
         """Group to the watch of its view."""
 
     # --- operations -----------------------------------------------------------------------------
@@ -314,6 +316,8 @@ class StorageClient(AsyncListableStorage):
                         if not sent and (lack := lack_of_descriptors()):
                             raise Lacking(lack)
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
+                        if came.code == errors.TIMED_OUT and step.member in self._open_watches:
+                            self._open_watches[step.member](came)  # a silent node cannot report its own removal
                 if (keeps_trying := operation.seen.keeps_trying) is not None and keeps_trying():
                     operation.ends = self._ends(self.deadline)
                 step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None
@@ -419,14 +423,24 @@ class StorageClient(AsyncListableStorage):
         """Send one `watch`; return True if it returned a view."""
         known = self.replicas.views.get(group) if member in self.replicas else None
         request = Watch(known, deadline=WATCH_SECONDS)
+        asked: Deferred[Reply | DidaError] = Deferred()
+
+        def take(came: Reply | DidaError) -> None:
+            if not asked.called:
+                asked.callback(came)
+
+        self._open_watches[member] = take
         try:
-            reply = await self.link(member).ask(request, WATCH_SECONDS + 1)
-            if isinstance(reply, Error):
+            self.link(member).send(request, WATCH_SECONDS + 1, take)
+            reply = await asked
+            if isinstance(reply, Error | DidaError):
                 return False
             view = grammar.structure(reply.object, View)
             members, elsewhere = map(_addresses, (view.members, view.elsewhere))
         except (DidaError, UserError):
             return False
+        finally:
+            self._open_watches.pop(member, None)
         self._changed(
             lambda: self.replicas.on_view(
                 view.view, view.number, members, view.dead, view.groups, elsewhere, view.coordinator

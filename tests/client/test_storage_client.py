@@ -1,6 +1,7 @@
 """The front end against storage nodes on real connections."""
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import pytest_twisted
@@ -15,10 +16,10 @@ from dida.base.versions import Version
 from dida.client import connect, operations
 from dida.client.blocking import BlockingStorage
 from dida.client.storage_client import StorageClient
-from dida.errors import DidaError, Unavailable, UserError
+from dida.errors import DidaError, TimedOut, Unavailable, UserError
 from dida.interfaces import IStorage, Record
 from dida.protocols.wire.journal import History
-from dida.protocols.wire.messages import Error, Read, Write
+from dida.protocols.wire.messages import Error, LedgerRead, Read, Watch, Write
 from dida.protocols.wire.records import Meta
 from dida.worker.server.run_storage import RunStorage
 from tests.support.fakes import FakeCluster, refused, the_reactor, until
@@ -390,3 +391,16 @@ async def test_stopping_ends_the_retries():
     storage.stop()
     with pytest.raises(DidaError, match="unavailable"):
         await writing.addTimeout(5, reactor)
+
+
+def test_a_node_that_lets_a_request_time_out_is_no_longer_asked_for_the_view():
+    members = [StorageAddress.parse(f"{n}=s{n}@localhost:{n}") for n in (1, 2)]
+    client, sent = StorageClient(MemoryReactorClock(), members), []
+    client.link = lambda member: SimpleNamespace(
+        send=lambda request, timeout, take: sent.append((member, request, take))
+    )
+    client.replicas.suspect(members[1], 0.5)
+    client.start()
+    client.ask_ledger(LedgerRead("leader"))
+    sent[-1][2](TimedOut("no reply"))
+    assert [member for member, request, _ in sent if isinstance(request, Watch)] == members
