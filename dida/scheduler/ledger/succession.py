@@ -65,6 +65,8 @@ class Succession:
     def __init__(self) -> None:
         self._row: Leader | None = None
         self._changed_at = self._stalled_until = -inf
+        self._change_asked_at = -inf
+        """When the read began that has shown the last change."""
         self._has_seen_commit = False
         self._reached_at = -inf
         """When the leader of this term last answered a ping."""
@@ -79,6 +81,7 @@ class Succession:
             return
 
         self._changed_at = now
+        self._change_asked_at = asked
         self._has_seen_commit |= before is not None
         if before is None or before.term != row.term:
             self._reached_at = -inf
@@ -106,8 +109,9 @@ class Succession:
             return True
 
         # A stall of the storage also stalls a leader, unless the silence of that leader's own machine was its cause.
-        is_silent = is_server_removed and now >= self._reached_at + TAKEOVER - HEARTBEAT
-        since = self._changed_at if is_silent else max(self._changed_at, self._stalled_until)
+        since = max(self._changed_at, self._stalled_until)
+        if is_server_removed and row.confirms_reads and now >= self._reached_at + TAKEOVER - HEARTBEAT:
+            since = self._change_asked_at
         return now - since >= TAKEOVER + row.busy
 
     def leases_end(self, own_url: str) -> float:

@@ -94,3 +94,14 @@ def test_only_the_removal_of_a_silent_leader_does_not_restart_the_wait(is_remove
         ping(standby, False)
     storage.run(1 + SOON, standby)
     assert standby.is_sole_leader == (is_removed and not answers)
+
+
+def test_a_last_commit_that_the_stall_has_hidden_prolongs_only_the_lease():
+    storage, leader, standby = elected()
+    storage.run(2, leader)
+    storage.down = True
+    storage.run(2, standby)
+    storage.down = False
+    standby._environment.is_server_removed = lambda url: True
+    storage.run(TAKEOVER - 2 + SOON, standby)
+    assert (standby.certain, standby.is_sole_leader) == (True, False)
