@@ -20,7 +20,7 @@ from dida.machine.project.locate import (
     Location,
     locate,
 )
-from dida.machine.project.state import FOLDER, RESTART_LOCAL, running_pid
+from dida.machine.project.state import FOLDER, RESTART_LOCAL, has_pcs, running_pid
 from dida.protocols.slowdown import stretched
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ def _stopped(root: Path) -> Unavailable:
 
 def _announce_local(root: Path) -> None:
     """Say that a command uses the local system. If that was killed, the command must not turn to the cluster."""
-    if running_pid(root / FOLDER) is None:
+    if running_pid(root / FOLDER) is None and not has_pcs(root / FOLDER):
         raise Unavailable(f"the local system of {root} was not stopped, but is not running: {RESTART_LOCAL}")
     warn("using the local system (dida up --local)")
 

@@ -17,11 +17,12 @@ from dida.cli.inputs import Seconds
 from dida.cli.output import CONSOLE, say, warn
 from dida.errors import DidaError, Unavailable, plain
 from dida.machine.project.files import StateFolder
-from dida.machine.project.state import FOLDER, no_system_error, read_state, running_pid
+from dida.machine.project.state import FOLDER, has_pcs, no_system_error, read_state, running_pid
+from dida.machine.project.stop_policy import awaited_by
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.slowdown import stretched
 from dida.supervisor.draining import Awaited
-from dida.supervisor.stopping import DISCARDED, awaited_by, stop_system
+from dida.supervisor.stopping import DISCARDED, stop_system
 
 if TYPE_CHECKING:
     from dida.client.results import Phase, RunInfo
@@ -46,7 +47,7 @@ MAX_COUNTED = 10_000
 def down(wait: float | None) -> None:
     """Stop this directory's system and list interrupted runs."""
     folder = Path(FOLDER).absolute()
-    if running_pid(folder) is None:
+    if running_pid(folder) is None and not has_pcs(folder):
         raise no_system_error()
     state = None
     drain_until = inf if wait is None else monotonic() + wait

@@ -72,11 +72,13 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     from dida.supervisor.facts import require_startable
     from dida.supervisor.foreground.terminal import Terminal
     from dida.supervisor.pcs_process import end_leftovers, refuse_copy
+    from dida.supervisor.previous_system import await_previous_system
     from dida.supervisor.running import Supervisor
 
     folder, flags = Path(FOLDER).absolute(), given_flags(given)
     files = StateFolder(folder)
     refuse_second_system(folder)
+    await_previous_system(folder, CONSOLE)
     require_startable(folder, flags, has_script=script is not None)
     machine = MachineFolder(files.membership).read()
     project = settings(flags, machine)

@@ -109,7 +109,7 @@ def health_of(nodes: Sequence[Node]) -> Health:
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
     if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
         nodes = [_without_worker_waits(node) for node in nodes]
-    reasons = list(dict.fromkeys([*outages, *_problems(nodes)]))
+    reasons = list(dict.fromkeys([*_stops(nodes), *outages, *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
@@ -119,6 +119,15 @@ def health_of(nodes: Sequence[Node]) -> Health:
     notes += _ignored_defaults(nodes)
     notes += [text for node in nodes for text in node.get("stalls", ())]
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
+
+
+def _stops(nodes: Sequence[Node]) -> Iterator[str]:
+    for node in nodes:
+        if node["role"] != "pcs" or "stopping" not in node:
+            continue
+        who = f"the machine {host_of(node)}" if "servers" in node else "the system"
+        steps = ", ".join(node["stopping"]["waiting_for"])
+        yield f"{who} is stopping, and waits for {steps}" if steps else f"{who} is stopping"
 
 
 def _without_worker_waits(node: Node) -> Node:

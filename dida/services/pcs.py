@@ -32,11 +32,15 @@ from dida.machine.pcs.launch import node_option
 from dida.machine.pcs.log_folder import LogFolder
 from dida.machine.pcs.node import PcsNode
 from dida.machine.pcs.processes import LineWriter
+from dida.machine.pcs.shutdown import OrderlyStop
 from dida.machine.pcs.table import Processes
 from dida.protocols.wire.messages import DRAIN
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
+
+SUPERVISOR = "dida up"
+"""The `--serves` of a supervisor's PCS."""
 
 
 class _Attached(LineReceiver):
@@ -57,6 +61,12 @@ class _Attached(LineReceiver):
         """Drop the line, since closing the input would stop the PCS."""
 
     def connectionLost(self, reason: Failure | None = None) -> None:
+        if self._node.serves == SUPERVISOR and self._node.table.running:
+            self._node.shutdown.run().addCallback(lambda _: self._exit())
+        else:
+            self._exit()
+
+    def _exit(self) -> None:
         with suppress(ReactorNotRunning):
             self.reactor.stop()
 
@@ -177,10 +187,21 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         from dida.machine.pcs.backups import BackupPort
         from dida.machine.project.files import StateFolder
 
-        node.backups = BackupPort(StateFolder.of_project(Path(options["project"])).path)
+        folder = StateFolder.of_project(Path(options["project"])).path
+        node.backups = BackupPort(folder)
+        _follow_stop_policy(node, folder)
     if options["vanished"]:
         node.table.data_loss.on_vanished(options["vanished"], options.address.host)
     return NodeService(node, options, reactor)
+
+
+def _follow_stop_policy(node: PcsNode, folder: Path) -> None:
+    from dida.machine.project.locate import recorded_system
+    from dida.machine.project.stop_policy import awaited_by
+
+    with suppress(UserError, OSError):  # without the supervisor's record, a stop awaits all steps
+        if (state := recorded_system(folder)) is not None:
+            node.shutdown = OrderlyStop(node.table, lambda: awaited_by(folder, state))
 
 
 def _attach(reactor: Any, node: PcsNode) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -12,14 +11,15 @@ from dida.base.addresses import Address
 from dida.client.sockets import CONNECT, Connections
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
 from dida.machine.pcs.client import NodeTable, activity_in, stop_error
+from dida.machine.pcs.draining import LOOK_INTERVAL
 from dida.machine.pcs.messages import (
-    HURRIED,
     STOP_DEADLINE,
-    STOP_ORDER,
     NodeEntry,
     Output,
+    Shutdown,
     Start,
     Stop,
+    StopProgress,
     Tell,
     WatchNodes,
 )
@@ -32,7 +32,7 @@ from dida.protocols.wire.app import RAISE_IMPORT_TIMEOUT, App, import_limit, imp
 from dida.protocols.wire.deployments import TryImport
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request, Status, expect_ok
-from dida.supervisor.draining import REPORT_TIME, Awaited, DrainWatch
+from dida.supervisor.draining import Awaited, DrainWatch
 from dida.supervisor.layout import Layout, Node
 from dida.supervisor.ledger_wait import LedgerWait
 from dida.supervisor.progress import WaitingNotice, showing_progress
@@ -42,8 +42,8 @@ START = 60.0
 """Seconds for a node to become ready, unless it is making progress. A worker also gets the time for its import."""
 WORKER_START = 15.0
 """Seconds that a restarting worker usually needs at most before its import begins."""
-LOOK_INTERVAL = 0.5
-"""Seconds between two looks at a worker that is stopping."""
+PROGRESS_INTERVAL = 0.1
+"""Seconds between two reports of a PCS that is stopping all nodes."""
 LONG_DRAIN = 1.0
 """Seconds after which a stopping worker counts as held up by its steps."""
 GRACE = 2.0
@@ -80,10 +80,9 @@ class Control:
         self._connections = Connections(Access.given(certificate) if certificate else Access())
         self._reporter = reporter
         self._warned: set[str] = set()
-        self.draining: dict[int, DrainWatch] = {}
-        """The workers that are being stopped, by pid."""
-        self.is_interrupted = False
-        """Set by a second signal, after which workers wait only for the steps that cannot run again."""
+        self._progress = StopProgress()
+        self._is_interrupted = False
+        self._forced: list[str] = []
 
     def ask(self, request: Request) -> dict[str, Any]:
         """Return the object of the PCS's reply."""
@@ -110,7 +109,7 @@ class Control:
         cpu_seconds |= {id: each.cpu_seconds for id, each in found.items()}
         return Activity(sum(cpu_seconds.values()), any(each.runnable for each in found.values()))
 
-    def _ask_patiently(self, request: Start | WatchNodes) -> dict[str, Any]:
+    def _ask_patiently(self, request: Start | WatchNodes | Shutdown) -> dict[str, Any]:
         """Like `ask`, but outlast a stall of the PCS. A request to start a node is never delivered twice."""
         give_up = monotonic() + BUSY_TIMEOUT
         while True:
@@ -320,7 +319,8 @@ class Control:
     ) -> str:
         """Stop a node. Return what went wrong if it keeps data; otherwise nothing.
 
-        `on_long_drain` is called once if the node is a worker whose steps hold it up.
+        `on_long_drain` is called once if the node is a worker whose steps hold it up. The `awaited` steps are
+        named, and extend the wait. The worker is never hurried.
         """
         if entry.state != "ended" or entry.restarting or forget:
             try:
@@ -344,31 +344,20 @@ class Control:
             stop = partial(stop, replaced_within=STRETCH * START)  # as long as `await_ready` may wait
         look = partial(self._activity_of, [entry.id], {})
         if entry.role != "worker" or entry.state != "ready":
-            is_hurried = entry.role == "worker" and awaited is not Awaited.ALL
-            self._stop_without_drain(stop(within=HURRIED if is_hurried else None), look)
+            self._stop_without_drain(stop(), look)
             return
+
         deadline = ProgressDeadline(look, patience, began)
-        watch = DrainWatch(entry, awaited, self._reporter.say, began, report_time=stretched(REPORT_TIME))
-        self.draining[entry.pid] = watch
-        within = HURRIED if awaited is Awaited.NONE else None
-        was_hurried = False
-        try:
-            while not self._has_stopped(stop(within=within)):
-                if deadline.passed(monotonic()):
-                    raise TimedOut(f"it is still running after {monotonic() - began:.0f} s")
-                watch.on_status(self.status_of(entry), monotonic())
-                within = None
-                if (watch.must_hurry or self.is_interrupted) and not was_hurried:
-                    within, was_hurried = 0.0, True
-                if watch.is_waiting:
-                    if on_long_drain is not None and monotonic() - began >= LONG_DRAIN:
-                        on_long_drain()
-                        on_long_drain = None
-                    deadline = ProgressDeadline(look, patience, monotonic())
-        finally:
-            del self.draining[entry.pid]
-            if self.is_interrupted:
-                watch.name_interrupted("a second signal has ended the wait")
+        watch = DrainWatch(entry, awaited, self._reporter.say, began)
+        while not self._has_stopped(stop()):
+            if deadline.passed(monotonic()):
+                raise TimedOut(f"it is still running after {monotonic() - began:.0f} s")
+            watch.on_status(self.status_of(entry), monotonic())
+            if watch.is_waiting:
+                if on_long_drain is not None and monotonic() - began >= LONG_DRAIN:
+                    on_long_drain()
+                    on_long_drain = None
+                deadline = ProgressDeadline(look, patience, monotonic())
 
     def _stop_without_drain(self, request: Stop, look: Callable[[], Activity]) -> None:
         deadline = ProgressDeadline(look, request.deadline, monotonic())
@@ -398,14 +387,24 @@ class Control:
         except DidaError:
             return None
 
-    def stop_all(self, awaited: Awaited) -> list[str]:
-        """Stop all nodes in order, and return the errors."""
-        errors: list[str] = []
-        with ThreadPoolExecutor(100) as threads:
-            for roles, _ in STOP_ORDER:
-                entries = [entry for entry in self.table().nodes if entry.role in roles]
-                errors += threads.map(lambda it: self.stop(it, awaited), entries)
-        return list(filter(None, errors))
+    def stop_all(self) -> list[str]:
+        """Have the PCS stop all nodes, pass on what it says, and return the errors."""
+        seen = 0
+        while not self._progress.done:
+            forced, self._forced = self._forced, []
+            request = Shutdown(seen=seen, hurry=self._is_interrupted, force=forced, deadline=PROGRESS_INTERVAL)
+            self._progress = structure(self._ask_patiently(request), StopProgress)
+            seen += len(self._progress.lines)
+            for line in self._progress.lines:
+                self._reporter.say(line)
+        return self._progress.errors
+
+    def interrupt(self) -> bool:
+        """Pass a further signal on to the workers during `stop_all`. Return False if that can shorten nothing."""
+        is_first = not self._is_interrupted
+        self._is_interrupted = True
+        self._forced = self._progress.waiting
+        return bool(self._forced or (is_first and self._progress.draining))
 
     def close(self) -> None:
         """Close the connections."""

@@ -1,108 +1,17 @@
-"""Decides how long a stop waits for a worker's steps, and tells the user what it awaits or interrupts.
-
-It only reads the worker's status. `dida.supervisor.control` asks for that, and ends the worker.
-"""
+"""What commands read from the status of a draining worker."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from attrs import Factory, define
+from dida.machine.pcs.draining import DEADLOCKED, REPORT_TIME, DrainWatch
+from dida.protocols.wire.stops import Awaited
 
-from dida.machine.pcs.messages import HURRIED, NodeEntry
-from dida.protocols.wire.defaults import LATEST
-from dida.protocols.wire.stops import Awaited as Awaited
-from dida.protocols.wire.stops import StepKind, StopSettings, seconds_for
-
-REPORT_TIME = 5.0
-"""Seconds for the outcomes of the last durable steps to reach the scheduler."""
-LAST_SECOND = 1
-"""The `drain_left` at which a worker is about to interrupt its steps."""
-RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
-DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
-SET_DEFAULTS = f'dida down --wait lets runs finish, and defaults = "{LATEST}" under [app] makes every stop wait'
+__all__ = ["DEADLOCKED", "REPORT_TIME", "Awaited", "DrainWatch", "awaited_steps"]
 
 
 def awaited_steps(status: Mapping[str, Any]) -> list[str]:
     """Return the steps for which a draining worker is still waiting."""
     repeatable = [*status.get("durable_steps", ()), *status.get("plain_steps", ())]
     return [*status.get("unrepeatable", ()), *(repeatable if status.get("drain_left") else ())]
-
-
-@define
-class DrainWatch:
-    """Follows one worker that was asked to stop at the time `began`."""
-
-    _worker: NodeEntry
-    _awaited: Awaited
-    _say: Callable[[str], None]
-    _began: float
-    is_waiting: bool = False
-    """True if the last status showed steps that are awaited."""
-    must_hurry: bool = False
-    """True once the worker is held up only by work that is not awaited."""
-    _report_time: float = REPORT_TIME
-    _last_waited: float | None = None
-    _running: list[str] = Factory(list)
-    _has_named_limit: bool = False
-    _has_named_interrupted: bool = False
-    _named_unrepeatable: list[str] = Factory(list)
-
-    def on_status(self, status: Mapping[str, Any] | None, now: float) -> None:
-        """Take the worker's status. It is None if the worker is silent, as it is while its runners end."""
-        if status is None:
-            self.is_waiting = False
-            return
-        unrepeatable = status.get("unrepeatable", [])
-        durable, plain = status.get("durable_steps", []), status.get("plain_steps", [])
-        seconds = status.get("drain_left", 0)
-        self._running = [*unrepeatable, *durable, *plain]
-        uses_drain = seconds_for(StopSettings(self._awaited), StepKind(is_durable=bool(durable))) > HURRIED
-        self.is_waiting = bool(unrepeatable or (uses_drain and seconds))
-        if self.is_waiting:
-            self._last_waited = now
-        self._name_unrepeatable(unrepeatable)
-        if status.get("deadlocked"):
-            self.name_interrupted(DEADLOCKED)
-            return
-        if uses_drain and seconds:
-            self._name_limit(durable + plain if self._awaited is Awaited.ALL else durable, seconds)
-        if unrepeatable:
-            return
-        if self._awaited is Awaited.NONE:
-            self.name_interrupted(SET_DEFAULTS)
-        elif uses_drain:
-            if seconds <= LAST_SECOND:
-                self.name_interrupted(RAISE_DRAIN)
-        elif now >= self._hurries_at(has_plain_steps=bool(plain)):
-            self.must_hurry = True
-            self.name_interrupted("only durable runs are awaited, and dida down --wait lets all runs finish")
-
-    def name_interrupted(self, why: str) -> None:
-        """Name the steps that were running at the last look, once."""
-        if self._running and not self._has_named_interrupted:
-            self._has_named_interrupted = True
-            self._say(f"stopping {self._worker.id} is about to interrupt {', '.join(self._running)}; {why}")
-
-    def _hurries_at(self, has_plain_steps: bool) -> float:
-        if self._last_waited is not None:
-            return self._last_waited + self._report_time
-        return self._began + (HURRIED if has_plain_steps else self._report_time)
-
-    def _name_limit(self, steps: list[str], seconds: int) -> None:
-        if self._has_named_limit:
-            return
-        self._has_named_limit = True
-        worker = self._worker
-        if steps:
-            advice = f"a second signal interrupts that: kill {worker.pid}"
-            self._say(f"waiting  {worker.id} is finishing {', '.join(steps)}; {advice}")
-        self._say(f"waiting  {worker.id} interrupts the steps that can run again in {seconds} s; {RAISE_DRAIN}")
-
-    def _name_unrepeatable(self, steps: list[str]) -> None:
-        for name in steps:
-            if name not in self._named_unrepeatable:
-                advice = f"a second signal forces it: kill {self._worker.pid}"
-                self._say(f"waiting  {self._worker.id} is finishing {name}, which cannot run again; {advice}")
-        self._named_unrepeatable = steps

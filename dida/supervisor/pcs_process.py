@@ -33,7 +33,6 @@ from dida.protocols.wire.cluster import ProbeMachine
 from dida.protocols.wire.messages import DRAIN, Ping, Status
 from dida.protocols.wire.servers import MAX_SERVERS
 from dida.supervisor.control import Control
-from dida.supervisor.draining import Awaited
 from dida.supervisor.layout import Node
 from dida.supervisor.progress import await_end
 from dida.supervisor.reporter import Reporter
@@ -167,14 +166,14 @@ class PcsProcess:
         if self._process is not None and self._process.stdin is not None:
             self._process.stdin.close()
 
-    def stop(self, awaited: Awaited) -> list[str]:
+    def stop(self) -> list[str]:
         """Stop the nodes and the PCS, and return a line for each that did not stop cleanly."""
         if self._process is None:
             return []
         errors = []
         with suppress(DidaError):  # the PCS is dead
             if self._has_answered and self.control.ask(Status())["pid"] == self._process.pid:
-                errors = self.control.stop_all(awaited)
+                errors = self.control.stop_all()
         self.control.close()
         self._close_input()
         if not await_end(self._process, PCS_END):

@@ -56,8 +56,10 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
     `folder` is the `.dida` of the working directory. The name of a reserved worker's table stands for its id.
     """
     files = StateFolder(folder)
-    if running_pid(folder) is None or (state := read_state(folder)) is None:
+    if (pid := running_pid(folder)) is None or (state := read_state(folder)) is None:
         raise no_system_error()
+    if state.pid and state.pid != pid:
+        raise UserError("the system is stopping, and a new dida up is waiting to start it again: see dida status")
     if not state.pcs:
         raise UserError(f"this system was started with a script or by an earlier release: {STOP_AND_START}")
     if not (os.path.isdir(state.project) and folder.parent.samefile(state.project)):

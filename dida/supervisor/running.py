@@ -9,7 +9,7 @@ import socket
 import sys
 import webbrowser
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
@@ -35,7 +35,6 @@ from dida.supervisor.backup.encryption import PASSPHRASE
 from dida.supervisor.certificates import RenewCertificates
 from dida.supervisor.control import start_timeout
 from dida.supervisor.declaring import Declare, declare
-from dida.supervisor.draining import Awaited
 from dida.supervisor.duties import Duties
 from dida.supervisor.layout import Layout, issue_certificates
 from dida.supervisor.pcs_process import PcsProcess
@@ -47,7 +46,7 @@ from dida.supervisor.scripted import Puppetmaster
 from dida.supervisor.server.majority import await_majority, is_forming
 from dida.supervisor.server.readiness import STARTING, WatchStorage
 from dida.supervisor.settings import LISTED, fixed_part
-from dida.supervisor.stopping import DISCARDED, awaited_by, interrupt
+from dida.supervisor.stopping import DISCARDED, interrupt
 from dida.supervisor.store_owner import Claim
 
 if TYPE_CHECKING:
@@ -156,7 +155,7 @@ class Supervisor:
         certificate = self._certificates(layout)
         pcs = PcsProcess(layout.pcs, self._logs, words, _environment(certificate), certificate, self._reporter)
         state = self._state(layout, certificate)
-        with self._until_interrupted(state, lambda: self._stop(pcs, state)) as interruptible:
+        with self._until_interrupted(state, lambda: _stop_nodes(pcs, self._reporter)) as interruptible:
             interruptible()
             self._start_pcs(pcs, layout)
             pcs.control.start(layout, layout.nodes, self._options)
@@ -184,7 +183,7 @@ class Supervisor:
         renewal = RenewCertificates(folder, self._project.all_workers)
         obstacle = renewal.prepare_start(time_of_day())
         pcs = PcsProcess(layout.pcs, self._logs, words, environment, certificate, self._reporter)
-        with self._until_interrupted(state, lambda: self._stop(pcs, state)) as interruptible:
+        with self._until_interrupted(state, lambda: _stop_nodes(pcs, self._reporter)) as interruptible:
             interruptible()
             if obstacle:
                 self._reporter.warn(f"{obstacle}; trying again")
@@ -315,9 +314,6 @@ class Supervisor:
                 write(self._files.stop_errors, "".join(f"{line}\n" for line in errors).encode())
                 sys.exit(1)
 
-    def _stop(self, pcs: PcsProcess, state: SystemState) -> list[str]:
-        return _stop_nodes(pcs, awaited_by(self._folder, state), self._reporter)
-
     def _certificates(self, layout: Layout) -> str:
         """Issue what the nodes of one machine need, and return the certificate of its user; nothing without TLS."""
         if not self._project.tls:
@@ -435,23 +431,15 @@ def _environment(certificate: str) -> dict[str, str]:
     return {"DIDA_TLS": os.path.dirname(certificate)} if certificate else {}
 
 
-def _stop_nodes(pcs: PcsProcess, awaited: Awaited, reporter: Reporter) -> list[str]:
-    control = pcs.control
-
+def _stop_nodes(pcs: PcsProcess, reporter: Reporter) -> list[str]:
     def force(number: int, frame: object) -> None:
         """Pass a second signal on to the workers that are waiting for steps."""
-        draining = dict(control.draining)
-        waiting = [pid for pid, watch in draining.items() if watch.is_waiting]
-        is_repeated, control.is_interrupted = control.is_interrupted, True
-        for pid in waiting:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
-        if number == signal.SIGINT and not waiting and (is_repeated or not draining):
+        if not pcs.control.interrupt() and number == signal.SIGINT:
             raise KeyboardInterrupt
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, force)
-    errors = pcs.stop(awaited)
+    errors = pcs.stop()
     for line in errors:
         reporter.say(f"failed   {line}")
     reporter.say("stopped")

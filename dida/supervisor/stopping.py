@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING
 
 from dida.base.addresses import Address
 from dida.errors import DidaError, Unavailable, UserError
-from dida.machine.project.config import CONFIG, Project, load
-from dida.machine.project.locate import SystemState, recorded_system
-from dida.machine.project.state import running_pid
+from dida.machine.project.locate import recorded_system
+from dida.machine.project.state import has_pcs, running_pid
+from dida.machine.project.stop_policy import awaited_by
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.progress import ProgressDeadline, activity
-from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.draining import Awaited, DrainWatch
 from dida.supervisor.reporter import Reporter
 
@@ -32,23 +31,6 @@ def interrupt(number: int, frame: object) -> None:
     """Handle the signal that stops a supervisor. A repeated SIGTERM must not interrupt the stop itself."""
     signal.signal(signal.SIGTERM, lambda number, frame: None)
     raise KeyboardInterrupt
-
-
-def awaited_by(folder: Path, state: SystemState) -> Awaited:
-    """Return the steps that a stop of the system with that `.dida` waits for.
-
-    It follows `dida.toml` as it is now, since `dida restart` may have applied a change.
-    """
-    if state.fixed.get("[cluster]"):
-        return Awaited.ALL
-    if state.honours_drain is None or not state.pcs:  # an earlier release or a script has started it
-        return Awaited.NONE
-    try:
-        project = load(folder.parent / CONFIG, Project)
-    except UserError:
-        return Awaited.DURABLE if state.honours_drain else Awaited.NONE
-    app = None if project.operators or "operators" in state.flags else project.app
-    return Awaited.DURABLE if defaults_of(app).stop_honours_drain else Awaited.NONE
 
 
 class _Onlooker:
@@ -94,7 +76,7 @@ def _onlooker_of(folder: Path, reporter: Reporter) -> _Onlooker | None:
 
 
 def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> None:
-    """End the `dida up` that holds a directory, and wait for that.
+    """End the `dida up` that holds a directory, and wait for that and for its PCS, which may outlive it.
 
     Outside a cluster, the steps that can run again are interrupted at the monotonic time `drain_until`.
     """
@@ -107,14 +89,15 @@ def stop_system(folder: Path, reporter: Reporter, drain_until: float = inf) -> N
         return ProgressDeadline(lambda: activity(running_pid(folder)), STOP_TIMEOUT, monotonic())
 
     deadline = new_deadline()
-    while (pid := running_pid(folder)) is not None:
+    while (pid := running_pid(folder)) is not None or has_pcs(folder):
         if onlooker is not None and monotonic() > next_look:
             if onlooker.is_waiting(is_time_up=monotonic() >= drain_until):
                 last_progress, deadline = monotonic(), new_deadline()
             next_look = monotonic() + 1
         timeout = STOP_TIMEOUT + (onlooker.longest_drain if onlooker else 0)
         if deadline.passed(monotonic()) and monotonic() > last_progress + timeout:
-            raise Unavailable(f"process {pid} has not ended after {monotonic() - last_progress:.0f} s")
+            who = f"process {pid}" if pid else "the PCS"
+            raise Unavailable(f"{who} has not ended after {monotonic() - last_progress:.0f} s")
         if pid and not signalled:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)

@@ -102,3 +102,28 @@ def test_without_defaults_a_signal_interrupts_and_names_the_steps(project):
     project.terminate()
     project.await_silence(60)
     assert f"interrupt {step}" in project.log()
+
+
+@pytest.mark.parametrize("is_stopping", [True, False])
+def test_the_stop_of_a_killed_supervisor_is_orderly(project, is_stopping):
+    project.up('defaults = "0.7"')
+    step = project.begin("first")
+    if is_stopping:
+        project.terminate()
+        until("it says what it awaits", lambda: f"is finishing {step}" in project.log())
+    os.kill(running_pid(project.folder / ".dida"), signal.SIGKILL)
+    project.becomes("down", f"the system is stopping, and waits for {step}")
+
+    output = project.root / "output"
+    with output.open("w") as file, project.popen([*DIDA, "up"], stdout=file, stderr=file) as up:
+        try:
+            until("the next one names the run", lambda: step in output.read_text())
+        finally:
+            up.kill()
+    send = "import dida; dida.connect().options(durable=True).submit('held', 'second')"
+    assert project.popen([DIDA[0], "-c", send]).wait() == 0
+
+    (project.folder / "first").touch()
+    project(f"up --detach --ports {free_port()}")
+    until("the task that was sent meanwhile runs", lambda: "second begins" in project.notes())
+    assert [note for note in project.notes() if note.startswith("first")] == ["first begins", "first ends "]

@@ -6,13 +6,15 @@ import errno
 import fcntl
 import os
 from contextlib import suppress
+from pathlib import Path
 from typing import IO
 
 from dida.base.file_modes import PRIVATE_DIRECTORY, private
+from dida.machine.project.files import StateFolder
 
 KEPT_LOGS = 3
 """Older files of a node's log; `NAME.1` is the newest of them."""
-LOCK = ".pcs.lock"
+LOCK = StateFolder(Path()).pcs_lock.name
 MOST = 1000
 """PCSs that log below one folder at a time."""
 

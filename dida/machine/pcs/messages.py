@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from attrs import frozen
+from attrs import Factory, frozen
 from msgspec import Meta
 
 from dida.base.permissions import Permission
@@ -19,7 +19,12 @@ STOP_DEADLINE = 40.0
 """Time-out for `stop`, in seconds: nodes finish their current work first."""
 END_DEADLINE = 10.0
 """Time-out for a PCS to end a node that has no such work, in seconds."""
-STOP_ORDER = ((("worker", "http"), END_DEADLINE), (("scheduler",), END_DEADLINE), (("storage",), STOP_DEADLINE))
+STOP_ORDER = (
+    (("worker",), END_DEADLINE),
+    (("http",), END_DEADLINE),
+    (("scheduler",), END_DEADLINE),
+    (("storage",), STOP_DEADLINE),
+)
 """The roles that are stopped together, each with its time-out."""
 ROLES = ("storage", "worker", "scheduler", "http")
 """The roles of the nodes that a PCS starts."""
@@ -138,6 +143,32 @@ class Stop(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.ADMIN
 
 
+class Shutdown(Request, frozen=True):
+    usage: ClassVar[str] = "shutdown"
+    about: ClassVar[str] = "stop all nodes for good, workers first; replies with the progress at the end or deadline"
+    seen: Counter = 0
+    """The number of lines that earlier replies have brought."""
+    hurry: bool = False
+    """Workers wait only for the steps that cannot run again."""
+    force: Members = []
+    """With `hurry`, the workers that end at once."""
+    permission: ClassVar[Permission] = Permission.ADMIN
+
+
+@frozen
+class StopProgress:
+    """The object of a `shutdown` reply."""
+
+    done: bool = False
+    draining: list[str] = Factory(list)
+    """The workers that have not ended yet."""
+    waiting: list[str] = Factory(list)
+    """Those of them that have awaited steps."""
+    lines: list[str] = Factory(list)
+    """What to tell the user."""
+    errors: list[str] = Factory(list)
+
+
 class Pause(Request, frozen=True):
     usage: ClassVar[str] = "pause ID"
     about: ClassVar[str] = "stop that node's process (SIGSTOP) until resume"
@@ -193,6 +224,7 @@ PCS = vocabulary(
     WatchNodes,
     CrashNode,
     Stop,
+    Shutdown,
     Pause,
     Resume,
     Own,

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, is_transient
 from dida.base.metrics import Metric, gauge
-from dida.errors import BadRequest, Forbidden
+from dida.errors import BadRequest, Forbidden, Unavailable
 from dida.machine.pcs.messages import (
     PCS,
     CrashNode,
@@ -24,12 +24,14 @@ from dida.machine.pcs.messages import (
     Own,
     Pause,
     Resume,
+    Shutdown,
     Start,
     Stop,
     Tell,
     WatchNodes,
 )
 from dida.machine.pcs.planned_restarts import PlannedRestarts
+from dida.machine.pcs.shutdown import OrderlyStop
 from dida.machine.pcs.table import Processes
 from dida.protocols.clock import monotonic
 from dida.protocols.gate import Visit
@@ -106,6 +108,7 @@ class PcsNode(NodeCommands):
         self.id = id
         self.url = url
         self.table = table
+        self.shutdown = OrderlyStop(table)
         self.serves = serves
         """The puppetmaster that has started it for itself, and sends `own` while it lives; empty: none."""
         self._owners = 0
@@ -130,6 +133,7 @@ class PcsNode(NodeCommands):
             "failed": grammar.unstructure(
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
             ),
+            "stopping": self.shutdown.status(),
             "activity": self.slow_nodes(),
             "restarting": [id for id in restarting if id in workers],
             REPLACING: [id for id in restarting if id not in workers],
@@ -179,6 +183,8 @@ class PcsNode(NodeCommands):
         return ok()
 
     def cmd_start(self, request: Start) -> Answer:
+        if request.role in self.shutdown.closed_roles:
+            raise Unavailable(f"cannot start {request.id}: the system is stopping")
         return ok(self.table.start(request))
 
     def cmd_nodes(self, request: Nodes) -> Answer:
@@ -206,6 +212,12 @@ class PcsNode(NodeCommands):
             return _when_done(stopped.addCallback(lambda _: self.table.forget(id)))
         stopped = self.table.stop(request.id, request.within)
         return _when_done(stopped.addCallback(lambda _: self._restarts.on_stopped(request.id or "")))
+
+    def cmd_shutdown(self, request: Shutdown) -> Answer:
+        if request.hurry:
+            self.shutdown.interrupt(request.force)
+        waited = self.shutdown.run().addTimeout(request.deadline, self.table.reactor, lambda result, seconds: None)
+        return waited.addCallback(lambda _: ok(**grammar.unstructure(self.shutdown.progress(request.seen))))
 
     @property
     def _membership(self) -> ClusterPort:

@@ -231,6 +231,10 @@ class NodeProcess:
             self._until(gone, self._hurry(within))
         return gone
 
+    def force(self) -> None:
+        """Send the second signal, which ends a stopping node whatever steps it has."""
+        self._signal("TERM")
+
     def _until(self, gone: Deferred[None], work: Coroutine[Any, Any, None]) -> None:
         forcing = Deferred.fromCoroutine(work)
         forcing.addErrback(lambda failure: failure.trap(CancelledError))

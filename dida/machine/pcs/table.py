@@ -27,7 +27,9 @@ from dida.machine.pcs.owners import Owners
 from dida.machine.pcs.processes import LineWriter
 from dida.machine.pcs.restarts import FIRST_DELAY, Restarts
 from dida.protocols import tls
+from dida.protocols.progress import Activity
 from dida.protocols.wire.messages import DRAIN, Reply, Request
+from dida.protocols.wire.stops import HURRIED
 
 MAX_ENDED = 200
 """Ended nodes that the table keeps."""
@@ -49,7 +51,7 @@ class Timing:
     """After a node's `--drain`, until a node that is shutting down and makes no progress is killed."""
     orphaned: float = 5.0
     """After the end of an owner's last `own`, until its nodes are ended."""
-    hurried: float = 1.0
+    hurried: float = HURRIED
     """For a worker to finish its current work when its owner is gone."""
     restart_delay: float = FIRST_DELAY
     """Until a node that has failed is started again (`dida.machine.pcs.restarts`)."""
@@ -298,6 +300,14 @@ class Processes:
         for node in list(self._nodes.values()):
             self._give_up(node)
         return DeferredList([node.end(within) for node in self._nodes.values()]).addCallback(lambda results: None)
+
+    def force(self, id: str) -> None:
+        """End a node that is stopping at once."""
+        self._node(id).force()
+
+    def activity(self, id: str) -> Activity:
+        """Return what a node's processes are doing."""
+        return self._node(id).activity()
 
     def _give_up(self, node: NodeProcess) -> bool:
         """Cancel a node's restart, for the next PCS too. Return False if none was planned."""

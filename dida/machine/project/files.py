@@ -40,6 +40,8 @@ class StateFolder:
     workers = _Entry("workers.json")
     """The settings that `dida restart` has given to the running system's workers."""
     logs = _Entry("logs")
+    pcs_lock = _Entry("logs/.pcs.lock")
+    """Locked by the running PCS."""
     up_log = _Entry("up.log")
     """The output of a detached supervisor."""
     script = _Entry("script")

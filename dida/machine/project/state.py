@@ -23,11 +23,13 @@ __all__ = [
     "STOP_ERRORS",
     "claim",
     "generation_of",
+    "has_pcs",
     "no_system_error",
     "read_state",
     "refuse_second_system",
     "running_pid",
     "stopped_cleanly",
+    "take_lock",
 ]
 
 # Earlier releases export these names.
@@ -53,6 +55,18 @@ def running_pid(folder: Path) -> int | None:
     return None
 
 
+def has_pcs(folder: Path) -> bool:
+    """Return True if a PCS runs for the project with that `.dida`."""
+    if WINDOWS:
+        return False
+    try:
+        with StateFolder(folder).pcs_lock.open() as lock:
+            flock(lock, LOCK_SH | LOCK_NB)
+    except OSError as problem:
+        return isinstance(problem, BlockingIOError)
+    return False
+
+
 def no_system_error() -> UserError:
     """Return the error for a command that needs the system of the working directory, which has none."""
     if StateFolder(Path(FOLDER)).local_system.exists():
@@ -75,8 +89,8 @@ def stopped_cleanly(folder: Path) -> bool:
     return not files.system.exists() and not files.stop_errors.exists()
 
 
-def claim(folder: Path) -> IO[str]:
-    """Lock the directory for one system, until the returned file is closed."""
+def take_lock(folder: Path) -> IO[str]:
+    """Keep other supervisors out of the directory, until the returned file is closed."""
     folder.mkdir(exist_ok=True)
     lock = StateFolder(folder).lock.open("a")
     try:
@@ -84,6 +98,12 @@ def claim(folder: Path) -> IO[str]:
     except BlockingIOError:
         raise UserError(RUNNING) from None
     lock.truncate(0)
+    return lock
+
+
+def claim(folder: Path) -> IO[str]:
+    """Lock the directory for a new system, until the returned file is closed, and forget the previous one."""
+    lock = take_lock(folder)
     files = StateFolder(folder)
     for stale in (files.system, files.addresses, files.stop_errors, files.workers):
         stale.unlink(missing_ok=True)

@@ -11,6 +11,8 @@ from typing import Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dida.protocols.wire.stops import BY_DEFAULTS, Awaited
+
 
 class Settings(Protocol):
     """What this module reads of `[app]`."""
@@ -40,6 +42,12 @@ class Defaults(Struct, frozen=True):
     stop_waits_for_tasks: bool = False
 
 
+def _with_stop(name: str, defaults: Defaults) -> Defaults:
+    stop = BY_DEFAULTS[name]
+    honours_drain = stop.awaited is not Awaited.NONE
+    return replace(defaults, stop_honours_drain=honours_drain, stop_waits_for_tasks=stop.waits_for_tasks)
+
+
 _SINCE_0_6 = Defaults(
     celery_bootsteps_run=True,
     celery_rate_limits_apply=True,
@@ -47,9 +55,8 @@ _SINCE_0_6 = Defaults(
     django_tasks_have_no_time_limit=True,
     revocation_calls_no_errbacks=True,
     schedules_end_with_their_table=True,
-    stop_honours_drain=True,
 )
-_SINCE_0_7 = replace(_SINCE_0_6, no_fallback_to_default_port=True, stop_waits_for_tasks=True)
+_SINCE_0_7 = replace(_SINCE_0_6, no_fallback_to_default_port=True)
 _SINCE_0_8 = replace(
     _SINCE_0_7,
     atomic_sends_are_refused=True,
@@ -59,12 +66,13 @@ _SINCE_0_8 = replace(
 LATEST = "0.8"
 """What `dida init` writes."""
 SET_LATEST = f'set defaults = "{LATEST}" under [app] in dida.toml'
-RELEASES = {
+_WITHOUT_STOPS = {
     "0.5": Defaults(),
     "0.6": _SINCE_0_6,
     "0.7": _SINCE_0_7,
     "0.8": _SINCE_0_8,
 }
+RELEASES = {name: _with_stop(name, defaults) for name, defaults in _WITHOUT_STOPS.items()}
 OLD_WORKERS = "workers of release 0.5.0 or earlier ignore defaults in [app]: upgrade {}"
 
 

@@ -23,7 +23,7 @@ class Awaited(Enum):
 
 
 class StopSettings(NamedTuple):
-    """What decides a stop. `dida.protocols.wire.defaults` has the table for `defaults`."""
+    """What decides a stop."""
 
     awaited: Awaited = Awaited.ALL
     drain: float | None = None
@@ -31,6 +31,15 @@ class StopSettings(NamedTuple):
     waits_for_tasks: bool = False
     finishes_all: bool = False
     """True for `dida worker`, whose platform sets the limit."""
+
+
+BY_DEFAULTS = {
+    "0.5": StopSettings(Awaited.NONE),
+    "0.6": StopSettings(Awaited.DURABLE),
+    "0.7": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
+    "0.8": StopSettings(Awaited.DURABLE, waits_for_tasks=True),
+}
+"""The stop of a system on one machine, for each value of `defaults`. A cluster and a restart await all steps."""
 
 
 class StepKind(NamedTuple):

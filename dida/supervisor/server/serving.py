@@ -20,6 +20,7 @@ from dida.protocols.security.server_secret import ServerSecret
 from dida.supervisor import founding
 from dida.supervisor.member import Member
 from dida.supervisor.pcs_process import end_leftovers
+from dida.supervisor.previous_system import await_previous_system
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.review import check_blob_store, review
 from dida.supervisor.running import Supervisor
@@ -35,6 +36,7 @@ from dida.supervisor.settings import LISTED, options_of, settings
 def serve(folder: Path, servers: tuple[str, ...], secret: ServerSecret, invitation: str, reporter: Reporter) -> None:
     """Run the server whose `.dida` is `folder` until it is interrupted. Raises DidaError."""
     refuse_second_system(folder)
+    await_previous_system(folder, reporter)
     files = StateFolder(folder)
     flags = {LISTED: servers}
     machine = MachineFolder(files.membership).read()

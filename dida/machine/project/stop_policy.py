@@ -1,0 +1,28 @@
+"""Reads from a project's files which steps its stop waits for."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dida.errors import UserError
+from dida.machine.project.config import CONFIG, Project, load
+from dida.machine.project.locate import SystemState
+from dida.protocols.wire.defaults import defaults_of
+from dida.protocols.wire.stops import Awaited
+
+
+def awaited_by(folder: Path, state: SystemState) -> Awaited:
+    """Return the steps that a stop of the system with that `.dida` waits for.
+
+    It follows `dida.toml` as it is now, since `dida restart` may have applied a change.
+    """
+    if state.fixed.get("[cluster]"):
+        return Awaited.ALL
+    if state.honours_drain is None or not state.pcs:  # an earlier release or a script has started it
+        return Awaited.NONE
+    try:
+        project = load(folder.parent / CONFIG, Project)
+    except UserError:
+        return Awaited.DURABLE if state.honours_drain else Awaited.NONE
+    app = None if project.operators or "operators" in state.flags else project.app
+    return Awaited.DURABLE if defaults_of(app).stop_honours_drain else Awaited.NONE
