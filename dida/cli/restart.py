@@ -15,14 +15,15 @@ from dida.machine.project.files import FOLDER
 
 @click.command()
 @click.argument("what", metavar="[NODE | workers | all]", default="all")
-def restart(what: str) -> None:
+@click.option("--no-check", is_flag=True, help="do not try to import the application first")
+def restart(what: str, no_check: bool = False) -> None:
     """Restart nodes one at a time, with the current dida.toml.
 
     It acts on this machine's nodes, and waits for each. Nodes that are dead or new are started first.
     """
     from dida.supervisor import restarting
 
-    restarting.restart(Path(FOLDER).absolute(), what, CONSOLE, _postponing_signals)
+    restarting.restart(Path(FOLDER).absolute(), what, CONSOLE, _postponing_signals, check=not no_check)
 
 
 @contextmanager

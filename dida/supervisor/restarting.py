@@ -15,7 +15,7 @@ from dida.base import decoding
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.client.declared import Declared
-from dida.errors import NO_SUCH_NODE, BadRequest, DidaError, Unavailable, UserError
+from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import CONFIG, Project
@@ -23,16 +23,16 @@ from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState, read_state
 from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
-from dida.protocols.wire.app import App
 from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.control import Control, restart_timeout
 from dida.supervisor.declaring import declare
-from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine, option_prefix
+from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.supervisor.layout import in_cluster as cluster_layout
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.review import review
 from dida.supervisor.settings import fixed_part, options_of, replication_factor, settings
 from dida.supervisor.stand_in import StandIn
+from dida.supervisor.trial_import import is_conflict, try_imports
 
 ORDER = ("storage", "scheduler", "worker", "http")
 STOP_AND_START = "run dida down and dida up"
@@ -50,10 +50,11 @@ class WorkerSettings(Struct, frozen=True):
     """The `[workers.NAME]` tables. `count` does not include them."""
 
 
-def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcontext) -> None:
+def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcontext, check: bool = True) -> None:
     """Restart one node, `workers` or `all` with the current `dida.toml`. Raises DidaError.
 
     `folder` is the `.dida` of the working directory. The name of a reserved worker's table stands for its id.
+    With `check`, the running workers try the import first.
     """
     files = StateFolder(folder)
     if (pid := running_pid(folder)) is None or (state := read_state(folder)) is None:
@@ -63,7 +64,8 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
     if not state.pcs:
         raise UserError(f"this system was started with a script or by an earlier release: {STOP_AND_START}")
     if not (os.path.isdir(state.project) and folder.parent.samefile(state.project)):
-        raise UserError(f"this directory has moved since its system started in {state.project}: {STOP_AND_START}")
+        advice = f"{STOP_AND_START}, or systemctl restart for a service"
+        raise UserError(f"this directory has moved since its system started in {state.project}: {advice}")
     if state.honours_drain is None:
         reporter.warn(f"dida up itself is of an earlier release, and cannot load its code any more: {STOP_AND_START}")
     machine = MachineFolder(files.membership).read()
@@ -92,15 +94,17 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             layout, listen = on_one_machine(project, free, running), ""
         options = options_of(project, folder.parent, in_cluster, listen, "local" in state.flags)
         chosen = _chosen(what, layout, entries, project, state)
-        if project.app is not None:
-            _try_import(control, [node for node in chosen if node.id in entries], layout, options, project.app)
+        is_exclusive = False
+        if check and project.app is not None:
+            replaced = [node for node in chosen if node.id in entries]
+            is_exclusive = try_imports(control, replaced, layout, options, project.app, reporter)
         if in_cluster:
             member.certify()
         elif project.tls:
             issue_certificates(files.tls, chosen)
         # Where saving a fix reloads the code, a failed import is only worth a warning.
         must_import = project.app is not None and not project.app.reloads(state.reloads_by_default)
-        replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter, must_import)
+        replacer = Replacer(control, folder, project, layout, options, in_cluster, reporter, must_import, is_exclusive)
         for node in chosen:
             replacer.replace(node, guard)
         if what in ("all", "workers"):
@@ -161,20 +165,6 @@ def _chosen(
     return sorted(nodes, key=lambda node: (is_ready[node.id], ORDER.index(node.role)))
 
 
-def _try_import(control: Control, nodes: Sequence[Node], layout: Layout, options: Sequence[str], app: App) -> None:
-    """Raise Unavailable if a worker that works would be replaced by one that cannot import the application."""
-    passed: set[tuple[str, ...]] = set()
-    for node in (node for node in nodes if node.role == "worker"):
-        prefix = f"{option_prefix(layout.reserved.get(node.id, ''))}label="
-        labels = tuple(each.removeprefix(prefix) for each in options if each.startswith(prefix))  # they add modules
-        try:
-            if labels not in passed and control.try_import(node, labels, app):
-                passed.add(labels)
-        except BadRequest as problem:
-            advice = "no node was restarted, so the workers still run the old code: fix that, and restart again"
-            raise Unavailable(f"{node.id} cannot import the application: {problem.words[0]}; {advice}") from None
-
-
 @frozen
 class Replacer:
     """Replaces running nodes with those of a layout."""
@@ -188,17 +178,24 @@ class Replacer:
     _reporter: Reporter
     _must_import: bool = False
     """If True, a worker that cannot import the application is an error, and not only a warning."""
+    _is_exclusive: bool = False
+    """True if the application takes a port or a lock at import, so that only one worker can have it."""
 
     def replace(self, node: Node, guard: Guard = nullcontext) -> None:
         """Stop a node if it runs, start it, and wait until it is ready. Raises DidaError."""
         control, layout, options = self._control, self._layout, self._options
         stand_in = StandIn(control, self._folder, self._project, self._reporter.say)
+
+        def start_stand_in() -> None:
+            if not self._is_exclusive:
+                stand_in.start(node, layout, options)
+
         with guard(f"{node.id} is started again first; another Ctrl-C leaves it down"):
             try:
                 for entry in (entry for entry in control.table().nodes if entry.id == node.id):
                     if entry.state != "ended":
                         self._reporter.say(f"stopping {node.id}")
-                    if error := control.stop(entry, on_long_drain=lambda: stand_in.start(node, layout, options)):
+                    if error := control.stop(entry, on_long_drain=start_stand_in):
                         self._reporter.warn(error)
                 control.start(layout, [node], options)
                 if stand_in.id:  # It takes the new steps until the worker is ready.
@@ -224,11 +221,21 @@ class Replacer:
                     control.await_ledger(node, storage)
                 control.await_takeover(node)
             if node.role == "worker" and self._must_import:
-                control.require_import(node)
+                self._require_import(node)
             for text in control.check_imports([node], app):
                 self._reporter.warn(f"warning: {text}")
         except Unavailable as problem:
             raise Unavailable(f"{problem.words[0]}; no further node was restarted") from None
+
+    def _require_import(self, node: Node) -> None:
+        """Raise Unavailable if a new worker has no application, unless another worker has its port or lock."""
+        try:
+            self._control.require_import(node)
+        except Unavailable as problem:
+            is_expected = self._is_exclusive and is_conflict(problem.words[0])
+            others = (self._control.status_of(each) for each in self._layout.of_role("worker") if each != node)
+            if not (is_expected and any(status and not status.get("app_problem") for status in others)):
+                raise
 
 
 def _retire(control: Control, layout: Layout, what: str, reporter: Reporter) -> None:
