@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from dida.cli.output import warn
+from dida.cli.release_link import ReleaseLink, release_link
 from dida.errors import UserError, shown
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.project.config import CONFIG, Project
@@ -24,6 +25,10 @@ UNIT = """\
 Description=DIDA in {directory}
 Wants=network-online.target
 After=network-online.target
+# systemd stops these only after the running tasks have finished. It ignores those that are not installed.
+After=postgresql.service pgbouncer.service mysql.service mysqld.service mariadb.service mongod.service
+After=redis.service redis-server.service valkey.service valkey-server.service memcached.service
+After=rabbitmq-server.service elasticsearch.service opensearch.service docker.service
 RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
@@ -31,6 +36,9 @@ StartLimitIntervalSec=0
 User={user}
 WorkingDirectory={directory}
 ExecStart={python} -m dida.cli.main up
+ExecReload={python} -m dida.cli.main restart
+# This is also the limit for a reload, which waits for running tasks.
+TimeoutStartSec=infinity
 # Saved files take effect at dida restart, unless [app] in dida.toml says reload = true.
 Environment=DIDA_RELOAD=false
 Environment={path}
@@ -69,24 +77,49 @@ def service() -> None:
     here = Path.cwd()
     if not (here / CONFIG).is_file() and not (here / FOLDER).is_dir():
         raise UserError(f"there is no {CONFIG} here: run dida init or dida join first")
-    if not str(here).isprintable() or str(here) != str(here).rstrip("\\ "):
-        raise UserError(f"a unit cannot name the directory {shown(str(here))}: rename it")
+    _check_name(str(here))
     project = settings({}, MachineFolder(StateFolder.of_project(here).membership).read())
     _warn_of_dropped_variables(here / ENVIRONMENT)
     if not project.data:
         _warn(f"this system is memory-only, so each restart loses its records: set data in {CONFIG}")
     if project.app and project.app.reload:
         _warn("the service reloads your code whenever a file changes: remove reload = true from [app]")
-    path = os.pathsep.join(dict.fromkeys([os.path.dirname(sys.executable), "/usr/local/bin", "/usr/bin", "/bin"]))
+
+    places = [str(here), sys.executable, *_directories(project)]
+    if link := _link_to_follow(project):
+        places = [link.through(place) for place in (*places, os.path.realpath(FOLDER))]
+        for place in places:
+            _check_name(place)
+    directory, python, *mounts = places
+    path = os.pathsep.join(dict.fromkeys([os.path.dirname(python), "/usr/local/bin", "/usr/bin", "/bin"]))
     unit = UNIT.format(
-        directory=str(here).replace("%", "%%"),
+        directory=directory.replace("%", "%%"),
         user=getpass.getuser(),
-        python=_quoted(sys.executable),
+        python=_quoted(python),
         path=_quoted(f"PATH={path}"),
-        mounts=" ".join(map(_quoted, _directories(project))),
+        mounts=" ".join(map(_quoted, mounts)),
         environment=ENVIRONMENT,
     )
     click.echo(unit, nl=False)
+
+
+def _check_name(directory: str) -> None:
+    if not directory.isprintable() or directory != directory.rstrip("\\ "):
+        raise UserError(f"a unit cannot name the directory {shown(directory)}: rename it")
+
+
+def _link_to_follow(project: Project) -> ReleaseLink | None:
+    """Return the link to this release, unless the next release would start without this one's state."""
+    link = release_link()
+    if link is None:
+        return None
+    state = {"data": project.data, "blobs": project.blobs, FOLDER: FOLDER}
+    inside = [name for name, place in state.items() if place and "://" not in place and link.holds(place)]
+    if not inside:
+        return link
+    advice = f"if the link will move, keep {' and '.join(inside)} outside the release, and run dida service again"
+    _warn(f"the unit names {link.release}, and does not follow the link {link.path}: {advice}")
+    return None
 
 
 def _directories(project: Project) -> list[str]:

@@ -53,7 +53,7 @@ def cores(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> int:
 def limits(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> Iterator[int]:
     """Return the memory limits of this process's control groups, of version 2 or 1."""
     for group in _groups("memory", root, of_process):
-        for name in ("memory.max", "memory.limit_in_bytes"):
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             with suppress(OSError, ValueError):  # without a limit it is "max"
                 yield int((group / name).read_bytes())
 

@@ -66,3 +66,32 @@ def test_the_warning_about_a_memory_only_system_is_a_comment_in_the_unit(tmp_pat
     (tmp_path / "dida.toml").write_text("")
     warnings = CliRunner().invoke(service, catch_exceptions=False).stderr
     assert "# dida: this system is memory-only" in warnings
+
+
+def test_the_unit_stops_before_the_databases_and_reloads_without_a_timeout(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "dida.toml").write_text("")
+    unit = CliRunner().invoke(service, catch_exceptions=False).stdout
+    after = " ".join(re.findall("(?m)^After=(.*)", unit)).split()
+    assert {"postgresql.service", "mariadb.service", "redis-server.service", "memcached.service"} <= set(after)
+    assert re.search("(?m)^ExecReload=.* -m dida.cli.main restart$", unit)
+    assert "\nTimeoutStartSec=infinity\n" in unit
+
+
+@pytest.mark.parametrize("below", ["", "backend"])
+@pytest.mark.parametrize("shared", [[], ["data"], [".dida"], ["data", ".dida"]])
+def test_the_unit_keeps_a_link_only_if_the_state_outlives_the_release(tmp_path, monkeypatch, shared, below):
+    real, linked = tmp_path / "release-1" / below, tmp_path / "current" / below
+    real.mkdir(parents=True)
+    (tmp_path / "current").symlink_to("release-1")
+    (real / "dida.toml").write_text('data = "data"')
+    for name in shared:
+        (tmp_path / name).mkdir()
+        (real / name).symlink_to(tmp_path / name)
+    monkeypatch.chdir(linked)
+    monkeypatch.setenv("PWD", str(linked))
+    monkeypatch.setattr("sys.executable", str(real / ".venv/bin/python"))
+    result = CliRunner().invoke(service, catch_exceptions=False)
+    is_kept = len(shared) == 2
+    assert f"WorkingDirectory={linked if is_kept else real}\n" in result.stdout
+    assert ("release-1" not in result.stdout) == ("does not follow" not in result.stderr) == is_kept

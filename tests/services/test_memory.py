@@ -116,3 +116,9 @@ def test_a_node_stays_within_its_limit(tmp_path: Path) -> None:
         assert json.dumps(status["notes"]).count("storage-full") == 1
     finally:
         node.end()
+
+
+def test_the_limit_at_which_a_group_is_throttled_counts(tmp_path: Path) -> None:
+    (tmp_path / "memory.high").write_text("4000\n")
+    (tmp_path / "cgroup").write_text("0::/a\n")
+    assert list(limits(str(tmp_path), str(tmp_path / "cgroup"))) == [4000]
