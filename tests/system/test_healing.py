@@ -163,7 +163,8 @@ def test_the_command_line_of_the_systemd_unit(here):
     (here.folder / "dida.toml").write_text(f'data = "data"\nstorage-nodes = 1\nports = {free_port()}\n')
     text = here("service")
     unit = dict(line.split("=", 1) for line in text.splitlines() if "=" in line and not line.startswith("#"))
-    assert (unit["OOMPolicy"], unit["After"]) == ("continue", "network-online.target")
+    assert unit["OOMPolicy"] == "continue"
+    assert "After=network-online.target" in text.splitlines()
     assert unit["WorkingDirectory"] == str(here.folder)
     if shutil.which("systemd-analyze"):
         (file := here.root / "dida.service").write_text(text)
