@@ -21,6 +21,7 @@ from dida.storage.disk.folder import DataFolder
 from dida.storage.server.disk_log import DiskLog
 from dida.supervisor.backup import history_backup
 from dida.supervisor.backup.repository import Manifest, Repository
+from dida.supervisor.layout import issue_certificates
 from dida.supervisor.recovery import steps
 from tests.support.power_cuts import Disk
 
@@ -181,3 +182,10 @@ def test_a_recovery_counts_as_unfinished_until_its_directories_are_synced(disk, 
         (root / "data" / "s1" / "records").write_bytes(b"old")
 
     disk.interrupt(recover, check, disk.prepare(prepare))
+
+
+def test_a_system_starts_after_a_power_cut_during_the_creation_of_its_authority(disk):
+    def start(root, acknowledged):
+        issue_certificates(root / "tls", [("admin", "me")])
+
+    disk.interrupt(start, start)

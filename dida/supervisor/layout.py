@@ -139,6 +139,6 @@ def issue_certificates(folder: Path, nodes: Iterable[Sequence[Any]]) -> Path:
     from dida.protocols.security.authority import CA, create, issue
     from dida.protocols.security.identity import Identity
 
-    if not (folder / f"{CA}.key").exists():
+    if not (folder / f"{CA}.pem").exists():
         create(folder, "dida", utc())
     return [issue(folder, Identity("dida", kind, id), utc()) for kind, id, *_ in nodes][-1]

@@ -76,9 +76,18 @@ class Issued:
 
 
 def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePrivateKey | None = None) -> Path:
-    """Make an authority in a folder, with that key or a new one; UserError if there is one."""
-    if (folder / f"{CA}.key").exists() or (folder / f"{CA}.pem").exists():
+    """Make an authority in a folder, with that key or a new one; UserError if there is one.
+
+    A power cut may have left a key without its certificate. That key is used, and never replaced.
+    """
+    has_key = (folder / f"{CA}.key").exists()
+    if (folder / f"{CA}.pem").exists() or (has_key and key is not None):
         raise UserError(f"{folder} has an authority already: dida ca show lists what it has issued")
+    if has_key:
+        key = load_key(folder / f"{CA}.key")
+        if not isinstance(key, ec.EllipticCurvePrivateKey):
+            raise UserError(f"{folder} has the {CA}.key of another tool: add its certificate as {CA}.pem")
+
     folder.mkdir(parents=True, exist_ok=True)
     sync_parents(folder)
     key = key or ec.generate_private_key(ec.SECP256R1())
