@@ -16,6 +16,8 @@ class StoreAccess:
     """How a client gets at its system's store, for the handles that are opened outside steps."""
 
     find: Callable[[], BlobStore] | None = None
+    is_known = False
+    """True once `find` returns the store without asking the system."""
 
 
 accesses: WeakSet[StoreAccess] = WeakSet()

@@ -12,7 +12,7 @@ from dida.blobs.access import NO_CLIENT as NO_CLIENT
 from dida.blobs.access import StoreAccess as StoreAccess
 from dida.blobs.access import accesses as accesses
 from dida.blobs.references import PREFIX, Reference, parse
-from dida.errors import DidaError, InvalidValue, Unavailable
+from dida.errors import InvalidValue
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
@@ -52,14 +52,9 @@ class Blob:
         """
         if (store := current_store.get()) is not None:
             return store().open(reference_of(self))
-        problems: list[DidaError] = []
-        for find in [each.find for each in accesses if each.find]:
-            try:
-                return find().open(reference_of(self))
-            except DidaError as caught:
-                problems.append(caught)
-        # The store that cannot be reached may be the one that has it.
-        raise max(problems, key=lambda it: isinstance(it, Unavailable), default=InvalidValue(NO_CLIENT))
+        from dida.blobs.search import open_in_any  # steps and senders do without
+
+        return open_in_any(list(accesses), reference_of(self))
 
 
 def reference_of(blob: Blob) -> Reference:

@@ -133,6 +133,7 @@ class Driver(ABC):
     async def _use_blobs(self, step: UseBlobs) -> Any:
         store = self.blob_store(step.location)
         self.blob_access.find = lambda: store
+        self.blob_access.is_known = True
         return await self.blocking(lambda: step.work(store))
 
     async def blocking(self, work: Callable[[], T]) -> T:

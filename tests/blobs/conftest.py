@@ -1,4 +1,4 @@
-"""`Blob.open` asks every client of the process, and waits for those of earlier tests, whose systems are gone."""
+"""A failing `Blob.open` hears every client of the process, also those of earlier tests, whose systems are gone."""
 
 from weakref import WeakSet
 
