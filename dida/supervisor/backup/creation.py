@@ -29,6 +29,7 @@ from dida.protocols.wire.runs import FindBlobs
 from dida.storage.replication.keys import LEDGER
 from dida.supervisor.backup.encryption import PASSPHRASE, encrypt
 from dida.supervisor.backup.health import lost_blobs, lost_keys, possibly_unmounted
+from dida.supervisor.backup.parallel import Copiers
 from dida.supervisor.backup.progress import Progress, leased
 from dida.supervisor.backup.repository import (
     Group,
@@ -114,7 +115,7 @@ class Creation:
         holder = leader if location else None
         with ExitStack() as stack:
             lease_checks = [self._open(stack, setup)]
-            db = stack.enter_context(scratch_tables("wanted", "stored", "named"))
+            db = stack.enter_context(scratch_tables("wanted", "begun", "stored", "named"))
             vanished = VanishedBlobs(db, self._repository)
             grace = None  # A scheduler of release 0.4 reports no grace period, leases or needed blobs.
             if holder:
@@ -231,19 +232,44 @@ class Creation:
                 return iter(())
             return chunks_in(store, name) if store else self._source.blob_content(scheduler, self._name, name, size)
 
+        def identify(name: str, size: int) -> tuple[str, str, int] | None:
+            is_blob = "." not in name
+            try:
+                return name, name if is_blob else hash_of(read(name, size)), size
+            except MissingFile:  # a sweep that began before the backup has found it unused
+                return None
+
+        def is_stored(digest: str, size: int) -> bool:
+            return bool(db.execute("SELECT size FROM stored WHERE name = ?", (digest,)).fetchone() == (size,))
+
+        def copy(name: str, digest: str, size: int) -> bool:
+            chunks = copiers.interruptible(self._progress.counted(read(name, size)))
+            try:
+                if not copy_checked(chunks, contents, digest, digest):
+                    raise Damaged(f"the blob {name} is damaged in the blob store: replace or delete that file")
+            except MissingFile:
+                return False
+            return True
+
+        def copy_if(is_due: bool, file: tuple[str, str, int]) -> tuple[tuple[str, str, int], bool]:
+            return file, is_due and copy(*file)
+
+        def plan() -> Iterator[tuple[bool, tuple[str, str, int]]]:
+            for name, digest, size in filter(None, copiers.map(identify, db.execute("SELECT * FROM wanted"))):
+                # Markers share their contents, and a bucket limits the writes to one name.
+                is_first = db.execute("INSERT OR IGNORE INTO begun VALUES (?, ?)", (digest, size)).rowcount == 1
+                yield is_first and not is_stored(digest, size), (name, digest, size)
+
         db.executemany("REPLACE INTO stored VALUES (?, ?)", contents.sizes())
-        with self._progress.stage("copying blobs", int(db.execute(_NEW_BYTES).fetchone()[0])):
-            for name, size in db.execute("SELECT * FROM wanted"):
-                is_blob = "." not in name
-                with suppress(MissingFile):  # a sweep that began before the backup has found it unused
-                    digest = name if is_blob else hash_of(read(name, size))
-                    if db.execute("SELECT size FROM stored WHERE name = ?", (digest,)).fetchone() != (size,):
-                        if not copy_checked(self._progress.counted(read(name, size)), contents, digest, digest):
-                            raise Damaged(f"the blob {name} is damaged in the blob store: replace or delete that file")
-                        db.execute("REPLACE INTO stored VALUES (?, ?)", (digest, size))
-                        self.copied_bytes += size
-                    vanished.on_saved(name, digest)
-                    yield name, digest, size
+        with self._progress.stage("copying blobs", int(db.execute(_NEW_BYTES).fetchone()[0])), Copiers() as copiers:
+            for (name, digest, size), is_copied in copiers.map(copy_if, plan()):
+                if not is_stored(digest, size):
+                    if not is_copied and not copy(name, digest, size):  # the first file with this content was gone
+                        continue
+                    db.execute("REPLACE INTO stored VALUES (?, ?)", (digest, size))
+                    self.copied_bytes += size
+                vanished.on_saved(name, digest)
+                yield name, digest, size
 
     def _carry_forward(
         self, scheduler: Address, vanished: VanishedBlobs, system: str, groups: Iterable[Group], grace: float | None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 
 from dida.blobs.store import HOLD_SECONDS
 from dida.errors import DidaError, Unavailable
@@ -64,6 +64,7 @@ class Progress:
 
     def __init__(self, show: Callable[[str], None] = lambda line: None) -> None:
         self._show = show
+        self._lock = Lock()
         self._bytes = 0
 
     @contextmanager
@@ -79,7 +80,8 @@ class Progress:
             yield
 
     def counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass chunks on, and count them."""
+        """Pass chunks on, and count them. Any thread may do so."""
         for chunk in chunks:
-            self._bytes += len(chunk)
+            with self._lock:
+                self._bytes += len(chunk)
             yield chunk

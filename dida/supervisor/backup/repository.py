@@ -38,6 +38,7 @@ from dida.blobs.store import HOLD_SECONDS, is_content
 from dida.errors import Damaged, StorageFull, Unavailable, UserError, plain, shown
 from dida.machine.project.config import looks_like_no_directory
 from dida.protocols.wire.backups import Setup
+from dida.supervisor.backup.parallel import Copiers
 from dida.supervisor.backup.progress import Progress
 
 FORMAT = 1
@@ -220,25 +221,26 @@ class Repository:
         """
 
         def check(files: Files, name: str, digest: str) -> None:
-            if hash_of(progress.counted(_stored_chunks(files, name))) != digest:
+            if hash_of(copiers.interruptible(progress.counted(_stored_chunks(files, name)))) != digest:
                 raise Damaged(f"{files.where}/{name} is damaged")
 
-        missing = []
-        with progress.stage(f"verifying the backup {manifest.name}"):
+        def check_blob(name: str, digest: str, size: int) -> LostBlob | None:
+            if not (is_content(name) and is_content(digest)):
+                raise Damaged(f"{self.where}/{manifest.name}.blobs names a file that is not a blob")
+            if not size or digest in (intact or ()):
+                return None
+            try:
+                check(self.contents, digest, digest)
+            except Damaged as problem:
+                return LostBlob(name, size, plain(problem))
+            if intact is not None:
+                intact.add(digest)
+            return None
+
+        with progress.stage(f"verifying the backup {manifest.name}"), Copiers() as copiers:
             for extension, digest in manifest.hashes.items():
                 check(self.files, f"{manifest.name}.{extension}", digest)
-            for name, digest, size in self.read_lines(f"{manifest.name}.blobs"):
-                if not (is_content(name) and is_content(digest)):
-                    raise Damaged(f"{self.where}/{manifest.name}.blobs names a file that is not a blob")
-                if not size or digest in (intact or ()):
-                    continue
-                try:
-                    check(self.contents, digest, digest)
-                except Damaged as problem:
-                    missing.append(LostBlob(name, size, plain(problem)))
-                    continue
-                if intact is not None:
-                    intact.add(digest)
+            missing = list(filter(None, copiers.map(check_blob, self.read_lines(f"{manifest.name}.blobs"))))
         if missing:
             self.manifest(manifest.name)  # The blobs are not to blame if the mount or the credentials have gone.
         return missing

@@ -49,6 +49,7 @@ from dida.storage.replication.keys import LEDGER, client_key
 from dida.storage.replication.recovery import Recovered, Recovery
 from dida.storage.replication.snapshot import Snapshot
 from dida.storage.replication.store import Entry
+from dida.supervisor.backup.parallel import Copiers
 from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of
 
@@ -242,19 +243,22 @@ def write_blobs(
     repository: Repository, manifest: Manifest, place: str, progress: Progress, skipped: Collection[str] = ()
 ) -> set[str]:
     """Add the backup's blobs to a store, unless it has them intact. Return the `skipped` ones that it lacks."""
-    lost = set()
     store = store_at(prepare(place)).files
-    with progress.stage("restoring blobs", manifest.blob_bytes):
-        for name, digest, size in repository.read_lines(f"{manifest.name}.blobs"):
-            if name == digest:
-                store.touch(name + LEASE)
-            with suppress(MissingFile):
-                if hash_of(progress.counted(chunks_in(store, name))) == digest:
-                    continue
-            if name in skipped:
-                lost.add(name)
-                continue
-            chunks = chunks_in(repository.contents, digest) if size else ()
-            if not copy_checked(progress.counted(chunks), store, name, digest):
-                raise Damaged(f"{repository.contents.where}/{digest} has changed since it was verified: try again")
-    return lost
+
+    def restore(name: str, digest: str, size: int) -> str | None:
+        """Return the file's name if it stays lost."""
+        if name == digest:
+            store.touch(name + LEASE)
+        with suppress(MissingFile):
+            if hash_of(copiers.interruptible(progress.counted(chunks_in(store, name)))) == digest:
+                return None
+        if name in skipped:
+            return name
+
+        chunks = chunks_in(repository.contents, digest) if size else ()
+        if not copy_checked(copiers.interruptible(progress.counted(chunks)), store, name, digest):
+            raise Damaged(f"{repository.contents.where}/{digest} has changed since it was verified: try again")
+        return None
+
+    with progress.stage("restoring blobs", manifest.blob_bytes), Copiers() as copiers:
+        return set(filter(None, copiers.map(restore, repository.read_lines(f"{manifest.name}.blobs"))))
