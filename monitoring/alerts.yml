@@ -74,6 +74,11 @@ groups:
         expr: increase(dida_view_changes_total[15m]) > 5
         annotations:
           summary: "{{ $labels.node }} has had {{ $value | humanize }} views in 15 minutes: nodes are being evicted, so check the machines' load"
+      # A node often discards before its first scrape, so its counter would show no increase.
+      - alert: UpdatesDiscarded
+        expr: dida_recently_discarded == 1
+        annotations:
+          summary: "{{ $labels.node }} has discarded updates, so acknowledged work may be lost: see dida status"
       - alert: MemoryFull
         expr: dida_memory_used_bytes / dida_memory_limit_bytes > 0.9
         for: 5m

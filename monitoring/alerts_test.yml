@@ -208,3 +208,14 @@ tests:
         exp_alerts:
           - exp_annotations: {summary: "the scheduled backup is overdue: dida status says why"}
       - {eval_time: 8m, alertname: BackupOverdue}
+  - name: updates that a node has discarded before its first scrape are alerted
+    interval: 1m
+    input_series:
+      - {series: 'dida_recently_discarded{node="s1"}', values: "1x3 0x3"}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: UpdatesDiscarded
+        exp_alerts:
+          - exp_labels: {node: s1}
+            exp_annotations: {summary: "s1 has discarded updates, so acknowledged work may be lost: see dida status"}
+      - {eval_time: 6m, alertname: UpdatesDiscarded}

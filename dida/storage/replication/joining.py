@@ -464,7 +464,7 @@ class Joining:
 
     def _use(self, snapshot: Snapshot, last_part: Load, now: float) -> None:
         if self.context.recovered_view:
-            self._report_discarded(snapshot)
+            self._report_discarded(snapshot, now)
         if self.recovered_in_use is not None:
             self.snapshot_state = snapshot.install_beside(self.state, now)
         else:
@@ -476,12 +476,12 @@ class Joining:
         self.context.lineage = last_part.lineage
         self.joiners.clear()
 
-    def _report_discarded(self, snapshot: Snapshot) -> None:
+    def _report_discarded(self, snapshot: Snapshot, now: float) -> None:
         """Report the recovered updates that the snapshot lacks. The others have gone on without them."""
         known = merged(snapshot.final_counts, snapshot.have)
         lost = beyond(merged(self.state.final_counts, self.state.log.have), known)
         if lost:
-            self.losses.discard(lost)
+            self.losses.discard(lost, now)
             self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
             self.context.out.append(GivenUp(tuple(snapshot.lacks(self.state))))
 

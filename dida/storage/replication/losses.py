@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import ceil, inf
 
 from attrs import Factory, define
 
 from dida.base.timestamps import Timestamp
 from dida.storage.replication.messages import View
+
+REPORTED_SECONDS = 3600.0
+"""For how long discarded updates make the status `degraded`."""
 
 
 def beyond(have: Timestamp, known: Timestamp) -> int:
@@ -21,6 +25,8 @@ class Losses:
 
     discarded: int = 0
     """Updates that this process has discarded, at most."""
+    discarded_at: float = -inf
+    """When this node last discarded any, which may have been before its restart."""
     alone: int = 0
     """Updates in the view in force that replicas removed for their silence may lack."""
     _silent: set[int] = Factory(set)
@@ -40,8 +46,23 @@ class Losses:
         self._silent |= confirmed.keys()
         self._silent -= {m.replica for m in view.members}
 
-    def discard(self, updates: int) -> None:
+    def discard(self, updates: int, now: float) -> None:
         """This replica forgets its state, with so many updates that nobody else may have."""
         self.alone = 0
         self._silent.clear()
         self.discarded += updates
+        if updates:
+            self.discarded_at = now
+
+    def is_recent(self, now: float) -> bool:
+        """Return True while the last discarded updates are reported."""
+        return now < self.discarded_at + REPORTED_SECONDS
+
+    def report(self, has_disk: bool, now: float) -> dict[str, list[str]]:
+        """Return the member of the node's status that makes the system `degraded`, if any."""
+        if not self.is_recent(now):
+            return {}
+        minutes = ceil((REPORTED_SECONDS - (now - self.discarded_at)) / 60)
+        where = "the newest orphans file in the node's data directory" if has_disk else "the node's log"
+        what = "updates were discarded, so acknowledged tasks or records may be lost"
+        return {"problems": [f"{what}: see {where}, and send them again; this report ends in {minutes} min"]}

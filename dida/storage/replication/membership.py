@@ -619,7 +619,7 @@ class Membership:
             self.leaving.taken_over(view, have)
             return
         if context.disk is None:
-            self.losses.discard(lost)
+            self.losses.discard(lost, now)
         else:
             lost = 0  # it keeps its state until it gets a snapshot, which shows what is lost
         for member in view.members:

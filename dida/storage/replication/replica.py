@@ -613,6 +613,7 @@ class Replica:
             "max_memory": self.config.max_memory or 0,
             "nearly_full": warns(state),
             "discarded": self.membership.losses.discarded,
+            **self.membership.losses.report(self.context.disk is not None, now),
             **self._durability(),
             "notes": list(self.context.notes),
         }

@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -146,6 +147,11 @@ class DiskLog:
             _log.error("cannot keep a copy of them in {path}: {why}", path=str(path), why=problem.strerror)
         else:
             _log.warn("a copy of them is in {path}", path=str(path))
+
+    def last_discarded_at(self) -> float:
+        """Return when the newest file of discarded versions was written, by the reactor's clock, or -inf."""
+        times = [path.lstat().st_mtime for path in self._folder.path.glob("orphans-*")]
+        return max(times, default=-inf) - self._day
 
     def allow_transactions(self, by_reference: bool = False) -> None:
         """Raise the directory's format, before anything is written that older releases would misread."""

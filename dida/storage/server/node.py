@@ -114,6 +114,7 @@ class StorageNode(NodeCommands):
             self._disk.on_full = self.replica.on_full
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
+            self.replica.membership.losses.discarded_at = min(now, self._disk.last_discarded_at())
         self._snapshots = Snapshots(self.replica)
         self._free_memory = FreeMemory()
         self._served = served
@@ -168,6 +169,8 @@ class StorageNode(NodeCommands):
         yield gauge("memory_used_bytes", "Memory that counts against --max-memory.", status["memory"])
         yield gauge("memory_limit_bytes", "--max-memory.", status["max_memory"])
         yield counter("discarded_updates_total", "Updates discarded on rejoining the group.", status["discarded"])
+        is_recent = replica.membership.losses.is_recent(self._reactor.seconds())
+        yield gauge("recently_discarded", "1 for an hour after the node has discarded updates.", int(is_recent))
         yield gauge("ready", "1 if the node serves.", int(status["ready"]))
         if self._disk is not None:
             yield gauge("unsynced_entries", "Entries of the log on disk that are not synced.", self._disk.unsynced)

@@ -1,6 +1,7 @@
 """A storage node and its data directory, with a clock, and with the test in the place of the log's writer."""
 
 import json
+import os
 import subprocess
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from dida.base.placement import Shards
+from dida.client.health import health_of
 from dida.errors import UserError
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.wire import grammar
@@ -186,3 +188,14 @@ def test_an_unreadable_file_stops_the_start_and_changes_nothing(tmp_path):
     with pytest.raises(UserError, match="can't be read"):
         start(path, {1, 2})
     assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize(("age", "is_reported"), [(3500, True), (3700, False)])
+def test_discarded_updates_are_reported_for_an_hour_despite_a_restart(machine, tmp_path, age, is_reported):
+    machine.log.keep([{"key": "key", "version": "1.1", "value": "value"}])
+    os.utime(tmp_path / "orphans-1", (0, 0))
+    machine.advance(age)
+    machine.serve()
+    status = {"id": "s1", "role": "storage", "url": "http://a:1", "state": "ready", "pid": 1}
+    status |= machine.node.replica.status(machine.seconds())
+    assert str(health_of([status])).startswith("degraded: updates were discarded") == is_reported
