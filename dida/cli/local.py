@@ -18,12 +18,13 @@ from dida.errors import UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.project.config import CONFIG, Project, app_config, load
 from dida.machine.project.files import FOLDER, StateFolder
+from dida.machine.project.membership import replication_factor, with_default_membership
 from dida.machine.project.state import claim, refuse_second_system, stopped_cleanly
 from dida.protocols.security.client import require_tls
 from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.review import check_blob_store, review
 from dida.supervisor.scripted import PUPPETMASTER, check_after_nodes
-from dida.supervisor.settings import given_flags, options_of, replication_factor, settings
+from dida.supervisor.settings import given_flags, options_of, settings
 
 worker_nodes = click.option("--worker-nodes", type=click.IntRange(1, 99), help="number of workers (default 2)")
 label = click.option("--label", multiple=True, help="label of this machine's workers, such as gpu; repeatable")
@@ -96,6 +97,8 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         member = Member(folder, project, flags, CONSOLE)
     if script is not None and (in_cluster or flags.get("restart") == "on-failure"):
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
+    if script is None and not in_cluster:
+        project = with_default_membership(project)
     terminal = Terminal(CONSOLE)
     shows_work = not (quiet or detach or script) and None not in (sys.stdout, sys.stderr)
     options = options_of(project, folder.parent, in_cluster, member.listen if member else "", "local" in flags)

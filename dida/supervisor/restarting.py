@@ -21,6 +21,7 @@ from dida.machine.pcs.messages import NodeEntry
 from dida.machine.project.config import CONFIG, Project
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState, read_state
+from dida.machine.project.membership import replication_factor, with_default_membership
 from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.defaults import defaults_of
@@ -30,7 +31,7 @@ from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, 
 from dida.supervisor.layout import in_cluster as cluster_layout
 from dida.supervisor.reporter import Reporter
 from dida.supervisor.review import review
-from dida.supervisor.settings import fixed_part, options_of, replication_factor, settings
+from dida.supervisor.settings import fixed_part, options_of, settings
 from dida.supervisor.stand_in import StandIn
 from dida.supervisor.trial_import import is_conflict, try_imports
 
@@ -69,7 +70,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
     if state.honours_drain is None:
         reporter.warn(f"dida up itself is of an earlier release, and cannot load its code any more: {STOP_AND_START}")
     machine = MachineFolder(files.membership).read()
-    project = settings(state.flags, machine)
+    project = with_default_membership(settings(state.flags, machine), running=state.fixed)
     if defaults_of(project.app).stop_waits_for_tasks and not state.latest_defaults:
         what = 'dida up itself is of an earlier release, which interrupts tasks despite defaults = "0.7"'
         raise UserError(f"{what}: run dida down --wait and dida up")

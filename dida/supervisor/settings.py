@@ -13,6 +13,7 @@ from dida.errors import UserError
 from dida.machine.cluster.folder import Machine
 from dida.machine.project.config import CLUSTER_DATA, CONFIG, Cluster, Project, load, resolved
 from dida.machine.project.files import FOLDER, StateFolder
+from dida.machine.project.membership import FIXED_MEMBERSHIP
 from dida.machine.project.state import generation_of
 from dida.supervisor.layout import option_prefix
 from dida.supervisor.node_options import ROLES, node_options, reserved_projects
@@ -109,13 +110,6 @@ def _kebab(table: Mapping[str, Any]) -> dict[str, Any]:
     return {key.replace("_", "-"): value for key, value in table.items()}
 
 
-def replication_factor(project: Project) -> int | None:
-    """Return the number of storage nodes that hold each key, or None if all do. The node options must be valid."""
-    given = _kebab(project.storage).get("replication-factor", [])
-    values = given if isinstance(given, list) else [given]
-    return int(values[-1]) if values else None
-
-
 def for_cluster(project: Project, flags: Mapping[str, Any], file: str = CONFIG) -> Project:
     """Return the settings with what every cluster has. Raises UserError if they contradict it."""
     for name in (*OF_ONE_MACHINE, "memory"):
@@ -165,6 +159,6 @@ def fixed_part(project: Project, in_cluster: bool) -> dict[str, Any]:
     if "replication-factor" in storage:  # the groups follow from the list of storage nodes
         fixed["storage-nodes"] = project.storage_nodes
     if not in_cluster:
-        fixed["[storage] membership"] = storage.get("membership", "available")
+        fixed[FIXED_MEMBERSHIP] = storage.get("membership", "available")
         fixed["scheduler-nodes"] = project.scheduler_nodes > 1
     return fixed | {"[cluster]": in_cluster}

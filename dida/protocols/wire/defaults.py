@@ -40,6 +40,7 @@ class Defaults(Struct, frozen=True):
     schedules_end_with_their_table: bool = False
     stop_honours_drain: bool = False
     stop_waits_for_tasks: bool = False
+    storage_needs_majority: bool = False
 
 
 def _with_stop(name: str, defaults: Defaults) -> Defaults:
@@ -62,6 +63,7 @@ _SINCE_0_8 = replace(
     atomic_sends_are_refused=True,
     calls_arrive_as_written=True,
     retries_begin_after_a_second=True,
+    storage_needs_majority=True,
 )
 LATEST = "0.8"
 """What `dida init` writes."""

@@ -1,0 +1,52 @@
+"""The storage's `membership` on one machine, if `dida.toml` names none."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import structs
+
+from dida.machine.project.config import Project
+from dida.protocols.wire.defaults import defaults_of
+
+MIN_MEMBERS = 3
+"""The smallest group that still has a majority after one failure."""
+FIXED_MEMBERSHIP = "[storage] membership"
+"""Its name among the fixed settings of a running system."""
+
+
+def defaults_to_majority(project: Project) -> bool:
+    """Return True if the project's `defaults` choose `majority`. A cluster or a standby requires it anyway."""
+    if project.cluster is not None or project.scheduler_nodes > 1:
+        return False
+    if not project.data or "membership" in project.storage:
+        return False
+    return defaults_of(project.app).storage_needs_majority and _smallest_group(project) >= MIN_MEMBERS
+
+
+def with_default_membership(project: Project, running: Mapping[str, Any] | None = None) -> Project:
+    """Return the settings with the membership that their `defaults` choose.
+
+    `running` has the fixed settings of a system that is up. It never switches, since a group must not mix both kinds.
+    """
+    if running is not None and running.get(FIXED_MEMBERSHIP) != "majority":
+        return project
+    if not defaults_to_majority(project):
+        return project
+    return structs.replace(project, storage=project.storage | {"membership": "majority"})
+
+
+def replication_factor(project: Project) -> int | None:
+    """Return the number of storage nodes that hold each key, or None if all do. The node options must be valid."""
+    given = project.storage.get("replication-factor", project.storage.get("replication_factor", []))
+    values = given if isinstance(given, list) else [given]
+    return int(values[-1]) if values else None
+
+
+def _smallest_group(project: Project) -> int:
+    try:
+        factor = replication_factor(project)
+    except (TypeError, ValueError, OverflowError):  # the check of the node options reports it
+        return 0
+    return min(project.storage_nodes, factor or project.storage_nodes)
