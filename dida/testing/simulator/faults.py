@@ -20,6 +20,8 @@ DRAIN = 100.0
 """Time that such a node waits for others to take over, in seconds: longer than a simulation."""
 SHORT_DRAIN = 15.0
 """The same where the wait may have to run out, since the other members are leaving, gone or too few for a majority."""
+STRANDING_DRAIN = 2.0
+"""The same where the only other node is paused."""
 PAUSED_FOR = (0.1, 0.3, 0.7, 2.0, 3.5)
 """Times of a pause, in seconds: shorter and longer than the lease."""
 FULL_FOR = (0.05, 0.5, 2.0)
@@ -76,6 +78,8 @@ class Faults:
         ):
             if mean < NEVER:
                 self.repeat(mean, fault)
+        if plan.strand and plan.disks:
+            self._strand()
 
     def end(self) -> None:
         """End all faults: the links work and all nodes run, from now on."""
@@ -274,6 +278,28 @@ class Faults:
             self.cluster.at(at, lambda node=node: self._halt_one(node))  # type: ignore[misc]
             at += pause * self.rng.random()
 
+    def _strand(self) -> None:
+        """Pause a node until it is removed, and resume it once the others have shut down. They return at the end."""
+        cluster, stranded = self.cluster, self._any_node()
+        others = [node for node in cluster.nodes.values() if node is not stranded]
+
+        def stop_others() -> None:
+            if self.active:
+                self._halting = {node.name: node for node in cluster.nodes.values()}
+                for node in others:
+                    cluster.stop(node, STRANDING_DRAIN)
+                resume()
+
+        def resume() -> None:
+            if all(node.replica is None for node in others):
+                self.happened["stranded nodes"] += 1
+                cluster.resume(stranded)
+            elif self.active:
+                cluster.at(0.1, resume)
+
+        cluster.pause(stranded)
+        cluster.at(self.plan.faults / 3, stop_others)
+
     def _halt_one(self, node: Node) -> None:
         if node.name not in self._halting:
             return
@@ -286,6 +312,7 @@ class Faults:
         """Return True if a node that the newest view lacks could go on alone after this one, and the plan forbids it.
 
         Under `available`, a paused node cannot tell whether the others crashed, or first went on without it.
+        Plans with `strand` play that schedule, and require the loss to be reported.
         """
         newest = self.cluster.newest_view()
         if self.plan.majority or self.plan.forks or newest is None or self._dispensable(node):

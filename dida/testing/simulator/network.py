@@ -122,6 +122,7 @@ class Cluster(Events):
         """The view in which a node could answer last."""
         self.ended: dict[str, float] = {}
         """Incarnations that have ended, and since when."""
+        self.has_crashed = False
         self.discarded = 0
         """Updates that nodes which have ended since reported as discarded."""
         self.messages = 0
@@ -159,6 +160,7 @@ class Cluster(Events):
         if node.replica is None:
             return
         self.say(f"{node.name} CRASHES")
+        self.has_crashed = True
         self._end(node)
         self.on_crash(node)
 

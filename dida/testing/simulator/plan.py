@@ -107,6 +107,7 @@ class Plan:
     spare: float = _option("share of these that one node survives, cut off from the others", 0, 1)
     halt: float = _fault("between graceful shutdowns of all storage nodes with disks")
     """At once or one after the other; then all are started again."""
+    strand: bool = _option("whether a paused node is removed, and resumes once all others have shut down: yes or no")
     away: float = _option("longest time until a node is started after all have ended, in seconds", 0, 3600)
     """If it is longer than `SOON`, half of the nodes take at least half of it."""
     full: float = _fault("until the disk of a node is full for a while")
@@ -164,7 +165,7 @@ class Plan:
         """True if no living node is ever silent for long: then none may be removed."""
         if self.resizes or self.has_outages:
             return False
-        pauses = self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
+        pauses = self.strand or self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
         return not pauses and not self.spare and min(self.clog, self.cut, self.turn, self.full, self.slow) >= NEVER
 
     @property
@@ -173,7 +174,7 @@ class Plan:
         the others lack is given to them before."""
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > SOON
-        others = self.lazy or self.armed or self.spare or late or self.resizes or self.has_outages
+        others = self.lazy or self.armed or self.spare or self.strand or late or self.resizes or self.has_outages
         return self.disks and not others and min(means) >= NEVER
 
     @property
@@ -181,7 +182,7 @@ class Plan:
         """True if two sides may go on separately: then what is discarded only has to be reported."""
         late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
         forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
-        return ((self.partitions or forced) and not self.majority) or self.lazy
+        return ((self.partitions or forced or self.strand) and not self.majority) or self.lazy
 
     @classmethod
     def draw(cls, rng: Random) -> Plan:
@@ -226,6 +227,7 @@ class Plan:
             power=NEVER,
             spare=0.0,
             halt=NEVER,
+            strand=False,
             away=SOON,
             full=NEVER,
             slow=NEVER,
@@ -253,6 +255,13 @@ class Plan:
         if plan.forks or plan.session_ttl < 100 or not rng.choice([0, 5]):
             return plan._with_disks(rng)
         return evolve(plan, runs=5, shards=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
+
+    def with_stranding(self) -> Plan:
+        """Return a plan whose only fault strands a node. A crash would excuse a loss that nobody reports."""
+        plan = evolve(self, crash=NEVER, pause=NEVER, stop=NEVER, halt=NEVER, armed=(), odd=0.0)
+        plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
+        plan = evolve(plan, disks=True, lazy=False, power=NEVER, full=NEVER, slow=NEVER, max_memory=0)
+        return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
 
     def _with_disks(self, rng: Random) -> Plan:
         plan = self

@@ -42,6 +42,8 @@ END_WITHIN = 90.0
 """Time limits without faults, in seconds of virtual time."""
 RARE_SHARE = 0.25
 """The share of the seeds that draw the rare options."""
+STRANDED_SHARE = 0.15
+"""The share of the seeds that may fork which strand a node instead."""
 STARVED_SHARE = 0.3
 """The share of the seeds with durable runs whose nodes are also slow."""
 WAITING_SHARE = 0.25
@@ -58,6 +60,9 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     is_rare = rare.random() < RARE_SHARE
     if plan.but(given).rare if "rare" in given else is_rare:
         plan = plan.with_rare_options(rare)
+    strands = not given and plan.forks and Random(f"{seed} strand").random() < STRANDED_SHARE
+    if strands or plan.but(given).strand:
+        return plan.with_stranding().but(given)
     if plan.could_be_cluster:
         dice = Random(f"{seed} resize")
         plan = evolve(plan, resize=dice.choice([0.2, 0.6, NEVER, NEVER]), servers=dice.random() < 0.7)

@@ -315,7 +315,8 @@ class Verdict:
 
     def _judge_discarded(self, lost: set[Shown]) -> None:
         """Check that what a partition cost is reported: by nodes that are alive, or before they ended."""
-        if any(node.epoch > 1 for node in self.cluster.nodes.values()):
+        has_restarts = any(node.epoch > 1 for node in self.cluster.nodes.values())
+        if has_restarts and (self.cluster.has_crashed or not self.plan.strand):
             return  # a crash may take updates with it
         reported = self.cluster.discarded
         reported += sum(
@@ -324,6 +325,9 @@ class Verdict:
         gone = {e.shown for e in self.clients.history if e.changes and e.outcome == OK and e.shown in lost}
         if len(gone) > reported:
             self.wrong.append(f"{len(gone)} acknowledged updates are gone, {reported} are reported as discarded")
+        statuses = (n.replica.status(self.cluster.time(n)) for n in self.cluster.nodes.values() if n.replica)
+        if gone and not any(status.get("problems") for status in statuses):
+            self.wrong.append(f"{len(gone)} acknowledged updates are gone, and no status reports a problem")
 
 
 def _difference(digests: list[bytes]) -> list[str]:
