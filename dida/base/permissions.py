@@ -36,3 +36,18 @@ def granted(permission: Permission) -> frozenset[Permission]:
     if permission in below:
         return frozenset(each for each in below if list(Permission).index(each) <= list(Permission).index(permission))
     return frozenset({*below, permission})
+
+
+ACCESS = "DIDA_ACCESS"
+"""The variable by which `dida up` closes the ports of its nodes. It has the role of each uid, as JSON."""
+EVERYBODY = "*"
+"""Stands for every local connection, also one whose account is unknown."""
+
+
+def account_refusal(account: str, needed: Permission) -> str:
+    """Return why a local account is refused, and the setting that would admit it."""
+    who = "a connection whose account cannot be identified" if account == EVERYBODY else f"the account {account}"
+    line = f'{needed} = ["{account}"]'
+    if needed is Permission.VIEWER:  # a sender's first request needs no more than this
+        line = f'{line}, or runner = ["{account}"] to send tasks,'
+    return f"{who} lacks the role {needed}: add {line} under [access] in dida.toml, then run dida down and dida up"

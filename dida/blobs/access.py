@@ -10,6 +10,8 @@ if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
 
 NO_CLIENT = "no client knows this blob's system: keep the client open, and call its blobs.open(blob)"
+BLOB_GATEWAY = "DIDA_BLOB_GATEWAY"
+"""The variable by which `dida up` tells its scheduler where to send the clients that may not use the directory."""
 
 
 class StoreAccess:

@@ -29,6 +29,10 @@ RESOLUTION = 1.0
 """The most seconds by which the time of a file is rounded down."""
 
 
+class AccessDenied(Unavailable):
+    """This account may not use the directory in that way."""
+
+
 class Draft(Protocol):
     """A file that has no name yet."""
 
@@ -146,7 +150,8 @@ class Directory:
             if problem.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 raise StorageFull(f"the disk of the {self._what} {self.where} is full: free some space") from None
             why = (problem.strerror or str(problem)).lower()
-            raise Unavailable(f"cannot use the {self._what} {self.where}: {why}") from None
+            kind = AccessDenied if problem.errno in (errno.EACCES, errno.EPERM, errno.EROFS) else Unavailable
+            raise kind(f"cannot use the {self._what} {self.where}: {why}") from None
 
     def check_room(self, size: int) -> None:
         """Raise StorageFull if so many more bytes would use up the headroom."""

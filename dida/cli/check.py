@@ -15,6 +15,7 @@ from dida.cli.output import CONSOLE, say, warn
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import CONFIG, Project, config_around, load, located, resolved
+from dida.machine.project.files import StateFolder
 from dida.protocols.wire.app import APP, IMPORT_TIMEOUT, App, import_timeout
 from dida.protocols.wire.defaults import LATEST, what_would_change
 from dida.supervisor.progress import showing_progress
@@ -87,7 +88,23 @@ def _check_project(file: Path) -> None:
         warn(f"note: {doubt}")
     if project.app:
         _suggest_settings(project, project.app, found, file)
+    _note_open_access(project, file)
     say(f"{file}: ok")
+
+
+def _note_open_access(project: Project, file: Path) -> None:
+    from dida.machine.project.access import CANNOT_IDENTIFY, access_table, overriding_setting
+    from dida.protocols.socket_owners import can_identify_accounts
+
+    setting = overriding_setting(project)
+    if setting == "TLS" or StateFolder.of_project(file.parent).membership.is_dir():
+        return
+    if setting:
+        warn(f"note: {file}: with {setting}, DIDA is open to anyone who can connect")
+    elif not can_identify_accounts():
+        warn(f"note: {file}: {CANNOT_IDENTIFY}")
+    elif access_table(project) is None:
+        warn(f"note: {file}: DIDA is open to every local account: add an [access] table to admit only those you name")
 
 
 def _suggest_settings(project: Project, app: App, found: Manifest, file: Path) -> None:

@@ -96,7 +96,7 @@ def _labelled(texts: Mapping[str, str], page: Page) -> list[str]:
 def status(check: bool, verbose: bool, url: str | None, form: str) -> None:
     """Show the system's health, tasks, workers, last backup and nodes (verb: status)."""
     from dida.cli.overview import overview
-    from dida.cli.pending_membership import membership_notes
+    from dida.cli.pending_settings import pending_notes
 
     try:
         with system(url, search=False) as d:
@@ -107,7 +107,7 @@ def status(check: bool, verbose: bool, url: str | None, form: str) -> None:
             click.echo(_verdict(health_of([]), page())[0])
         raise
     health = health_of(nodes)
-    health = Health(health.verdict, health.reasons, (*health.notes, *membership_notes(nodes)))
+    health = Health(health.verdict, health.reasons, (*health.notes, *pending_notes(nodes)))
     found = {**health.members(), "nodes": nodes}
 
     def lines(page: Page) -> list[str]:

@@ -52,7 +52,7 @@ class BlobCalls(LeaderCalls):
             found = {}
         if not found.get("location") or (new_value and found.get("paused")):
             raise InvalidValue(NO_STORE)
-        return cast(T, (yield UseBlobs(found["location"], work)))
+        return cast(T, (yield UseBlobs(found["location"], work, found.get("gateway", ""))))
 
     def stored(self, input: object) -> Call[Any]:
         """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""

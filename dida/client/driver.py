@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
-from functools import wraps
+from functools import partial, wraps
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
 
 from dida.base.addresses import Address, ProxiedAddress
-from dida.blobs.access import StoreAccess, accesses
+from dida.blobs.access import BLOB_GATEWAY, StoreAccess, accesses
 from dida.client.effects import Ask, Call, Compute, Pause, UseBlobs
 from dida.client.forks import PerProcess
 from dida.errors import DidaError, SpeaksHttp
@@ -116,22 +117,24 @@ class Driver(ABC):
         finally:
             call.close()
 
-    def blob_store(self, location: str) -> BlobStore:
+    def blob_store(self, location: str, gateway: str = "") -> BlobStore:
         """Return the store at a location, as this client can reach it."""
-        if self._gateway is None:
-            from dida.blobs.store import store_at  # slow to import
+        if self._gateway is not None:
+            return _gateway_store(self._gateway, self.access(), self._token)
+        from dida.blobs.fallback import FallbackStore  # slow to import
+        from dida.blobs.store import store_at
 
-            return store_at(location, timed=True)
-        from dida.client.gateway_blobs import GatewayStore  # slow to import
-
-        return GatewayStore(self._gateway, self.access(), self._token)
+        store = store_at(location, timed=True)
+        if not gateway or os.environ.get(BLOB_GATEWAY):  # a gateway must not ask itself
+            return store
+        return FallbackStore(store, partial(_gateway_store, Address.parse(gateway), self.access(), self._token))
 
     def access(self) -> Access:
         """Return how a blocking connection shows who this client is."""
         return Access()
 
     async def _use_blobs(self, step: UseBlobs) -> Any:
-        store = self.blob_store(step.location)
+        store = self.blob_store(step.location, step.gateway)
         self.blob_access.find = lambda: store
         self.blob_access.is_known = True
         return await self.blocking(lambda: step.work(store))
@@ -170,6 +173,12 @@ class Driver(ABC):
     @abstractmethod
     async def pause(self, seconds: float) -> object:
         """Wait."""
+
+
+def _gateway_store(gateway: Address, access: Access, token: str | None) -> BlobStore:
+    from dida.client.gateway_blobs import GatewayStore  # slow to import
+
+    return GatewayStore(gateway, access, token)
 
 
 def is_debugging() -> bool:

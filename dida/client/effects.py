@@ -40,6 +40,8 @@ class UseBlobs(Struct, frozen=True):
 
     location: str
     work: Callable[[BlobStore], Any]
+    gateway: str = ""
+    """The address at which a client gets what the store's directory denies it."""
 
 
 class Compute(Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""Who may use the gateway: no page of another site, and with TLS only who shows a token or a certificate.
+"""Who may use the gateway: no page of another site, and only those whom the gate admits.
 
 A page that a browser shows can send requests to any host, this machine included. The browser says where the page comes
 from (`Origin`), and which name it has asked for (`Host`): a name that the gateway does not know may be another site's,
@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from twisted.web.server import Request
 
-from dida.base.permissions import EVERYTHING, NOTHING, Permission
+from dida.base.permissions import EVERYTHING, NOTHING, Permission, account_refusal
 from dida.errors import FORBIDDEN
 from dida.http.exchange import BINARY, JSON, Response, problem_response
 from dida.protocols.gate import Caller, Gate
@@ -68,10 +68,12 @@ class Guard:
         return True
 
 
-def lacking(needed: Permission, granted: frozenset[Permission]) -> Response | None:
+def lacking(needed: Permission, granted: frozenset[Permission], account: str = "") -> Response | None:
     """Return the response to somebody who may not do that; None if they may."""
     if needed in granted:
         return None
+    if account:
+        return problem_response(403, FORBIDDEN, account_refusal(account, needed))
     if granted == NOTHING:
         text = "authenticate with a token (Authorization: Bearer TOKEN) or a certificate"
         return problem_response(401, FORBIDDEN, text, {"WWW-Authenticate": "Bearer"})

@@ -62,7 +62,8 @@ def pass_line(request: Exchange) -> Call[Response]:
     """Pass a line on, and return the reply as a line."""
     body: NodeLine = request.body
     _, asked = grammar.decode(body.line.encode(), VERBS)
-    if refusal := lacking(asked.permission, request.caller.granted):  # the node would only see who the gateway is
+    caller = request.caller
+    if refusal := lacking(asked.permission, caller.granted, caller.account):  # the node sees only the gateway
         return refusal
     if isinstance(asked, Upload | Install | Deploy) and not request.private:
         raise errors.Forbidden(LOOPBACK_ONLY)
@@ -72,7 +73,7 @@ def pass_line(request: Exchange) -> Call[Response]:
             yield from request.talk.find(everywhere=True)
             if address not in _known(request.talk):
                 raise DidaError(errors.NO_SUCH_NODE, str(address))
-        token = request.caller.token if asked.permission is Permission.ADMIN else ""  # the gateway itself may not
+        token = caller.token if asked.permission is Permission.ADMIN else ""  # the gateway itself may not
         try:
             reply = yield Ask(address, asked, asked.deadline + GRACE, token)
         except Unreachable as problem:

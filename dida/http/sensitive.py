@@ -6,10 +6,11 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from dida.base.permissions import Permission
+from dida.base.permissions import Permission, account_refusal
 from dida.client.conversation import Ask, Call
+from dida.errors import FORBIDDEN
 from dida.protocols.gate import Caller
-from dida.protocols.wire.messages import Reply
+from dida.protocols.wire.messages import Error, Reply
 from dida.protocols.wire.sensitive import for_viewer, with_errors_hidden, without_arguments
 
 T = TypeVar("T")
@@ -21,7 +22,7 @@ def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_e
         effect = next(call)
         while True:
             try:
-                result: Any = yield effect
+                result: Any = _refusal(effect, caller) or (yield effect)
             except BaseException as problem:  # noqa: BLE001 - the call handles it, or raises it again
                 effect = call.throw(problem)
             else:
@@ -31,6 +32,14 @@ def filtered(call: Call[T], caller: Caller, with_arguments: bool = False, with_e
     except StopIteration as end:
         value: T = end.value
         return value
+
+
+def _refusal(effect: object, caller: Caller) -> Error | None:
+    """Refuse an admin's request for an account without that role. The nodes would take it for the owner's."""
+    is_for_admins = isinstance(effect, Ask) and effect.request.permission is Permission.ADMIN
+    if is_for_admins and caller.account and Permission.ADMIN not in caller.granted:
+        return Error(FORBIDDEN, (account_refusal(caller.account, Permission.ADMIN),))
+    return None
 
 
 def _shown(reply: Reply, caller: Caller, with_arguments: bool) -> Reply:

@@ -55,7 +55,7 @@ from dida.http.transfers import MAX_DOWNLOADS, MAX_UPLOADS, PATIENCE, Upload
 from dida.protocols.exposition import TEXT, Exposition
 from dida.protocols.gate import LOOK_AGAIN, MAX_BYTES, Visit
 from dida.protocols.refusals import Refusals
-from dida.protocols.tls import is_private
+from dida.protocols.tls import is_private, is_secured
 from dida.protocols.wire import grammar
 
 MAX_BODY = 2**20
@@ -94,7 +94,7 @@ class BoundedChannel(HTTPChannel):
         self.is_known = False
         """True if its last request was of somebody who may ask."""
         self.visit: Visit | None = None
-        """With TLS: the bounds for somebody who has not shown who it is."""
+        """The bounds for somebody who has not shown who it is."""
         self._deadline: IDelayedCall | None = None
 
     @property
@@ -195,7 +195,7 @@ class BoundedRequest(Request):
         """Refuse a JSON body of that length, or move it to a file, if it is too long for memory."""
         channel = cast(BoundedChannel, self.channel)
         if length > self._most:
-            self._refuse()
+            self._refuse(channel.factory.refusal_of_account(self))
         elif length > MAX_BODY and self.upload is None:
             if refusal := channel.factory.admit_upload(self, channel.upload_route()):
                 self._refuse(refusal)
@@ -271,11 +271,17 @@ class Gateway(Site):
             channel.visit.leave()
         return MAX_BODY if known else MAX_BYTES
 
+    def refusal_of_account(self, request: Request) -> Response | None:
+        """Return the refusal of a long body if its local account may send none, which explains more than its length."""
+        caller = self.guard.gate.shown(request.transport, "") if self.guard.gate else None
+        return lacking(Permission.RUNNER, caller.granted, caller.account) if caller and caller.account else None
+
     def admit_upload(self, request: BoundedRequest, route: Route) -> Response | None:
         """Give a request, whose headers are here, a place for its body; or return the refusal."""
         try:
             refusal = self.guard.refusal(request, route.method, route.upload)
-            refusal = refusal or lacking(route.permission, self.guard.caller(request).granted)
+            caller = self.guard.caller(request)
+            refusal = refusal or lacking(route.permission, caller.granted, caller.account)
         except UnicodeDecodeError:
             refusal = problem_response(400, "bad-request", "a header is not UTF-8")
         if refusal is None and len(self._uploads) >= MAX_UPLOADS:
@@ -481,7 +487,7 @@ class _Api(Resource):
             return found_page
         caller = self._guard.caller(request)
         if raw == "/metrics" and method in ("GET", "HEAD"):
-            if refusal := lacking(Permission.VIEWER, caller.granted):
+            if refusal := lacking(Permission.VIEWER, caller.granted, caller.account):
                 return refusal
             return Response(200, self._metrics.text(), {"Content-Type": TEXT})
         if raw == "/v1/openapi.json" and method in ("GET", "HEAD"):
@@ -492,7 +498,7 @@ class _Api(Resource):
             return found
         route, words = found
         request.route = route.path
-        if refusal := lacking(route.permission, caller.granted):
+        if refusal := lacking(route.permission, caller.granted, caller.account):
             return refusal
         if refusal := unsupported(route, headers):
             return refusal
@@ -526,7 +532,7 @@ class _Api(Resource):
             body,
             self._applications,
             caller,
-            is_private(request.transport) and (self._guard.gate is not None or PROXIED.isdisjoint(headers)),
+            is_private(request.transport) and (is_secured(request.transport) or PROXIED.isdisjoint(headers)),
             stored_input,
         )
         with_arguments, with_errors = route.answer is pass_line, request.method == b"POST"

@@ -2,16 +2,18 @@
 
 A node or person shows a certificate, or a token by `auth TOKEN`. Before that only verbs that need no permission get a
 reply, 4 KiB are read, and the connection is cut after some seconds: slow handshakes count, too. So nobody who is not
-known can fill a node's memory or its table of connections.
+known can fill a node's memory or its table of connections. `dida.protocols.accounts` has the gate without TLS.
 """
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec import json
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from dida.base.permissions import EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
+from dida.base.permissions import ACCESS, EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
 from dida.errors import FORBIDDEN
 from dida.protocols import tls
 from dida.protocols.clock import utc
@@ -40,6 +42,8 @@ class Caller(NamedTuple):
     name: str = ""
     """That of its token; empty if it has shown none."""
     token: str = ""
+    account: str = ""
+    """The local account, if that is what limits it."""
 
 
 def is_revoked(key: str) -> bool:
@@ -50,9 +54,19 @@ def is_revoked(key: str) -> bool:
 def gate_of(clock: IReactorTime) -> Gate | None:
     """Return the rules of a port of this process; None if whoever reaches it may do all."""
     mine = tls.mine()
-    if mine is None or mine.identity is None:
+    if mine is not None and mine.identity is not None:
+        return Gate(clock, mine.identity.cluster, tls.tokens())
+    if not checks_accounts():
         return None
-    return Gate(clock, mine.identity.cluster, tls.tokens())
+    from dida.protocols.accounts import AccountGate, socket_owners
+
+    roles = json.decode(os.environ[ACCESS], type=dict[str, Permission])
+    return AccountGate(clock, roles, socket_owners().peer_uid)
+
+
+def checks_accounts() -> bool:
+    """Return True if this process gives each connection the role of its local account."""
+    return bool(os.environ.get(ACCESS)) and tls.mine() is None and not os.environ.get(tls.INSECURE)
 
 
 class Gate:
@@ -66,10 +80,15 @@ class Gate:
         self.strangers: dict[str, dict[Visit, None]] = {}
         """By address, the one that has been there longest first."""
 
-    def enter(self, connection: Any) -> Visit:
-        """Let somebody in. If too many have shown nothing yet, the first of the address that has most must go."""
+    def enter(self, connection: Any) -> Visit | None:
+        """Let somebody in. Return None if their requests need no checks."""
         host = str(getattr(connection.transport.getPeer(), "host", ""))
         visit = Visit(self, connection, host)
+        self._add_stranger(visit, host)
+        return visit
+
+    def _add_stranger(self, visit: Visit, host: str) -> None:
+        """If too many have shown nothing yet, the first of the address that has most must go."""
         there = self.strangers.setdefault(host, {})
         there[visit] = None
         if len(there) > MAX_STRANGERS:
@@ -77,7 +96,6 @@ class Gate:
         elif sum(map(len, self.strangers.values())) > ALL_STRANGERS:
             most = max(self.strangers.values(), key=len)
             next(iter(most)).turn_away()
-        return visit
 
     def shown(self, transport: Any, authorization: str) -> Caller:
         """Return who the client of an HTTP request is: by `Bearer TOKEN`, or else by its certificate."""
@@ -112,6 +130,8 @@ class Visit:
         """Of its certificate, if it has shown one."""
         self.key = ""
         """The hash of that certificate's key."""
+        self.farewell = ""
+        """What it is told if it is turned away. Nothing can be sent before the handshake."""
         self._gate = gate
         self._connection = connection
         self._host = host
@@ -133,6 +153,7 @@ class Visit:
 
     def look(self) -> None:
         """See whether there is a certificate, now that both sides have shaken hands."""
+        self.farewell = "authentication timed out"
         self.identity = self._gate.identity(self._connection.transport)
         self.key = tls.peer_of(self._connection.transport)[1]
         if self.identity is not None:

@@ -148,10 +148,9 @@ class LineServer(Protocol):
         self.introduction: PeerIdentity | None = None
         """The claimed identity of the other side."""
         self.visit: Visit | None = None
-        """Who is at the other side, where the port has TLS; None: whoever it is may do all."""
+        """Who is at the other side, or None if it may do everything."""
         self.on_gone: Callable[[], None] | None = None
         """Called once when the other side has closed, or is lost."""
-        self._shaken = False
         self._buffer = grammar.LineBuffer(max_line)
         self._lines: list[bytes] = []
         """Lines that wait, the next one last. (A deque would take as much memory as the rest of a connection.)"""
@@ -182,12 +181,12 @@ class LineServer(Protocol):
         self._writer = Writer(self.transport, self)
         self.factory.connections.add(self)
         if self.factory.gate is not None:
-            self._fast_reply = _no_fast_reply
             self.visit = self.factory.gate.enter(self)
+        if self.visit is not None and Permission.RUNNER not in self.visit.granted:
+            self._fast_reply = _no_fast_reply
 
     def handshakeCompleted(self) -> None:
         """With TLS: the certificate of the other side has come, if it has one."""
-        self._shaken = True
         if self.visit is not None:
             self.visit.look()
             self.node.on_visit(self.visit)
@@ -228,10 +227,10 @@ class LineServer(Protocol):
     def turn_away(self) -> None:
         """End the connection of somebody who has not shown in time who it is."""
         self._closing = True
-        if not self._shaken:
+        if self.visit is None or not self.visit.farewell:
             cast(Any, self.transport).abortConnection()
             return
-        self._answer(grammar.encode_reply(Error(errors.FORBIDDEN, ("authentication timed out",))))
+        self._answer(grammar.encode_reply(Error(errors.FORBIDDEN, (self.visit.farewell,))))
         self._give_up()
         self._write_output()
         self._hung_up = True

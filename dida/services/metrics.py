@@ -12,10 +12,10 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
 from dida.base.addresses import Address
-from dida.base.permissions import Permission
+from dida.base.permissions import EVERYTHING, Permission, account_refusal
 from dida.errors import UserError
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import gate_of
+from dida.protocols.gate import Caller, gate_of
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.tls import secured
 from dida.services.short_requests import ShortRequests
@@ -50,17 +50,19 @@ class _Scrapes(ShortRequests):
     def respond(self, request: bytes, transport: Any) -> tuple[bytes, bytes]:
         if not request.startswith(b"GET "):
             return b"405 Method Not Allowed\r\nAllow: GET", b""
-        if not self._may_read(request, transport):
-            return b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
-        return b"200 OK", self._metrics.text()
+        caller = self._caller(request, transport)
+        if Permission.VIEWER in caller.granted:
+            return b"200 OK", self._metrics.text()
+        if caller.account:
+            return b"403 Forbidden", f"{account_refusal(caller.account, Permission.VIEWER)}\n".encode()
+        return b"401 Unauthorized\r\nWWW-Authenticate: Bearer", b"a token or certificate is required\n"
 
-    def _may_read(self, request: bytes, transport: Any) -> bool:
-        """Return True if the client has shown a token or a certificate, where that is needed."""
+    def _caller(self, request: bytes, transport: Any) -> Caller:
         if self._gate is None:
-            return True
+            return Caller(EVERYTHING)
         found = re.search(rb"(?i)\r\nauthorization:[ \t]*([^\r]*)", request)
         shown = found[1].decode("latin-1") if found is not None else ""
-        return Permission.VIEWER in self._gate.shown(transport, shown).granted
+        return self._gate.shown(transport, shown)
 
 
 class SharedPort(Service):

@@ -15,6 +15,7 @@ from twisted.logger import Logger
 
 from dida.errors import UserError
 from dida.protocols import tls
+from dida.protocols.gate import checks_accounts
 from dida.protocols.tls import INSECURE
 
 UNPROTECTED = 78
@@ -63,6 +64,8 @@ def status() -> dict[str, object]:
         problems = [each for each in (mine.problem, tokens.problem if tokens is not None else "") if each]
         found = {"auth": "tls", "identity": str(mine.identity), "certificate_ends": ends}
         return {**found, **({"auth_problems": problems} if problems else {})}
+    if checks_accounts():
+        return {"auth": "account"}
     return {"auth": "none", **({"insecure_network": True} if os.environ.get(INSECURE) else {})}
 
 

@@ -18,6 +18,7 @@ from dida.client.declared import Declared
 from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.messages import NodeEntry
+from dida.machine.project.access import PENDING_ACCESS, access_rules
 from dida.machine.project.config import CONFIG, Project
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState, read_state
@@ -78,6 +79,8 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
     if changed := [name for name, value in fixed.items() if name in state.fixed and state.fixed[name] != value]:
         raise UserError(f"{CONFIG}: {changed[-1]} cannot change while the system runs: {STOP_AND_START}")
     review(project, Path(CONFIG), reporter)
+    if state.access not in (None, access_rules(project)):
+        reporter.warn(f"note: {PENDING_ACCESS}")
     declared = Declared(project, folder.parent / CONFIG)
     control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
     files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dida.errors import UserError
 from dida.machine.cluster.folder import MachineFolder
+from dida.machine.project.access import access_warnings
 from dida.machine.project.config import Project, located, looks_like_no_directory
 from dida.machine.project.files import StateFolder
 from dida.protocols.wire.app import APP
@@ -24,6 +25,8 @@ def review(project: Project, config: Path, reporter: Reporter) -> None:
         _warn_of_directory("blobs", config, reporter)  # an earlier release has stored blobs there
     if looks_like_no_directory(project.data or ""):
         _warn_of_directory("data", config, reporter)
+    for warning in access_warnings(project):
+        reporter.warn(f"warning: {config} [access]: {warning}")
     if project.backup is not None:
         from dida.supervisor.backups import review_table
 

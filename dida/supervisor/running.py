@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from msgspec import json, structs
 
+from dida.base.permissions import ACCESS
+from dida.blobs.access import BLOB_GATEWAY
 from dida.client.declared import Declared
 from dida.client.membership import peers_of
 from dida.machine.cluster.folder import TOKENS, Machine, MachineFolder
@@ -33,6 +35,7 @@ from dida.protocols.slowdown import stretched
 from dida.protocols.wire.defaults import LATEST, defaults_of
 from dida.supervisor.backup.encryption import PASSPHRASE
 from dida.supervisor.certificates import RenewCertificates
+from dida.supervisor.closing import close_blobs, enforceable_rules
 from dida.supervisor.control import start_timeout
 from dida.supervisor.declaring import Declare, declare
 from dida.supervisor.duties import Duties
@@ -90,6 +93,7 @@ class Supervisor:
         self._flags = dict(flags)
         self._options = options
         self._declared = Declared(project, folder.parent / CONFIG)
+        self._access = enforceable_rules(project, reporter)
         self._started = False
         self._storage: WatchStorage | None = None
         self._warnings: list[str] = []
@@ -110,6 +114,7 @@ class Supervisor:
         """Have a puppetmaster start the nodes and play a script, and end with it."""
         project, certificate = self._project, self._certificates(layout)
         _warn_of_vanished_data(project.data, self._folder, self._reporter)
+        close_blobs(project, self._folder.parent, self._reporter)
         words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(start_timeout(project.app))]
         words += ["--operators", project.operators] if project.operators else []
         words += ["--data", project.data] if project.data else []
@@ -121,7 +126,7 @@ class Supervisor:
             return puppetmaster.stop(self._logs)
 
         with self._until_interrupted(starting, stop) as interruptible:
-            puppetmaster = Puppetmaster(script, layout, words, _environment(certificate), self._reporter)
+            puppetmaster = Puppetmaster(script, layout, words, self._environment(layout, certificate), self._reporter)
             interruptible()
             with showing_progress(project.app, lambda: "the workers to import the application", self._reporter):
                 state = self._state(layout, certificate, puppetmaster.await_ready())
@@ -153,7 +158,9 @@ class Supervisor:
             return
         store_system_name(self._folder, project.data)
         certificate = self._certificates(layout)
-        pcs = PcsProcess(layout.pcs, self._logs, words, _environment(certificate), certificate, self._reporter)
+        close_blobs(project, self._folder.parent, self._reporter)
+        environment = self._environment(layout, certificate)
+        pcs = PcsProcess(layout.pcs, self._logs, words, environment, certificate, self._reporter)
         state = self._state(layout, certificate)
         with self._until_interrupted(state, lambda: _stop_nodes(pcs, self._reporter)) as interruptible:
             interruptible()
@@ -177,7 +184,7 @@ class Supervisor:
         layout, folder, machine = member.layout, member.folder, member.save()
         certificate = str(folder.certificate(machine.client_id))
         words += [f"--cluster={folder.path}", *([f"--listen={member.listen}"] if member.listen else [])]
-        environment = {"DIDA_TLS": str(folder.path), "DIDA_TOKENS": str(folder.path / TOKENS)}
+        environment = self._environment(layout, certificate) | {"DIDA_TOKENS": str(folder.path / TOKENS)}
         state = self._state(layout, certificate)
         self._duties = Duties(machine.name, self._reporter)
         renewal = RenewCertificates(folder, self._project.all_workers)
@@ -321,6 +328,14 @@ class Supervisor:
         others = ("puppetmaster", "puppetmaster"), ("admin", "me")
         return str(issue_certificates(self._files.tls, [*layout.nodes, layout.pcs, *others]))
 
+    def _environment(self, layout: Layout, certificate: str) -> dict[str, str]:
+        """Return the variables that all nodes inherit, also those that are started later."""
+        gateway = next((str(node.address) for node in layout.of_role("http")), "")
+        variables = {ACCESS: self._access or "", BLOB_GATEWAY: gateway}
+        if certificate:
+            variables["DIDA_TLS"] = os.path.dirname(certificate)
+        return variables
+
     def _state(self, layout: Layout, certificate: str, script_pcs: list[str] | None = None) -> SystemState:
         project = self._project
         urls = [str(node.address) for node in (*layout.schedulers, *layout.storage)]
@@ -332,7 +347,9 @@ class Supervisor:
         state = SystemState(
             urls, os.getpid(), gateway, certificate, root, not project.data, pcs, self._flags, fixed, honours_drain
         )
-        return structs.replace(state, latest_defaults=LATEST, reloads_by_default=reloads_by_default())
+        return structs.replace(
+            state, latest_defaults=LATEST, reloads_by_default=reloads_by_default(), access=self._access
+        )
 
     def _declare(self, state: SystemState, await_leader: bool = False) -> None:
         if not self._declared.is_empty or await_leader:
@@ -425,10 +442,6 @@ def _steps_in_cluster(state: SystemState, absent: Sequence[str]) -> Iterator[tup
     yield "dida status", "see the whole cluster"
     if state.http:
         yield "dida token new viewer NAME", "create a token for the dashboard"
-
-
-def _environment(certificate: str) -> dict[str, str]:
-    return {"DIDA_TLS": os.path.dirname(certificate)} if certificate else {}
 
 
 def _stop_nodes(pcs: PcsProcess, reporter: Reporter) -> list[str]:

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from dida.errors import UserError
 from dida.machine.cluster.folder import Machine
+from dida.machine.project.access import access_table
 from dida.machine.project.config import CLUSTER_DATA, CONFIG, Cluster, Project, load, resolved
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.machine.project.membership import FIXED_MEMBERSHIP
@@ -50,8 +51,9 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
         flags, defaults = {**machine.flags, **flags}, machine.settings.defaults
     inherited = {key: value for key, value in defaults.items() if key not in (*ROLES, "backup")}
     project = load(Path(CONFIG), Project, inherited)
+    project = structs.replace(project, access=access_table(project))  # it outlasts [app], which flags can remove
     if flags.get("local"):
-        project = _for_local(project)
+        project = for_local(project)
     tables = {name: _kebab(defaults.get(name, {})) | _kebab(getattr(project, name)) for name in ROLES if defaults}
     project = structs.replace(project, **tables, **{k: v for k, v in flags.items() if k in Project.__struct_fields__})
     if LISTED in flags:
@@ -79,7 +81,7 @@ def settings(flags: Mapping[str, Any], machine: Machine | None = None, defaults:
     return project
 
 
-def _for_local(project: Project) -> Project:
+def for_local(project: Project) -> Project:
     """Return the settings for `--local`: the project's code, queues and limits, but none of the places that it uses."""
     tables = {role: _local_options(getattr(project, role)) for role in ROLES}
     tables["workers"] = {name: _local_options(table) for name, table in project.workers.items()}
@@ -135,8 +137,7 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "",
         options.append(f"worker.workers-per-machine={max(1, project.worker_nodes)}")
     options += node_options(project, CONFIG, standby=in_cluster)
     options += [f"{role}.project={root}" for role in ("storage", "scheduler")]
-    own_blobs = os.path.join(project.data, "blobs") if project.data else str(StateFolder.of_project(root).blobs)
-    if blobs := project.blobs or not in_cluster and own_blobs:
+    if blobs := project.blobs or not in_cluster and own_blobs(project, root):
         options.append(f"scheduler.blobs={blobs if '://' in blobs else os.path.abspath(os.path.expanduser(blobs))}")
     if project.app is not None:
         resolved(project.app, Path(), CONFIG)
@@ -147,6 +148,11 @@ def options_of(project: Project, root: Path, in_cluster: bool, listen: str = "",
         own = (each for each in options_of(alone, root, in_cluster, listen) if each.startswith("worker."))
         options += (option_prefix(name) + each.removeprefix("worker.") for each in own)
     return options
+
+
+def own_blobs(project: Project, root: Path) -> str:
+    """Return the blob directory of a project on one machine that names none."""
+    return os.path.join(project.data, "blobs") if project.data else str(StateFolder.of_project(root).blobs)
 
 
 def fixed_part(project: Project, in_cluster: bool) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 import pytest
 from msgspec import json
 
-from dida.cli import pending_membership
+from dida.cli import pending_settings
 from dida.machine.project.config import Project
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
@@ -50,10 +50,10 @@ def test_a_restart_keeps_the_membership_of_the_start(changes):
     ],
 )
 def test_the_status_says_that_the_switch_is_pending(tmp_path, monkeypatch, membership, defaults, pcs, notes):
-    monkeypatch.setattr(pending_membership, "running_pid", lambda folder: 1)
+    monkeypatch.setattr(pending_settings, "running_pid", lambda folder: 1)
     (tmp_path / "dida.toml").write_text(f'data = "data"\n[app]\nmodules = ["tasks"]\ndefaults = "{defaults}"')
     files = StateFolder.of_project(tmp_path)
     files.path.mkdir()
-    files.system.write_bytes(json.encode(SystemState([], pcs=pcs)))
+    files.system.write_bytes(json.encode(SystemState([], pcs=pcs, access=None)))
     nodes = [{"role": "storage", "membership": membership, "project": str(tmp_path)}]
-    assert len(pending_membership.membership_notes(nodes)) == notes
+    assert len(pending_settings.pending_notes(nodes)) == notes

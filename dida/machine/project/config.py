@@ -48,6 +48,17 @@ class Backup(Struct, frozen=True):
     keep: Annotated[int, Meta(ge=1, le=10_000)] = 7
 
 
+Accounts = tuple[NonEmpty | Annotated[int, Meta(ge=0)], ...]
+
+
+class AccessTable(Struct, frozen=True):
+    """The `[access]` table: the names or uids of the local accounts that have each role, the lowest role first."""
+
+    viewer: Accounts = ()
+    runner: Accounts = ()
+    admin: Accounts = ()
+
+
 class Project(Struct, frozen=True, rename="kebab"):
     """The settings in `dida.toml`: the flags of `dida up`, and a table of node options per role."""
 
@@ -72,6 +83,7 @@ class Project(Struct, frozen=True, rename="kebab"):
     schedules: dict[str, Any] = {}
     workers: dict[str, Any] = {}
     """The table of each reserved worker, by name."""
+    access: AccessTable | None = None
 
     @property
     def all_workers(self) -> int:
@@ -106,6 +118,9 @@ def load(path: Path, kind: type[S], defaults: Mapping[str, Any] = {}) -> S:
             settings["cluster"] = known_settings(cluster, Cluster.__struct_encode_fields__, f"{path} [cluster]")
         if isinstance(settings.get("backup"), dict):
             settings["backup"] = known_settings(settings["backup"], Backup.__struct_fields__, f"{path} [backup]")
+        if isinstance(settings.get("access"), dict):
+            roles = known_settings(settings["access"], AccessTable.__struct_fields__, f"{path} [access]")
+            settings["access"] = {role: [each] if isinstance(each, str) else each for role, each in roles.items()}
         for name in NODE_TABLES & settings.keys():  # a cluster stores and sends them as JSON
             settings[name] = _spell_infinity(with_floats(settings[name], but=""))
         if not isinstance(reserved := settings.get("workers", {}), dict):

@@ -43,6 +43,8 @@ class SystemState(Struct, frozen=True, omit_defaults=True):
     """The newest `defaults` that its release knows. Empty for release 0.6.0 and earlier."""
     reloads_by_default: bool = True
     """False if DIDA_RELOAD has turned reloading off, as in the unit of `dida service`."""
+    access: str | None = ""
+    """The rules for local accounts that its nodes have. None if they could not enforce any."""
 
 
 class Profile(Struct, frozen=True):

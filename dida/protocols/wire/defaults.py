@@ -35,6 +35,7 @@ class Defaults(Struct, frozen=True):
     celery_throws_are_expected: bool = False
     django_tasks_have_no_time_limit: bool = False
     no_fallback_to_default_port: bool = False
+    other_accounts_are_refused: bool = False
     retries_begin_after_a_second: bool = False
     revocation_calls_no_errbacks: bool = False
     schedules_end_with_their_table: bool = False
@@ -62,6 +63,7 @@ _SINCE_0_8 = replace(
     _SINCE_0_7,
     atomic_sends_are_refused=True,
     calls_arrive_as_written=True,
+    other_accounts_are_refused=True,
     retries_begin_after_a_second=True,
     storage_needs_majority=True,
 )

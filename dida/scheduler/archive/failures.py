@@ -15,6 +15,7 @@ import msgspec
 from dida.base import decoding
 from dida.errors import Unavailable
 from dida.protocols.wire.history import ENDINGS
+from dida.scheduler.archive.old_errors import shown_summary
 from dida.scheduler.runs.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
 from dida.scheduler.runs.causes import Cause, whole_cause
 
@@ -88,14 +89,12 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
     {clauses} AND id NOT IN (SELECT value FROM json_each(?)) GROUP BY +cause ORDER BY 1 DESC, cause
     """  # noqa: S608
     rows = db.execute(query, (*parameters, msgspec.json.encode(open_runs).decode())).fetchall()
-    described = """
-    SELECT json_extract(expand(detail), '$.cause'), json_extract(summary, '$.reason'),
-    json_extract(summary, '$.reason_parts') FROM runs WHERE id = ?
-    """
+    described = "SELECT json_extract(expand(detail), '$.cause'), summary FROM runs WHERE id = ?"
     groups = []
     for count, first, last, example, expected in rows[:MAX_CAUSES]:
-        cause, reason, parts = db.execute(described, (example,)).fetchone()
-        parts = parts and msgspec.json.decode(parts)
+        cause, summary = db.execute(described, (example,)).fetchone()
+        listed = msgspec.json.decode(shown_summary(db, example, summary))
+        reason, parts = listed.get("reason"), listed.get("reason_parts")
         groups.append(
             failure_group(decoding.decode(cause, type=Cause), count, expected, first, last, example, reason, parts)
         )

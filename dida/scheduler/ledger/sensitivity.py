@@ -8,24 +8,13 @@ A run that comes from another one gets its mark from `pass_on`, since that other
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable
 
 from dida.protocols.wire.flows import Event
-from dida.protocols.wire.hidden_errors import hide_reason
+from dida.protocols.wire.hidden_errors import hide_reason, quotes_any
 from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.rows import Job, PendingCompensation
 from dida.scheduler.runs.catalog import Catalog
-
-QUOTED = 20
-"""A text quotes a message if it has so many of its first characters, since either may have been cut."""
-
-
-def _spellings(text: str) -> set[str]:
-    """Return a text as it is, and as `repr` and JSON escape it. `repr` escapes apostrophes only in some strings."""
-    escaped = repr(f'{text}"')[1:-2]
-    in_json = (json.dumps(text, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
-    return {text, escaped, repr(text)[1:-1], *in_json}
 
 
 class Sensitivity:
@@ -67,7 +56,7 @@ class Sensitivity:
     def quotes_error(self, text: str, events: Iterable[Event]) -> bool:
         """Return True if a text has the hidden message of one of the errors that a flow has received."""
         messages = [it.value for it in events if it.value and self.is_hidden_error(it)]
-        return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED]))
+        return quotes_any(text, messages)
 
     def pass_on(self, source: Job, derived: Job | PendingCompensation) -> None:
         """Mark a run that comes from a sensitive one."""

@@ -112,3 +112,27 @@ def test_the_pages_of_times_count_each_run_once(archive, monkeypatch):
             break
     expected = {"runs": 100, "failures": 10, "p50_ms": 1, "p95_ms": 30, "queue_p50_ms": 0, "queue_p95_ms": 2000}
     assert total.report() == expected
+
+
+def as_of_release_0_6(entry, sensitive=False, calls=()):
+    summary, detail = json.loads(entry.summary), json.loads(entry.detail)
+    summary.pop("reason_parts", None)
+    summary["reason"] = detail["text"] = "pay raised ValueError: card 4111"
+    detail["outcome"]["traceback"] = "ValueError: card 4111"
+    if sensitive:
+        summary["sensitive"] = detail["outcome"]["sensitive"] = True
+    detail["tree"] = {"children": [{"reason": "ValueError: card 4111", **call} for call in calls]}
+    return replace(entry, summary=json.dumps(summary), detail=json.dumps(detail))
+
+
+@pytest.mark.parametrize("is_sensitive", [True, False])
+@pytest.mark.parametrize("depth", [1, 2, 3])
+def test_a_sensitive_error_that_was_archived_in_full_is_hidden(archive, is_sensitive, depth):
+    call = as_of_release_0_6(FAILURES[1], is_sensitive)
+    flow = as_of_release_0_6(FAILURES[2], calls=[{"run": call.id, "input": "(hidden)" if is_sensitive else "7"}])
+    outer = as_of_release_0_6(FAILURES[3], calls=[{"run": flow.id, "flow": True}])
+    entries = [call, flow, outer][:depth]
+    archive.put(entries)
+
+    views = [archive.get(entries[-1].id), archive.find(search(), 10), archive.causes(search(), [])]
+    assert ["4111" in str(view) for view in views] == [not is_sensitive] * 3

@@ -1,0 +1,96 @@
+"""The gate of a port without TLS, at which a connection gets the role of the local account that opened it."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Callable, Mapping
+from functools import cache, lru_cache
+from socket import socket
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from twisted.internet.interfaces import IReactorTime
+
+from dida.base.permissions import EVERYBODY, EVERYTHING, NOTHING, Permission, account_refusal, granted
+from dida.errors import FORBIDDEN
+from dida.protocols.gate import Caller, Gate, Visit
+from dida.protocols.socket_owners import SocketOwners
+from dida.protocols.wire.messages import Error, Ok, Reply, Request, verb_of
+
+socket_owners = cache(SocketOwners)
+"""Returns the one that all ports of this process share."""
+
+
+class AccountGate(Gate):
+    """The process's own account and root may do everything. `roles` has those of others, by uid or EVERYBODY."""
+
+    def __init__(
+        self, clock: IReactorTime, roles: Mapping[str, Permission], peer_uid: Callable[[socket], int | None]
+    ) -> None:
+        super().__init__(clock, cluster="", tokens=None)
+        self._roles = roles
+        self._peer_uid = peer_uid
+        self._callers: WeakKeyDictionary[Any, Caller] = WeakKeyDictionary()
+
+    def enter(self, connection: Any) -> Visit | None:
+        caller = self.shown(connection.transport, "")
+        if caller.granted == EVERYTHING:
+            return None
+        visit = AccountVisit(self, connection, caller)
+        self._add_stranger(visit, caller.account)
+        if caller.granted != NOTHING:
+            visit.leave()
+        return visit
+
+    def shown(self, transport: Any, authorization: str) -> Caller:
+        """Return who has opened a connection. The kernel is asked once, since it forgets that at the close."""
+        if transport not in self._callers:
+            self._callers[transport] = self._identify(transport)
+        return self._callers[transport]
+
+    def _identify(self, transport: Any) -> Caller:
+        uid = self._peer_uid(transport.getHandle())
+        if uid in (0, os.geteuid()):
+            return Caller(EVERYTHING)
+        common = granted(self._roles.get(EVERYBODY, Permission.NONE))
+        if uid is None:
+            return Caller(common, account=EVERYBODY)
+        return Caller(common | granted(self._roles.get(str(uid), Permission.NONE)), account=_name_of(uid))
+
+
+@lru_cache(256)
+def _name_of(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+class AccountVisit(Visit):
+    """A connection of another account than the owner's. Its role never changes."""
+
+    def __init__(self, gate: Gate, connection: Any, caller: Caller) -> None:
+        super().__init__(gate, connection, caller.account)
+        self.granted = caller.granted
+        self.farewell = account_refusal(caller.account, Permission.VIEWER)
+        self._account = caller.account
+
+    def show(self, token: str) -> Reply:
+        """Ignore a token, as every port without TLS does."""
+        return Ok((), {"auth": "none"})
+
+    @property
+    def description(self) -> str:
+        return "an unidentified connection" if self._account == EVERYBODY else f"the account {self._account}"
+
+    def refusal(self, request: Request) -> Error | None:
+        needed = request.permission
+        if request.speaks_for or (request.only_from and Permission.ADMIN not in self.granted):
+            needed = Permission.NODE
+        if needed in self.granted:
+            return None
+        if needed is Permission.NODE:
+            text = f"{verb_of(type(request))} is for DIDA's own account and root, not for {self.description}"
+            return Error(FORBIDDEN, (text,))
+        return Error(FORBIDDEN, (account_refusal(self._account, needed),))

@@ -1,0 +1,47 @@
+"""Closes the ports and the blobs of `dida up` to other local accounts."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.machine.project.access import CANNOT_IDENTIFY, access_rules, access_table
+from dida.machine.project.config import Project
+from dida.protocols.socket_owners import can_identify_accounts
+from dida.supervisor.reporter import Reporter
+from dida.supervisor.settings import own_blobs
+
+
+def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
+    """Return the rules for the nodes, or None if no change to `[access]` could close this system."""
+    if os.environ.get("DIDA_INSECURE_NETWORK"):
+        return None
+    rules = access_rules(project)
+    if rules and not can_identify_accounts():
+        reporter.warn(f"note: {CANNOT_IDENTIFY}")
+        return None
+    return rules
+
+
+def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
+    """Keep other accounts out of the project's own blob directory. One that `blobs` names may be shared on purpose."""
+    if access_table(project) is None or "://" in (project.blobs or ""):
+        return
+    path = Path(os.path.expanduser(project.blobs or own_blobs(project, root)))
+    try:
+        path.mkdir(0o777 if project.blobs else PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+        mode = stat.S_IMODE(path.stat().st_mode)
+    except OSError:  # the scheduler reports why it cannot use the directory
+        return
+    if not mode & stat.S_IRWXO:
+        return
+
+    if not project.blobs:
+        with suppress(OSError):  # it may belong to another account
+            path.chmod(mode & ~stat.S_IRWXO)
+            reporter.warn(f"note: the blobs in {path} are now closed to other accounts; its group keeps its access")
+            return
+    reporter.warn(f"warning: other accounts may be able to read large arguments and results: run chmod o= {path}")

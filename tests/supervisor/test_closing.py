@@ -1,0 +1,78 @@
+"""Which projects are closed to other accounts, and what that does to their blob directory."""
+
+import stat
+from types import SimpleNamespace
+
+import pytest
+
+from dida.machine.project.access import access_rules, access_warnings
+from dida.supervisor import closing
+from dida.supervisor.settings import settings
+
+NEW = '[app]\nmodules = ["tasks"]\ndefaults = "0.8"\n'
+OLD = NEW.replace("0.8", "0.7")
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    def load(text, **flags):
+        (tmp_path / "dida.toml").write_text(text)
+        return settings(flags)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DIDA_INSECURE_NETWORK", raising=False)
+    return load
+
+
+@pytest.fixture
+def reporter():
+    said = []
+    return SimpleNamespace(warn=said.append, said=said)
+
+
+@pytest.mark.parametrize(
+    ("text", "rules", "warning"),
+    [
+        (OLD, "", ""),
+        (NEW, "{}", ""),
+        (OLD + "[access]", "{}", ""),
+        ("[access]\nadmin = 'root'\nviewer = ['root', '*', 7]", '{"*":"viewer","0":"admin","7":"viewer"}', ""),
+        ("[access]\nrunner = ['no-such-account']", "{}", "no account 'no-such-account'"),
+        ("tls = true\n" + NEW, "", ""),
+        ("tls = true\n[access]\nrunner = ['*']", "", "no effect with TLS"),
+        (NEW + "[gateway]\ninsecure-network = true", "", ""),
+    ],
+)
+def test_the_rules_follow_the_settings(project, text, rules, warning):
+    assert access_rules(project(text)) == rules
+    assert [warning in each for each in access_warnings(project(text))] == [True] * bool(warning)
+
+
+def test_a_flag_that_replaces_the_application_opens_nothing(project):
+    assert access_rules(project(NEW, operators=".")) == "{}"
+
+
+def test_a_system_that_cannot_tell_stays_open_and_says_so(project, reporter, monkeypatch):
+    monkeypatch.setattr(closing, "can_identify_accounts", lambda: False)
+    assert closing.enforceable_rules(project(NEW), reporter) is None
+    assert "open to every local account" in reporter.said[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "before", "after", "said"),
+    [
+        (NEW, None, 0o700, []),
+        ("tls = true\n" + NEW, 0o2775, 0o2770, ["note"]),
+        (NEW, 0o750, 0o750, []),
+        (OLD, 0o755, 0o755, []),
+        ("blobs = 'data/blobs'\n" + NEW, 0o755, 0o755, ["warning"]),
+    ],
+)
+def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path, text, before, after, said):
+    blobs = tmp_path / "data/blobs"
+    if before:
+        blobs.mkdir(parents=True)
+        blobs.chmod(before)
+    closing.close_blobs(project("data = 'data'\n" + text), tmp_path, reporter)
+    assert stat.S_IMODE(blobs.stat().st_mode) == after
+    assert [line.partition(":")[0] for line in reporter.said] == said
