@@ -51,6 +51,7 @@ class Sends:
 
         def describe(runs: Iterable[str], timeout: float | None) -> None:
             names = tuple(map(str, islice(runs, MAX_AWAITED)))
+            self._tell(m.AwaitingRun(self._id, True, number))  # a worker of 0.7.0 counts beginnings and ends
             self._tell(m.AwaitingRun(self._id, False, number, names, None if timeout is None else float(timeout)))
 
         self._tell(m.AwaitingRun(self._id, False, number))
