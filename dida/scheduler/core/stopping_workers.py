@@ -53,13 +53,37 @@ class StoppingWorkers:
         while unvisited:
             for run in self._waits.needed_by(unvisited.pop()):
                 execution = self._waits.execution_of(run)
-                if execution is None or execution.wait is None:
+                if execution is None or not self._is_held_up(execution):
                     if self._can_go_on(run, execution):
                         return False
                 elif execution not in seen:
                     seen.add(execution)
                     unvisited.append(execution)
         return True
+
+    def may_be_working(self, step: RunRecord) -> bool:
+        """Return True if a step polls a run that waits for it, such as its workflow. It cannot be awaiting that end."""
+        if step.wait is None or not step.wait.is_bounded:
+            return False
+
+        seen, unvisited = {step}, [step]
+        while unvisited:
+            for execution in map(self._waits.execution_of, self._waits.needed_by(unvisited.pop())):
+                if execution is step:
+                    return True
+                if execution is not None and execution not in seen:
+                    seen.add(execution)
+                    unvisited.append(execution)
+        return False
+
+    def _is_held_up(self, step: RunRecord) -> bool:
+        """Return True if an awaited step depends on the runs that it has asked for. One that polls may not."""
+        if step.wait is None:
+            return False
+        if not step.wait.is_bounded:
+            return True
+        is_stopping = step.active_worker not in self._workers.reachable
+        return is_stopping and bool(self._waits.awaited_by(step)) and not self.may_be_working(step)
 
     def _can_go_on(self, run: OpenRun, execution: RunRecord | None) -> bool:
         jobs, reachable = self._waits.jobs, self._workers.reachable

@@ -17,9 +17,9 @@ class Stopping(Waiting):
         self.parent = self.submit("a")
         self.workers.reachable = {"w2": ("w2", 1)}
 
-    def is_hopeless(self, awaited, lends=True):
+    def is_hopeless(self, awaited, lends=True, is_bounded=False):
         step = self.parent.child
-        awaits = {step: RunWait((awaited.id,), is_bounded=False)}
+        awaits = {step: RunWait((awaited.id,), is_bounded)}
         report = Holding("w1", ((step, 60.0, False),), awaits=awaits, lenders=(step,) * lends)
         self.report(report)
         self.tick(0.25)
@@ -67,3 +67,33 @@ def test_the_leader_knows_which_runs_come_from_a_stopping_worker():
     assert leader.machine.is_sent_during_stop(request)
     leader.workers.reachable = leader.workers.there
     assert not leader.machine.is_sent_during_stop(request)
+
+
+@pytest.mark.parametrize("queue", ["default", "urgent"])
+def test_an_awaited_task_that_polls_its_own_state_is_still_working(queue):
+    leader = Stopping()
+    leader.set_queue(name="urgent")
+    child = leader.submit("b", queue=queue)
+    leader.is_hopeless(child)
+    leader.hold(child, child, is_bounded=True)
+    assert not leader.is_hopeless(child)
+
+
+def test_an_awaited_task_may_poll_for_as_long_as_it_likes_on_a_worker_that_stays():
+    leader = Stopping()
+    leader.set_queue(name="urgent")
+    leader.set_queue("pause")
+    child = leader.submit("b", queue="urgent")
+    leader.hold(child, leader.submit("b"), is_bounded=True)
+    assert not leader.is_hopeless(child)
+
+
+@pytest.mark.parametrize("is_bounded", [True, False])
+def test_a_task_may_poll_the_run_that_waits_for_it_but_not_block_on_it(is_bounded):
+    leader = Stopping()
+    leader.set_queue(name="urgent")
+    caller = leader.submit("b", queue="urgent")
+    leader.hold(caller, leader.parent)
+    leader.is_hopeless(caller, is_bounded=is_bounded)
+    leader.idle()
+    assert leader.is_hopeless(caller, is_bounded=is_bounded) != is_bounded
