@@ -419,8 +419,6 @@ class Runners(RunnerGroup):
             self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
         elif runner is self._shared and runner.is_blocked():
             self._retire(runner, "does not answer")
-        elif runner is self._shared and runner.is_loop_blocked:
-            self._retire(runner, "has a blocked asyncio loop")
         else:
             self._retire_if_used_up(runner)
         if runner.retired and runner.is_loop_blocked and runner.busy and not runner.is_silent():
@@ -429,7 +427,7 @@ class Runners(RunnerGroup):
     def holdups(self) -> list[str]:
         texts = [text for runner in list(self._all) if runner.steps for text in runner.holdups()]
         shared = self._shared
-        if shared and not self._may_retire() and (shared.is_stuck() or shared.is_loop_blocked or shared.is_silent()):
+        if shared and not self._may_retire() and (shared.is_stuck() or shared.is_silent()):
             awaited = runs_text(run for each in self._all if each.retired and each.busy for run in each.runs())
             texts.append(
                 f"runner {shared.pid} is stuck, and cannot be replaced while {self._retired()} earlier ones"

@@ -177,3 +177,13 @@ def test_the_runs_that_fill_the_runners_for_lost_tasks(runners):
     assert not runners.holdups()
     runners._waiting_alone[object()] = None
     assert "runs r0, r1" in runners.holdups()[0]
+
+
+def test_a_runner_stays_while_a_task_blocks_its_loop_within_its_timeout(runners):
+    """A second runner could not import an application that opens a port, and would load its models again."""
+    runner = RunnerProcess(Clock(), m.Launch(CodeSource("."), None, 0.0, 0), lambda runner: None, print)
+    runner.on_message(m.Loaded(0, Manifest()))
+    runner.on_message(m.Beat(0, stuck=False, is_loop_blocked=True))
+    runners._shared = runner
+    runners._review(runner)
+    assert not runner.retired
