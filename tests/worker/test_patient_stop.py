@@ -220,7 +220,7 @@ async def test_a_worker_knows_while_its_step_waits_for_a_run(stage: Stage):  # n
 def test_celery_says_when_it_waits_for_a_result():
     waits, variables = [], copy_context()
     backend = Backend(Celery(set_as_current=False))
-    backend.store = SimpleNamespace(changes=lambda known, seconds: {})
+    backend.store = SimpleNamespace(changes=lambda known, seconds, latest: {})
     variables.run(awaiting_run.set, lambda: nullcontext(waits.append(1)))
     variables.run(list, backend.get_many(["id"], max_iterations=1))
     assert waits
