@@ -47,6 +47,9 @@ ADAPTERS = (
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
 
+CALLING_MODULES = (*(adapter.package for adapter in ADAPTERS), "celery.app")
+"""Their frames lie between a runner and a framework's task."""
+
 RESERVED_PREFIXES = ("dida.", "celery.")
 """The names of built-in tasks begin like this."""
 

@@ -40,6 +40,8 @@ AGAIN = 0.2
 """The least time that a scheduler gets to accept a run, in seconds."""
 STANDBY_LOOK = 3.0
 """The same where there may be a standby, so that a silent leader is noticed soon."""
+LAST_REPLY = 0.5
+"""The seconds for a refusal that a scheduler sends at the deadline. Without it, the outcome would be unknown."""
 ANSWERED = frozenset({"delivered", "hopeless"})
 """Members of a `timed-out` that is the leader's answer, and not the lack of one. Only a test's system says the last."""
 _REPEATABLE_CHANGES = (Cancel, ChangeQueue, ChangeSchedule, DeleteRuns, Revoke)
@@ -114,9 +116,9 @@ class LeaderCalls(Discovery):
             self.nodes.schedulers = []
 
     def _reply_timeout(self, request: Request, ends: float) -> float:
-        """Return the seconds for a reply. A send does not wait for a late one beyond the user's deadline."""
+        """Return the seconds for a reply. A send waits only briefly for one beyond the user's deadline."""
         if self.has_explicit_deadline and isinstance(request, Run) and not request.wait:
-            return min(request.deadline + GRACE, max(2 * AGAIN, ends - self._now()))
+            return min(request.deadline + GRACE, max(0.0, ends - self._now()) + LAST_REPLY)
         return request.deadline + GRACE
 
     def _ask_as_scheduler(self, ask: Ask) -> Call[Reply]:

@@ -7,13 +7,11 @@ known can fill a node's memory or its table of connections. `dida.protocols.acco
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from msgspec import json
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
-from dida.base.permissions import ACCESS, EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
+from dida.base.permissions import EVERYTHING, NOTHING, UNKNOWN_TOKEN, Permission, granted
 from dida.errors import FORBIDDEN
 from dida.protocols import tls
 from dida.protocols.clock import utc
@@ -49,24 +47,6 @@ class Caller(NamedTuple):
 def is_revoked(key: str) -> bool:
     """Return True for the hash of a key whose machine has been removed from the cluster."""
     return (mine := tls.mine()) is not None and key in (mine.revoked or ())
-
-
-def gate_of(clock: IReactorTime) -> Gate | None:
-    """Return the rules of a port of this process; None if whoever reaches it may do all."""
-    mine = tls.mine()
-    if mine is not None and mine.identity is not None:
-        return Gate(clock, mine.identity.cluster, tls.tokens())
-    if not checks_accounts():
-        return None
-    from dida.protocols.accounts import AccountGate, socket_owners
-
-    roles = json.decode(os.environ[ACCESS], type=dict[str, Permission])
-    return AccountGate(clock, roles, socket_owners().peer_uid)
-
-
-def checks_accounts() -> bool:
-    """Return True if this process gives each connection the role of its local account."""
-    return bool(os.environ.get(ACCESS)) and tls.mine() is None and not os.environ.get(tls.INSECURE)
 
 
 class Gate:

@@ -41,11 +41,12 @@ from dida.base.metrics import Durations, Metric, gauge
 from dida.base.permissions import Permission
 from dida.errors import DidaError
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.gate import Visit, gate_of
+from dida.protocols.gate import Visit
 from dida.protocols.introductions import PeerIdentity
 from dida.protocols.links import FEW
 from dida.protocols.links import LineClient as LineClient
 from dida.protocols.links import ReconnectingClient as ReconnectingClient
+from dida.protocols.protection import gate_of
 from dida.protocols.refusals import LOG_INTERVAL, Refusals
 from dida.protocols.shortage import lack_of_descriptors
 from dida.protocols.tls import is_secured

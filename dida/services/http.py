@@ -20,7 +20,7 @@ from dida.http.idempotency import new_session
 from dida.http.server import Gateway
 from dida.protocols import tls
 from dida.protocols.clock import steady, utc
-from dida.protocols.gate import gate_of
+from dida.protocols.protection import gate_of
 from dida.protocols.wire.cluster import ClusterSettings
 from dida.services import security
 from dida.services.node import ContradictoryOptions, NodeOptions, Port, ProcessService, default_reactor, metrics_port

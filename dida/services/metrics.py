@@ -15,8 +15,9 @@ from dida.base.addresses import Address
 from dida.base.permissions import EVERYTHING, Permission, account_refusal
 from dida.errors import UserError
 from dida.protocols.exposition import TEXT, Exposition
-from dida.protocols.gate import Caller, gate_of
+from dida.protocols.gate import Caller
 from dida.protocols.lines import LineServerFactory
+from dida.protocols.protection import gate_of
 from dida.protocols.tls import secured
 from dida.services.short_requests import ShortRequests
 

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 
 from dida.errors import UserError
 from dida.protocols import tls
-from dida.protocols.gate import checks_accounts
+from dida.protocols.protection import checks_accounts
 from dida.protocols.tls import INSECURE
 
 UNPROTECTED = 78

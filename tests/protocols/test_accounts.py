@@ -17,11 +17,11 @@ from dida.protocols.wire.history import PullHistory
 from dida.protocols.wire.messages import NODE, Crash, Write, vocabulary
 
 OTHER = 54321
-LINES = {"ping": b"ping", "read": b"status", "write": b"write k v", "crash": b"crash", "node": b"history-pull"}
+LINES = {"ping": b"ping", "read": b"status", "write": b"write k v", "crash": b"crash", "node": b"pull-history a"}
 
 
 class Node(NodeCommands):
-    vocabulary = vocabulary(*NODE, Write) | {"history-pull": PullHistory}
+    vocabulary = vocabulary(*NODE, Write, PullHistory)
 
     def __getattr__(self, name):
         return lambda request: ok()

@@ -121,7 +121,7 @@ def test_every_port_refuses_another_account_and_serves_the_owner(machine):
         assert f"the account {STRANGER} lacks the role viewer" in ask(STRANGER, port, request)
         assert ask(0, port, request).startswith(("ok", "HTTP/1.0 200"))
     gateway = port_of(read_state(machine.folder / ".dida").http)
-    for probe in ("/healthz", "/v1/health"):
+    for probe in ("/healthz", "/readyz"):
         assert ask(STRANGER, gateway, f"GET {probe} HTTP/1.0\r\n\r\n").startswith("HTTP/1.0 200")
 
 

@@ -8,11 +8,12 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Any
 
+from dida.base.adapters import CALLING_MODULES
 from dida.functions.texts import MAX_TRACE, bounded
 
 MAX_STACK = MAX_TRACE - 1000
 """The most characters of a stack. It leaves room for the other lines of a traceback."""
-_CALLERS = ("dida.worker.runner", "dida.functions", "dida.celery", "dida.django", "celery.app", "contextlib")
+_CALLERS = ("dida.worker.runner", "dida.functions", "contextlib", *CALLING_MODULES)
 """The modules whose frames lie between the start of an attempt and the user's code."""
 _ENTRANCES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
 

@@ -105,3 +105,13 @@ def test_a_last_commit_that_the_stall_has_hidden_prolongs_only_the_lease():
     standby._environment.is_server_removed = lambda url: True
     storage.run(TAKEOVER - 2 + SOON, standby)
     assert (standby.certain, standby.is_sole_leader) == (True, False)
+
+
+def test_a_format_that_rises_during_an_earlier_lease_gets_its_marker_row():
+    storage, _, standby = elected()
+    ping(standby, False, True)
+    storage.run(SOON, standby)
+    standby._environment.scheduler_format = 7
+    standby.submit("new")
+    storage.run(SOON, standby)
+    assert standby.leader.format == 7 and "Format/ledger" in storage.records
