@@ -85,7 +85,7 @@ class _Lines(asyncio.Protocol):
         self.transport.write(b"".join(filter(None, map(self._on_line, lines))))
 
 
-class _Worker:
+class Worker:
     """A worker whose pool has so many processes, and whose tasks take no time."""
 
     def __init__(self, crowd: Crowd, id: str, processes: int) -> None:
@@ -100,7 +100,7 @@ class _Worker:
     async def serve(self) -> None:
         """Listen, and register again and again as a real worker does."""
         loop = asyncio.get_running_loop()
-        accept = partial(_Lines, self._answer, self._crowd.transports)
+        accept = partial(_Lines, self.answer, self._crowd.transports)
         async with await loop.create_server(accept, "127.0.0.1", 0) as server:
             self._scheduler = await self._crowd.connect(self._on_reply)
             line = f"#0 register {self._id} 127.0.0.1:{server.sockets[0].getsockname()[1]}\r\n"
@@ -108,7 +108,8 @@ class _Worker:
                 self._scheduler.write(line.encode())
                 await asyncio.sleep(REGISTER_EVERY)
 
-    def _answer(self, line: bytes) -> bytes:
+    def answer(self, line: bytes) -> bytes:
+        """Return the reply to a line from the scheduler."""
         tag, verb, rest = (*line.split(b" ", 2), b"")[:3]
         reply = b"ok"
         if verb == b"execute":
@@ -141,14 +142,19 @@ class _Worker:
 
     def _report(self, verb: str, members: dict[str, Any], then: Callable[[], None]) -> None:
         if not self._reports:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._flush_soon()
         self._reports.append((verb, members, then))
 
-    def _flush(self) -> None:
+    def _flush_soon(self) -> None:
+        asyncio.get_running_loop().call_soon(self.flush)
+
+    def flush(self) -> None:
         """Send the reports of one turn of the loop in one line."""
+        if not self._reports:
+            return
         reports, self._reports = self._reports[:MAX_SHARED], self._reports[MAX_SHARED:]
         if self._reports:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._flush_soon()
         first = self._last_tag + 1
         self._waiting.update(zip(count(first), (then for _, _, then in reports)))
         self._last_tag += len(reports)
@@ -203,7 +209,7 @@ class Crowd:
     async def gather(self, workers: int, processes: int) -> None:
         """Start the senders, and workers that have so many processes together."""
         for number in range(workers):
-            worker = _Worker(self, f"simulated{number + 1}", processes // workers)
+            worker = Worker(self, f"simulated{number + 1}", processes // workers)
             self._workers.append(asyncio.create_task(worker.serve()))
             await asyncio.wait_for(worker.is_listed.wait(), 10)
         self._senders = [await self.connect(partial(self._on_stored, number)) for number in range(SENDERS)]

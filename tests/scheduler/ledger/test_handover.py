@@ -113,5 +113,5 @@ def test_a_format_that_rises_during_an_earlier_lease_gets_its_marker_row():
     storage.run(SOON, standby)
     standby._environment.scheduler_format = 7
     standby.submit("new")
-    storage.run(SOON, standby)
+    storage.run(1, standby)
     assert standby.leader.format == 7 and "Format/ledger" in storage.records
