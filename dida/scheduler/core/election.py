@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 
 from dida import errors
 from dida.base.addresses import Address, NodeAddress
-from dida.errors import BadRequest, DidaError, Unavailable, Unreachable, plain
+from dida.errors import BadRequest, DidaError, Unavailable, UnknownOutcome, Unreachable, plain
 from dida.protocols.wire.live import (
     HAS_OLDER_SCHEDULER,
     LEDGER_FORMAT,
@@ -24,7 +24,17 @@ from dida.protocols.wire.live import (
     TASKS_FORMAT,
 )
 from dida.protocols.wire.loading import LOADING, describe
-from dida.protocols.wire.messages import PORT_IS_CLOSED, LedgerList, LedgerRead, Ok, Ping, Reply, Status
+from dida.protocols.wire.messages import (
+    IN_DOUBT,
+    PORT_IS_CLOSED,
+    LedgerList,
+    LedgerRead,
+    Ok,
+    Ping,
+    Reply,
+    Request,
+    Status,
+)
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
@@ -59,6 +69,11 @@ LEADER_CHANGED = "the leading scheduler has changed: ask again"
 
 class NotLeading(Unavailable):
     """The request needs the leader. It may be routed again once one is known."""
+
+
+def repeatable(request: Request) -> bool:
+    """Return False for a request that could have an id, and has none."""
+    return bool(getattr(request, "id", True))
 
 
 class ElectionListener(Protocol):
@@ -317,15 +332,16 @@ class Election:
 
     def check_upgraded(self, feature: str) -> None:
         """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
+        if self.environment.upgraded:
+            return
         if self.has_older:
             raise BadRequest(NEEDS_UPGRADE.format(feature), object={HAS_OLDER_SCHEDULER: True})
-        if not self.environment.upgraded:
-            raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
+        raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_format(self, feature: str, on_workers: bool) -> None:
         """Do the same for a feature of format 4, which the workers may have to understand too."""
         catalog = self.environment.catalog
-        if self._lacks(TASKS_FORMAT) or (on_workers and catalog.outdated_workers):
+        if catalog.has_outdated_scheduler or (on_workers and catalog.outdated_workers):
             raise BadRequest(f"{feature} {NEEDS_FORMAT}")
         if not self.environment.may_postpone:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
@@ -393,6 +409,17 @@ class Election:
     def wake(self) -> None:
         """Note that the ledger has had an input. Those that come at the same moment share a batch."""
         self._tasks.notify(self)
+
+    def hold(self, request: Request, reply: T) -> Work[T]:
+        """Return a reply once all changes so far are committed. If the term ends first, the request is in doubt."""
+        if self.state.ledger is not None:
+            self.state.ledger.table.effects.append(batch := Acknowledge())
+            self.wake()
+            if (yield from self.acknowledged(batch)):
+                return reply
+        if repeatable(request):
+            raise NotLeading(LEADER_CHANGED, object={IN_DOUBT: True})
+        raise UnknownOutcome(LEADER_CHANGED)
 
     def acknowledged(self, effect: Acknowledge) -> Work[bool]:
         """Return True when the batch with that effect is committed, or False when the term ends first."""
@@ -464,7 +491,7 @@ class Election:
         for note in self.notes:
             self._tasks.perform(Log("warn", note))
         self._check_others()
-        unacknowledged = list(self._unacknowledged)
+        unacknowledged = list(self._unacknowledged)  # a new term holds its first replies while it is announced
         self._listener.on_role()
         for effect in unacknowledged:
             self._tasks.notify(effect, False)

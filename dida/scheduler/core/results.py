@@ -36,7 +36,7 @@ class ResultRequests:
         while self._election.ledger().results.must_wait(request):
             if self._context.now() >= ends:
                 raise Unavailable("too many old results are being deleted or replaced at once: try again later")
-            yield from self._requests.committed(request, Ok())
+            yield from self._election.hold(request, Ok())
         return (yield from self._requests.change(request))
 
     def on_stored(self, results: Results, stored: ResultStored) -> None:
@@ -57,7 +57,7 @@ class ResultRequests:
             page = self._election.ledger().results.page(request)
         saved = self._election.ledger().results.saved
         if any(revision > saved for revision, _ in page["results"].values()):
-            return (yield from self._requests.committed(request, Ok((), page)))
+            return (yield from self._election.hold(request, Ok((), page)))
         return Ok((), page)
 
     def _wait(self, request: GetResults) -> Work[None]:

@@ -15,7 +15,6 @@ from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker
 from dida.scheduler.core.election import LEADER_CHANGED, Election, NotLeading
-from dida.scheduler.core.requests import LedgerRequests
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.history import difference
 from dida.scheduler.ledger.ledger import Ledger
@@ -50,10 +49,9 @@ def _family(ledger: Ledger, job: Job) -> Iterator[Job]:
 class Upgrades:
     """All methods raise DidaError, and NotLeading unless this scheduler leads."""
 
-    def __init__(self, context: Context, election: Election, requests: LedgerRequests) -> None:
+    def __init__(self, context: Context, election: Election) -> None:
         self._context = context
         self._election = election
-        self._requests = requests
 
     def upgrade(self, request: Upgrade) -> Work[Ok]:
         """Move one flow. The reply has a `reason` if it stays as it is."""
@@ -90,7 +88,7 @@ class Upgrades:
         if reason or request.dry_run:
             return reply
         self._election.guarded(ledger.retries.resume, job, False)
-        return (yield from self._requests.committed(request, reply))
+        return (yield from self._election.hold(request, reply))
 
     def _state(self, ledger: Ledger, job: Job) -> object:
         history = ledger.jobs.flows.histories[job.id]

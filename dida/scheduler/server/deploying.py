@@ -99,7 +99,7 @@ class Deploying:
         ledger = self._election.ledger()
         if isinstance(request, Upload):
             ledger.deployments.upload(request.version, request.index, _decoded(request.data))
-            return await self._driver.run(self._machine.requests.committed(request, Ok()))
+            return await self._driver.run(self._machine.election.hold(request, Ok()))
         parts = ledger.deployments.parts(request.version)
         if request.index >= len(parts):
             raise BadRequest(f"bundle {request.version} is not stored: dida retry moves a run to the current code")
@@ -155,9 +155,7 @@ class Deploying:
             found["warning"] = "; ".join(checked.warnings)
         if checked.installers:
             found["installers"] = checked.installers
-        reply = await self._driver.run(
-            self._machine.requests.committed(request, Ok((current,) if current else (), found))
-        )
+        reply = await self._driver.run(self._machine.election.hold(request, Ok((current,) if current else (), found)))
         _log.info("new runs use {code}", code=f"deployment {current}" if current else "the workers' folders")
         self._workers.ask_for_operators()
         return reply

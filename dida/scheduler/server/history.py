@@ -230,7 +230,7 @@ class History:
         uses |= last_uses(self._machine, erased)
         self._ended.erase(erased)
         if erased and self._machine.term is not None:
-            await self._driver.run(self._machine.requests.committed(request, Ok()))
+            await self._driver.run(self._machine.requests.await_erasure(request))
         for id in places:
             if (saving := self._saved(id)) is not None:
                 await saving
@@ -249,7 +249,7 @@ class History:
         self._machine.election.ledger()
         uses = last_uses(self._machine, calls)
         self._ended.erase(calls)
-        await self._driver.run(self._machine.requests.committed(request, Ok()))
+        await self._driver.run(self._machine.requests.await_erasure(request))
         await self._sweeper.erase(uses)
 
     async def _to_delete(self, request: DeleteRuns) -> dict[str, Any]:

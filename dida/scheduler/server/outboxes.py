@@ -103,7 +103,7 @@ class OutboxControl:
         name = ledger.outboxes.on_report(report, self._now())
         system = identity.name_of(ledger.table)
         if self._committed != (ledger.term, system):  # A failover must not lose a name that an owner row has.
-            await self._driver.run(self._machine.requests.committed(report, Ok()))
+            await self._driver.run(self._machine.election.hold(report, Ok()))
             self._committed = ledger.term, system
         for id, result in report.results.items():
             self.waiting.call(id, result)

@@ -20,8 +20,7 @@ from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import Install
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Request, Status, System
 from dida.protocols.wire.runs import Cancel, Result, Run
-from dida.scheduler.core.election import Election, NotLeading
-from dida.scheduler.core.requests import repeatable
+from dida.scheduler.core.election import Election, NotLeading, repeatable
 from dida.scheduler.server.waiting import WaitingRoom
 from dida.scheduler.server.workers import Workers
 

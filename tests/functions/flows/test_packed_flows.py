@@ -218,7 +218,7 @@ def test_a_deletion_is_answered_once_all_its_packs_are_rewritten(d, monkeypatch)
         durable.ledger.jobs.erase(durable.ledger.jobs.get(run))
 
     def delete():
-        reply = yield from durable.machine.requests.committed(DeleteRuns(all=True), None)
+        reply = yield from durable.machine.requests.await_erasure(DeleteRuns(all=True))
         assert not durable.ledger.jobs.packed.erasing
         assert not any(map(durable.ledger.table.is_dirty, durable.ledger.jobs.packed.packs()))
         return reply
