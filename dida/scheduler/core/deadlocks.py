@@ -111,9 +111,30 @@ class Deadlocks:
             return [_Shared("threads", run.active_worker)]
         if run.wait is None or not run.wait.runs or run in self._loans.active:
             return ()
+        awaited = self._waits.awaited_by(run)
+        if run.wait.is_bounded:  # a step may watch its caller while it works
+            return [other for other in awaited if not self._is_blocked_on(other, run)]
         # The end of a Celery chain has no run until the tasks before it have ended.
-        may_be_unsent = not (run.wait.is_bounded or any(map(is_run_id, run.wait.runs)))
-        return self._waits.awaited_by(run) or ([_Shared("due runs")] if may_be_unsent else [])
+        may_be_unsent = not any(map(is_run_id, run.wait.runs))
+        return awaited or ([_Shared("due runs")] if may_be_unsent else [])
+
+    def _is_blocked_on(self, run: OpenRun, step: RunRecord) -> bool:
+        """Return True if a run awaits a step through the calls of workflows, or through waits without a timeout."""
+        own = {step.public_id}
+        if (jobs := self._waits.jobs) is not None:
+            own.update(job.id for job in jobs.families.lineage(jobs.all.get(step.public_id)))
+
+        seen, unvisited = {run}, [run]
+        while unvisited:
+            each = unvisited.pop()
+            if each.id in own:
+                return True
+            execution = self._waits.execution_of(each)
+            if execution is not None and execution.wait is not None and not execution.wait.is_bounded:
+                found = set(self._waits.needed_by(execution)) - seen
+                seen |= found
+                unvisited += found
+        return False
 
     def _needed_by_job(self, job: Job) -> Collection[_Node]:
         jobs = self._waits.jobs

@@ -1,5 +1,7 @@
 """A step that waits for other runs lends them its slot, or else the status names it."""
 
+from itertools import pairwise
+
 import pytest
 
 from dida.protocols.wire.chains import BORROWERS, Execute, Holding, RunWait
@@ -193,3 +195,27 @@ def test_a_task_may_poll_its_own_state(leader):
     task = leader.submit("a")
     leader.hold(task, task, is_bounded=True)
     assert leader.idle(30) == []
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+def test_a_task_may_poll_a_run_that_blocks_on_it(leader, depth):
+    tasks = [leader.submit("a") for _ in range(depth + 1)]
+    for parent, child in pairwise(tasks):
+        leader.hold(parent, child)
+    leader.hold(tasks[-1], tasks[0], is_bounded=True)
+    assert leader.idle(30) == []
+
+
+def test_two_tasks_that_poll_each_other_are_reported(leader):
+    first, second = leader.submit("a"), leader.submit("a")
+    leader.hold(first, second, is_bounded=True)
+    leader.hold(second, first, is_bounded=True)
+    assert "deadlocked" in leader.idle(30)[0]
+
+
+def test_a_poll_of_the_caller_hides_no_other_wait(leader):
+    leader.set_queue(concurrency=2)
+    parent, child, queued = (leader.submit("a") for _ in range(3))
+    leader.hold(parent, child)
+    leader.hold(child, parent, queued, is_bounded=True)
+    assert "deadlocked" in leader.idle(30)[0]

@@ -97,3 +97,13 @@ def test_a_task_may_poll_the_run_that_waits_for_it_but_not_block_on_it(is_bounde
     leader.is_hopeless(caller, is_bounded=is_bounded)
     leader.idle()
     assert leader.is_hopeless(caller, is_bounded=is_bounded) != is_bounded
+
+
+def test_a_waiter_is_not_interrupted_because_its_task_polls_it():
+    leader = Stopping()
+    leader.set_queue(name="urgent")
+    child = leader.submit("b", queue="urgent")
+    leader.hold(leader.parent, child)
+    leader.hold(child, leader.parent, is_bounded=True)
+    leader.idle()
+    assert not leader.is_hopeless(child)
