@@ -153,18 +153,18 @@ class Packs(Generic[T]):
             self._add_pack(taken, lines)
 
     def _add_pack(self, items: Sequence[T], lines: list[bytes]) -> None:
-        index = b"".join(
-            hash + bytes([line])
-            for line, item in enumerate(items)
-            for hash in dict.fromkeys(map(_hash, filter(None, self._names(item))))
-        )
+        index = bytearray()
+        for line, item in enumerate(items):
+            for hash in dict.fromkeys(map(_hash, filter(None, self._names(item)))):
+                index += hash
+                index.append(line)
         number, times = self._newest + 1, [*map(self._time, items)]
         pack = Pack(
             f"{self._kind}/{number}",
             self._kind,
             number,
             _compress(lines),
-            index,
+            bytes(index),
             count=len(items),
             earliest=min(times),
             time=max(times),
@@ -217,7 +217,10 @@ class Packs(Generic[T]):
 
     def may_have(self, name: str) -> bool:
         """Return True if an item has a name, and very rarely otherwise. This decompresses nothing."""
-        return bool(self._packs and self.holding(name))
+        if not self._packs:
+            return False
+        hash = _hash(name)
+        return hash in self._buckets.get(_bucket(hash), b"") and bool(self._candidates(hash))
 
     def _lookup(self, name: str) -> Iterator[tuple[Pack, int, T]]:
         """Yield each item that has a name, with its pack and line, newest first. Every search by name ends here."""

@@ -45,7 +45,7 @@ class PostdatedTimers:
         if wall < self._latest_wall - TOLERANCE or now >= self._next_search:
             self._search(now, wall)
         self._latest_wall = max(self._latest_wall, wall)
-        while self.next_limit <= now:
+        while self._limits and self.next_limit <= now:
             _, timer = self._limits.pop()
             if timer in self._jobs.timers:
                 self._jobs.timers.remove(timer)

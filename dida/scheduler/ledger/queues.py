@@ -93,6 +93,10 @@ class Backlog:
         """True if no run is due or holds a slot, so that a tick has nothing to do here."""
         return not (self._lines or self.running or self.returning or self.resuming or self._key_rates.is_in_use)
 
+    def may_start_runs(self) -> bool:
+        """Return False if all its runs have started, and it has no rates of keys to keep up."""
+        return bool(self.queued or self._lines or self.returning or self.resuming or self._key_rates.is_in_use)
+
     # --- runs come and go -----------------------------------------------------------------------
 
     def delay(self, job: Job) -> None:

@@ -156,7 +156,8 @@ class Results:
 
     def must_wait(self, request: PutResult) -> bool:
         """Return True if a request could rewrite a pack, and this batch has rewritten all that it may."""
-        return any(shelf.packs.is_busy and shelf.packs.may_have(request.key) for shelf in self._shelves)
+        sealed, finished, key = self._sealed.packs, self._finished.packs, request.key
+        return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
 
     def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
         """Return the weight of the result's group. In a crowded storage it displaces others. Callers heed `must_wait`.

@@ -738,7 +738,8 @@ class Coordinator:
         """
         if not self.context.serving:
             return
-        self.locks.observe()
+        if self.state.committed:
+            self.locks.observe()
         if self.state.changed:
             self._forget_outcomes()  # members confirm by heartbeats and gossip, too
             for txn in list(self._blocked.values()):

@@ -178,9 +178,9 @@ def _commit(request: Commit) -> ReplicaRequest:
     if count > request.max_keys:
         raise BadRequest(f"too many keys: a commit can check and write at most {request.max_keys}, not {count}")
     checks = {stored_key(key, ledger): version for key, version in request.checks.items()}
-    writes = {stored_key(key, ledger): value for key, value in request.writes.items()}
+    writes = {LEDGER + key if ledger else stored_key(key): value for key, value in request.writes.items()}
     earlier = {}
-    if isinstance(request, LedgerCommit) and count:
+    if isinstance(request, LedgerCommit) and count and (request.user_checks or request.user_writes):
         checks |= {stored_key(key): version for key, version in request.user_checks.items()}
         writes |= {stored_key(key): values[-1] for key, values in request.user_writes.items()}
         earlier = {stored_key(key): values[:-1] for key, values in request.user_writes.items() if len(values) > 1}

@@ -244,8 +244,6 @@ class Locks:
 
     def observe(self) -> None:
         """Follow what replication did: a commit that was applied ends the lock of its transaction."""
-        if not self.state.committed:
-            return
         committed, self.state.committed = self.state.committed, []
         for record in committed:
             lock = self.keys.get(record.key)

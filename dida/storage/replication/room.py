@@ -82,10 +82,14 @@ def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Repl
     if op.transaction is None or not op.ledger or not isinstance(reply, Ok):
         return reply
     most, view = state.context.config.max_memory, state.context.view
-    flags = {"crowded": most is not None and used(state) >= most, "memory": view is not None and not view.disks}
-    flags["brimming"] = most is not None and used(state) >= LEDGER_BRAKE * most
-    limit = {"limit": most} if flags["crowded"] else {}
-    return Ok((), {**reply.object, **{name: True for name, holds in flags.items() if holds}, **limit})
+    flags: dict[str, object] = {}
+    if view is not None and not view.disks:
+        flags["memory"] = True
+    if most is not None and (taken := used(state)) >= most:
+        flags |= {"crowded": True, "limit": most}
+        if taken >= LEDGER_BRAKE * most:
+            flags["brimming"] = True
+    return Ok((), {**reply.object, **flags}) if flags else reply
 
 
 def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:

@@ -109,8 +109,8 @@ class Store:
 
     def current(self, key: str) -> Entry | None:
         """Return the newest version; None if there is no record, or it is deleted."""
-        entry = self.newest(key)
-        return entry if entry is not None and entry.value is not None else None
+        entries = self._records.get(key)
+        return entries[0] if entries and entries[0].value is not None else None
 
     def find(self, key: str, version: Version) -> Entry | None:
         number, replica = version.number, version.replica
@@ -196,7 +196,9 @@ class Store:
                 self.deleted -= entries[0].value is None
             self._long.pop(key, None)
             self._keys.remove(key)
-            self.bytes -= KEY + bytes_of(key) + sum(entry.bytes for entry in entries)
+            self.bytes -= KEY + bytes_of(key)
+            for entry in entries:
+                self.bytes -= entry.bytes
 
     def copy(self) -> Store:
         """Return another store with the same entries."""

@@ -67,7 +67,7 @@ def rows_of(
 
 def committed_versions(record: Record) -> dict[str, str | None]:
     """Return the `versions` of the reply to a commit."""
-    rows = (row for row in record.rows if row.reported)
+    rows = [row for row in record.rows if row.reported]
     return {client_key(row.key): f"{row.number}.{record.replica}" if row.number else None for row in rows}
 
 
