@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,7 +16,7 @@ import click
 from dida.cli.connection import system
 from dida.cli.inputs import Seconds
 from dida.cli.output import CONSOLE, say, warn
-from dida.errors import DidaError, Unavailable, plain
+from dida.errors import DidaError, Forbidden, Unavailable, plain
 from dida.machine.project.files import StateFolder
 from dida.machine.project.state import FOLDER, has_pcs, no_system_error, read_state, running_pid
 from dida.machine.project.stop_policy import awaited_by
@@ -47,8 +48,11 @@ MAX_COUNTED = 10_000
 def down(wait: float | None) -> None:
     """Stop this directory's system and list interrupted runs."""
     folder = Path(FOLDER).absolute()
-    if running_pid(folder) is None and not has_pcs(folder):
+    pid = running_pid(folder)
+    if pid is None and not has_pcs(folder):
         raise no_system_error()
+    if pid:
+        _refuse_other_account(pid)
     state = None
     drain_until = inf if wait is None else monotonic() + wait
     try:
@@ -74,6 +78,15 @@ def down(wait: float | None) -> None:
         for line in StateFolder(folder).stop_errors.read_text("utf-8").splitlines():
             warn(line)
         sys.exit(1)
+
+
+def _refuse_other_account(pid: int) -> None:
+    """Raise Forbidden if this account may not signal the `dida up` with that pid."""
+    try:
+        with suppress(ProcessLookupError):
+            os.kill(pid, 0)
+    except PermissionError:
+        raise Forbidden("another account runs this system: run dida down as that account or as root") from None
 
 
 def _wait_for_runs(seconds: float) -> list[RunInfo]:

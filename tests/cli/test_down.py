@@ -1,9 +1,11 @@
-"""What `dida down --wait` waits for."""
+"""What `dida down --wait` waits for, and whom it refuses."""
 
 import pytest
 
 import dida
+from dida.cli import down
 from dida.cli.down import _is_busy, _report
+from dida.errors import Forbidden
 from dida.scheduler.runs import endings, placement
 from dida.testing import local_client
 
@@ -71,3 +73,14 @@ def test_a_running_run_among_others_is_said_to_be_interrupted(other, capsys):
     first = capsys.readouterr().out.splitlines()[0]
     assert first.startswith("interrupting")
     assert "--wait" in first
+
+
+def test_another_account_is_refused_before_any_run_is_awaited_or_reported(monkeypatch):
+    def kill(pid, number):
+        raise PermissionError
+
+    monkeypatch.setattr("os.kill", kill)
+    monkeypatch.setattr(down, "running_pid", lambda folder: 4242)
+    monkeypatch.setattr(down, "read_state", lambda folder: pytest.fail("the stop has begun"))
+    with pytest.raises(Forbidden, match="as that account or as root"):
+        down.down.main(["--wait"], standalone_mode=False)
