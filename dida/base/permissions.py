@@ -49,5 +49,5 @@ def account_refusal(account: str, needed: Permission) -> str:
     who = "a connection whose account cannot be identified" if account == EVERYBODY else f"the account {account}"
     line = f'{needed} = ["{account}"]'
     if needed is Permission.VIEWER:  # a sender's first request needs no more than this
-        line = f'{line}, or runner = ["{account}"] to send tasks,'
+        line = f'runner = ["{account}"] (or {line}, only to read)'
     return f"{who} lacks the role {needed}: add {line} under [access] in dida.toml, then run dida down and dida up"
