@@ -16,7 +16,7 @@ from benchmarks.bench import Bench
 from benchmarks.cluster import longest_pause, three_servers
 from benchmarks.report import Beside, Figure, Row, Target
 from dida.base.addresses import Address
-from dida.scheduler.ledger.succession import TAKEOVER
+from dida.scheduler.ledger.leading.succession import TAKEOVER
 from tools.harness.nodes import until
 
 INTERVAL = 0.02

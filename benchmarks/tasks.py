@@ -13,7 +13,7 @@ from benchmarks.bench import Bench
 from benchmarks.ledger import at_most, cpu_of, drain, durable_system, in_turns_row
 from benchmarks.operators.flows import empty, empty_task
 from benchmarks.report import Row
-from dida.client import shared
+from dida.client.sending import shared
 
 TEXT = "x" * 100
 

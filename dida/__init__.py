@@ -33,7 +33,7 @@ __version__ = "0.7.0"
 
 _PUBLIC = {
     "functions": {
-        "client.tasks": "task",
+        "client.sending.tasks": "task",
         "functions.definition": "operator Stop",
         "functions.resources": "resource",
         "functions.middleware": "middleware on_abort",
@@ -46,17 +46,17 @@ _PUBLIC = {
         "blobs.handle": "Blob",
     },
     "flows": {
-        "client.tasks": "flow",
+        "client.sending.tasks": "flow",
         "functions.flows.api": "Flow",
         "functions.flows.outputs": "Request",
         "functions.flows.errors": "StepFailed Cancelled",
     },
     "clients": {"client.sync": "connect Client Run", "": "aio"},
-    "tasks": {"client.task_options": "task_options"},
+    "tasks": {"client.sending.task_options": "task_options"},
     "sql": {"": "sql"},
     "results": {
         "client.outcomes": "Outcome",
-        "client.live": "StreamItem",
+        "client.requests.live": "StreamItem",
         "protocols.wire.logs": "LogLine",
         "base.records": "Record Committed Page Change",
         "base.versions": "Version",
@@ -86,15 +86,15 @@ if TYPE_CHECKING:
     from dida.base.records import Record as Record
     from dida.base.versions import Version as Version
     from dida.blobs.handle import Blob as Blob
-    from dida.client.live import StreamItem as StreamItem
     from dida.client.outcomes import Outcome as Outcome
     from dida.client.outcomes import RunFailed as RunFailed
+    from dida.client.requests.live import StreamItem as StreamItem
+    from dida.client.sending.task_options import task_options as task_options
+    from dida.client.sending.tasks import flow as flow
+    from dida.client.sending.tasks import task as task
     from dida.client.sync import Client as Client
     from dida.client.sync import Run as Run
     from dida.client.sync import connect as connect
-    from dida.client.task_options import task_options as task_options
-    from dida.client.tasks import flow as flow
-    from dida.client.tasks import task as task
     from dida.errors import DidaError as DidaError
     from dida.errors import Error as Error
     from dida.errors import InvalidValue as InvalidValue

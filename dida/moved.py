@@ -93,8 +93,56 @@ cli.store_owner: supervisor.store_owner
 cli.supervisor: supervisor.pcs_process Supervisor=PcsProcess
 cli.unfinished_join: supervisor.joining
 cli.upkeep: supervisor.upkeep
+client.blob_calls: client.requests.blob_calls
+client.blocking: client.storage.blocking
+client.connecting: client.requests.restarts
+client.conversation: client.requests.conversation
+client.declared: client.admin.declared
+client.deployments: client.deploying.deployments
+client.disagreements: client.requests.disagreements
+client.discovery: client.requests.discovery
+client.driver: client.connections.driver
+client.enqueuing: client.sending.enqueuing
+client.figures: client.requests.figures
+client.filters: client.requests.filters
+client.gateway_blobs: client.connections.gateway_blobs
+client.git_patterns: client.deploying.git_patterns
+client.gitignore: client.deploying.gitignore
+client.health: client.requests.health
+client.include: client.deploying.include
+client.leader_calls: client.requests.leader_calls
+client.ledger: client.storage.operations
+client.live: client.requests.live
 client.locate: machine.project.locate
+client.logs: client.requests.logs
+client.membership: client.connections.membership
+client.open_transactions: client.sending.open_transactions
+client.operations: client.storage.operations
+client.own_package: client.deploying.own_package
 client.project: machine.project.config
+client.project_system: client.connections.project_system
+client.relay: client.connections.relay
+client.relocation: client.connections.project_system
+client.replicas: client.storage.replicas
+client.restarts: client.requests.restarts
+client.run_calls: client.requests.run_calls
+client.sensitive: client.deploying.sensitive
+client.server_connection: client.admin.server_connection
+client.servers: client.requests.servers
+client.sessions: client.storage.sessions
+client.shared: client.sending.shared
+client.sharing: client.requests.leader_calls
+client.shell: client.admin.shell
+client.shipping: client.deploying.shipping
+client.sockets: client.connections.sockets
+client.storage_calls: client.requests.storage_calls
+client.storage_client: client.storage.storage_client
+client.streams: client.requests.streams
+client.sync_driver: client.connections.sync_driver
+client.task_options: client.sending.task_options
+client.tasks: client.sending.tasks
+client.verbs: client.storage.verbs
+client.worker_certificate: client.admin.worker_certificate
 cluster: machine.cluster
 cluster.exchange: machine.cluster.exchange
 cluster.folder: machine.cluster.folder
@@ -162,7 +210,7 @@ foreground.running: supervisor.foreground.running
 foreground.settings: supervisor.foreground.settings
 foreground.streams: supervisor.foreground.streams
 foreground.terminal: supervisor.foreground.terminal
-frontend: client.operations Operation=ClientOperation
+frontend: client.storage.operations Operation=ClientOperation
 fsync: base.fsync
 functions.attempt: worker.runner.attempt
 functions.beginning: functions.decisions
@@ -171,56 +219,56 @@ groups: base.placement Groups=Shards
 guide: console.guide
 joining: storage.replication.joining
 ledger: scheduler.ledger
-ledger.agreement: scheduler.ledger.agreement
-ledger.answers: scheduler.ledger.answers
-ledger.atomic: scheduler.ledger.atomic
-ledger.attempts: scheduler.ledger.attempts
-ledger.builds: scheduler.ledger.builds
+ledger.agreement: scheduler.ledger.declared.agreement
+ledger.answers: scheduler.ledger.belongings.answers
+ledger.atomic: scheduler.ledger.replay.atomic
+ledger.attempts: scheduler.ledger.steps.attempts
+ledger.builds: scheduler.ledger.workflows.builds
 ledger.calendar: protocols.wire.calendar
-ledger.cancellation: scheduler.ledger.cancellation
-ledger.children: scheduler.ledger.children
-ledger.clock_jumps: scheduler.ledger.clock_jumps
-ledger.commands: scheduler.ledger.commands
-ledger.compensations: scheduler.ledger.compensations
-ledger.conditions: scheduler.ledger.conditions
-ledger.declarations: scheduler.ledger.declarations
-ledger.deployments: scheduler.ledger.deployments
-ledger.effects: scheduler.ledger.effects
-ledger.epilogues: scheduler.ledger.epilogues
-ledger.families: scheduler.ledger.families
-ledger.flows: scheduler.ledger.flows
-ledger.history: scheduler.ledger.history
-ledger.identity: scheduler.ledger.identity
-ledger.inbox: scheduler.ledger.inbox
-ledger.jobs: scheduler.ledger.jobs
-ledger.labels: scheduler.ledger.labels
-ledger.leadership: scheduler.ledger.leadership
+ledger.cancellation: scheduler.ledger.life.cancellation
+ledger.children: scheduler.ledger.leading.children
+ledger.clock_jumps: scheduler.ledger.store.clock_jumps
+ledger.commands: scheduler.ledger.replay.commands
+ledger.compensations: scheduler.ledger.workflows.compensations
+ledger.conditions: scheduler.ledger.declared.conditions
+ledger.declarations: scheduler.ledger.declared.declarations
+ledger.deployments: scheduler.ledger.declared.deployments
+ledger.effects: scheduler.ledger.store.effects
+ledger.epilogues: scheduler.ledger.queueing.epilogues
+ledger.families: scheduler.ledger.belongings.families
+ledger.flows: scheduler.ledger.workflows.flows
+ledger.history: scheduler.ledger.workflows.history
+ledger.identity: scheduler.ledger.declared.identity
+ledger.inbox: scheduler.ledger.workflows.inbox
+ledger.jobs: scheduler.ledger.life.jobs
+ledger.labels: scheduler.ledger.queueing.labels
+ledger.leadership: scheduler.ledger.leading.leadership
 ledger.ledger: scheduler.ledger.ledger
 ledger.lifecycle: scheduler.ledger.lifecycle
-ledger.outboxes: scheduler.ledger.outboxes
-ledger.postdated: scheduler.ledger.postdated
-ledger.postponed: scheduler.ledger.postponed
-ledger.problems: scheduler.ledger.problems
+ledger.outboxes: scheduler.ledger.declared.outboxes
+ledger.postdated: scheduler.ledger.life.postdated
+ledger.postponed: scheduler.ledger.steps.postponed
+ledger.problems: scheduler.ledger.leading.problems
 ledger.queue_load: scheduler.ledger.queue_load
-ledger.queues: scheduler.ledger.queues
-ledger.results: scheduler.ledger.results
-ledger.retention: scheduler.ledger.retention
-ledger.retries: scheduler.ledger.retries
-ledger.rotation: scheduler.ledger.rotation
-ledger.rows: scheduler.ledger.rows
-ledger.schedules: scheduler.ledger.schedules
-ledger.settlement: scheduler.ledger.settlement
-ledger.signals: scheduler.ledger.signals
-ledger.start_order: scheduler.ledger.start_order
-ledger.step_times: scheduler.ledger.step_times
-ledger.streams: scheduler.ledger.streams
-ledger.table: scheduler.ledger.table
-ledger.tasks: scheduler.ledger.tasks
-ledger.tree: scheduler.ledger.tree
-ledger.turns: scheduler.ledger.turns
-ledger.unique: scheduler.ledger.unique
-ledger.views: scheduler.ledger.views
-ledger.waiters: scheduler.ledger.waiters
+ledger.queues: scheduler.ledger.queueing.queues
+ledger.results: scheduler.ledger.ended.results
+ledger.retention: scheduler.ledger.ended.retention
+ledger.retries: scheduler.ledger.life.retries
+ledger.rotation: scheduler.ledger.queueing.rotation
+ledger.rows: scheduler.ledger.store.rows
+ledger.schedules: scheduler.ledger.declared.schedules
+ledger.settlement: scheduler.ledger.steps.settlement
+ledger.signals: scheduler.ledger.replay.signals
+ledger.start_order: scheduler.ledger.queueing.start_order
+ledger.step_times: scheduler.ledger.steps.step_times
+ledger.streams: scheduler.ledger.belongings.streams
+ledger.table: scheduler.ledger.store.table
+ledger.tasks: scheduler.ledger.life.tasks
+ledger.tree: scheduler.ledger.replay.tree
+ledger.turns: scheduler.ledger.replay.turns
+ledger.unique: scheduler.ledger.life.unique
+ledger.views: scheduler.ledger.leading.views
+ledger.waiters: scheduler.ledger.steps.waiters
 loading: worker.runner.code.loading worker.runner.code.sources
 locks: storage.replication.participant
 log: storage.replication.log
@@ -258,9 +306,9 @@ placement: base.placement
 plain:
 plain.aio: client.aio
 plain.blocking: client.sync
-plain.relay: client.relay
-plain.shell: client.shell
-plain.sockets: client.sockets
+plain.relay: client.connections.relay
+plain.shell: client.admin.shell
+plain.sockets: client.connections.sockets
 platforms: base.platforms
 project: machine.project
 project.config: machine.project.config
@@ -273,7 +321,7 @@ protocols.console: console.terminal
 protocols.data_files: console.puppetmaster.populate
 protocols.departure: worker.server.departure Departure=Draining
 protocols.execution: worker.server.execution worker.runner.policy worker.runner.loader worker.runner.failures functions.texts Terms=ExecutionPolicy
-protocols.frontend: client.blocking client.storage_client protocols.wire.texts worker.server.run_storage FrontEnd=StorageClient
+protocols.frontend: client.storage.blocking client.storage.storage_client protocols.wire.texts worker.server.run_storage FrontEnd=StorageClient
 protocols.handover: protocols.wire.chains worker.core.handoff HandOver=Handoff
 protocols.isolated: worker.runner.single
 protocols.isolation: worker.hosts.isolated worker.hosts.environment OperatorProcess=IsolatedProcess
@@ -290,7 +338,7 @@ protocols.stdio: console.stdio
 protocols.storage: storage.server.node
 protocols.system: console.puppetmaster.cluster System=Cluster
 protocols.terminal: console.terminal
-protocols.threads: worker.runner.threads client.blocking Late=TimedOut Job=Task
+protocols.threads: worker.runner.threads client.storage.blocking Late=TimedOut Job=Task
 protocols.trials: console.puppetmaster.commands.expectations console.puppetmaster.client_runs
 protocols.worker: worker.server.node worker.core.attempts worker.core.step
 protocols.workers: scheduler.server.workers
@@ -331,7 +379,7 @@ puppetmaster.tty: console.puppetmaster.tty
 records: base.records
 redo: worker.core.redo protocols.wire.records
 replica: storage.replication.replica
-replicas: client.replicas Replicas=ReplicaDirectory
+replicas: client.storage.replicas Replicas=ReplicaDirectory
 replication: storage.replication
 replication.batches: storage.replication.batches
 replication.changes: storage.replication.changes
@@ -464,6 +512,68 @@ scheduler.election: scheduler.core.election
 scheduler.history: scheduler.server.history
 scheduler.journals: scheduler.server.journals
 scheduler.keeping: scheduler.server.keeping
+scheduler.ledger.agreement: scheduler.ledger.declared.agreement
+scheduler.ledger.aliases: scheduler.ledger.life.aliases
+scheduler.ledger.answers: scheduler.ledger.belongings.answers
+scheduler.ledger.atomic: scheduler.ledger.replay.atomic
+scheduler.ledger.attempts: scheduler.ledger.steps.attempts
+scheduler.ledger.bookings: scheduler.ledger.queueing.bookings
+scheduler.ledger.builds: scheduler.ledger.workflows.builds
+scheduler.ledger.cancellation: scheduler.ledger.life.cancellation
+scheduler.ledger.children: scheduler.ledger.leading.children
+scheduler.ledger.clock_jumps: scheduler.ledger.store.clock_jumps
+scheduler.ledger.commands: scheduler.ledger.replay.commands
+scheduler.ledger.compensations: scheduler.ledger.workflows.compensations
+scheduler.ledger.conditions: scheduler.ledger.declared.conditions
+scheduler.ledger.crowding: scheduler.ledger.ended.crowding
+scheduler.ledger.declarations: scheduler.ledger.declared.declarations
+scheduler.ledger.deployments: scheduler.ledger.declared.deployments
+scheduler.ledger.effects: scheduler.ledger.store.effects
+scheduler.ledger.epilogues: scheduler.ledger.queueing.epilogues
+scheduler.ledger.families: scheduler.ledger.belongings.families
+scheduler.ledger.flows: scheduler.ledger.workflows.flows
+scheduler.ledger.formats: scheduler.ledger.store.formats
+scheduler.ledger.history: scheduler.ledger.workflows.history
+scheduler.ledger.identity: scheduler.ledger.declared.identity
+scheduler.ledger.inbox: scheduler.ledger.workflows.inbox
+scheduler.ledger.jobs: scheduler.ledger.life.jobs
+scheduler.ledger.key_rates: scheduler.ledger.queueing.key_rates
+scheduler.ledger.labels: scheduler.ledger.queueing.labels
+scheduler.ledger.leadership: scheduler.ledger.leading.leadership
+scheduler.ledger.lines: scheduler.ledger.queueing.lines
+scheduler.ledger.outboxes: scheduler.ledger.declared.outboxes
+scheduler.ledger.packed_runs: scheduler.ledger.ended.packed_runs
+scheduler.ledger.packing: scheduler.ledger.life.packing
+scheduler.ledger.packs: scheduler.ledger.store.packs
+scheduler.ledger.periodic: scheduler.ledger.declared.periodic
+scheduler.ledger.postdated: scheduler.ledger.life.postdated
+scheduler.ledger.postponed: scheduler.ledger.steps.postponed
+scheduler.ledger.problems: scheduler.ledger.leading.problems
+scheduler.ledger.queues: scheduler.ledger.queueing.queues
+scheduler.ledger.rates: scheduler.ledger.queueing.rates
+scheduler.ledger.record_lines: scheduler.ledger.steps.record_lines
+scheduler.ledger.results: scheduler.ledger.ended.results
+scheduler.ledger.retention: scheduler.ledger.ended.retention
+scheduler.ledger.retries: scheduler.ledger.life.retries
+scheduler.ledger.rotation: scheduler.ledger.queueing.rotation
+scheduler.ledger.row_text: scheduler.ledger.store.row_text
+scheduler.ledger.rows: scheduler.ledger.store.rows
+scheduler.ledger.schedules: scheduler.ledger.declared.schedules
+scheduler.ledger.sensitivity: scheduler.ledger.belongings.sensitivity
+scheduler.ledger.settlement: scheduler.ledger.steps.settlement
+scheduler.ledger.signals: scheduler.ledger.replay.signals
+scheduler.ledger.slices: scheduler.ledger.store.slices
+scheduler.ledger.start_order: scheduler.ledger.queueing.start_order
+scheduler.ledger.step_times: scheduler.ledger.steps.step_times
+scheduler.ledger.stored_starts: scheduler.ledger.life.stored_starts
+scheduler.ledger.streams: scheduler.ledger.belongings.streams
+scheduler.ledger.table: scheduler.ledger.store.table
+scheduler.ledger.tasks: scheduler.ledger.life.tasks
+scheduler.ledger.tree: scheduler.ledger.replay.tree
+scheduler.ledger.turns: scheduler.ledger.replay.turns
+scheduler.ledger.unique: scheduler.ledger.life.unique
+scheduler.ledger.views: scheduler.ledger.leading.views
+scheduler.ledger.waiters: scheduler.ledger.steps.waiters
 scheduler.metrics: scheduler.server.metrics
 scheduler.node: scheduler.server.node
 scheduler.outboxes: scheduler.server.outboxes
@@ -522,7 +632,7 @@ services.node_process: machine.pcs.node_process machine.pcs.kept_table
 services.own_pcs: console.puppetmaster.local_pcs OwnPcs=PcsProcess
 services.processes: machine.pcs.processes services.logs TakenUp=AdoptedProcess
 services.terminal: console.puppetmaster.tty
-sessions: client.sessions UpdateIds=RequestIds Seen=CausalContext
+sessions: client.storage.sessions UpdateIds=RequestIds Seen=CausalContext
 simulate: testing.simulator
 simulate.__main__: testing.simulator.__main__
 simulate.atomic: testing.simulator.atomic

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from dida.cli.main import main
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.machine.project.config import Project, load
 from dida.supervisor.node_options import node_options
 from tests.support.readers import all_blocks

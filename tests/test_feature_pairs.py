@@ -19,7 +19,7 @@ from dida.celery.worker import worker_of
 from dida.errors import DidaError
 from dida.protocols.wire.defaults import RELEASES
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.run_view import summary
 from dida.testing import local_client

@@ -38,13 +38,13 @@ TIME_OF_DAY = {
     "dida.cli.runs",
     "dida.supervisor.duties",
     "dida.supervisor.running",  # certificates are due for renewal at a time of day
-    "dida.client.membership",
-    "dida.client.worker_certificate",
+    "dida.client.connections.membership",
+    "dida.client.admin.worker_certificate",
     "dida.scheduler.server.node",
     "dida.services.node",  # status has it, so that clocks can be compared
     "dida.services.storage",
     "dida.worker.server.bundles",  # compares it with the modification times of files
-    "dida.client.run_calls",  # a delay may be a time of day
+    "dida.client.requests.run_calls",  # a delay may be a time of day
     "dida.celery.message",  # a task's eta is a time of day
     "dida.sql.oversight",  # the age of the oldest unsent row
     "dida.cli.outbox",  # --since may be a duration
@@ -65,7 +65,7 @@ DATES = {
     "dida.supervisor.backup.summary",
     "dida.functions.live",  # the types that `once` records
     "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease
-    "dida.client.filters",  # the dates that searches take
+    "dida.client.requests.filters",  # the dates that searches take
     "dida.celery.periodic",  # the expiry of a task, which counts from its scheduled time
     "dida.celery.timetable",  # only UTC
     "dida.cli.cluster",

@@ -41,12 +41,12 @@ def test_one_function_of_a_file_can_be_chosen():
 
 
 def test_a_file_gets_the_tests_of_its_package():
-    assert mutants.tests_of("dida/scheduler/ledger/jobs.py") == "tests/scheduler/ledger"
+    assert mutants.tests_of("dida/scheduler/ledger/life/jobs.py") == "tests/scheduler/ledger"
     assert mutants.tests_of("dida/scheduler/unknown/jobs.py") == "tests/scheduler"
 
 
 def test_the_pure_code_is_what_the_import_contracts_say():
-    assert "dida/scheduler/ledger/jobs.py".startswith(mutants.pure_directories())
+    assert "dida/scheduler/ledger/life/jobs.py".startswith(mutants.pure_directories())
     assert not "dida/scheduler/server/node.py".startswith(mutants.pure_directories())
 
 

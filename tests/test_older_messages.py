@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from dida.client import shared
+from dida.client.sending import shared
 from dida.errors import BadRequest
 from dida.http import relay
 from dida.protocols.wire.chains import Execute, Postponement
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger import turns
-from dida.scheduler.ledger.rows import Failure, Job
+from dida.scheduler.ledger.replay import turns
+from dida.scheduler.ledger.store.rows import Failure, Job
 from tests.support.leaders import LeadingScheduler, failure_of
 from tests.test_reworded_messages import fatal_errors, sender_to, upgrade_among_many
 

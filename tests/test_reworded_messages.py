@@ -11,9 +11,11 @@ from twisted.internet.defer import Deferred, fail
 
 import dida
 from dida.base.addresses import Address
-from dida.client import live, membership, shared, sockets
-from dida.client.conversation import Conversation
-from dida.client.health import health_of
+from dida.client.connections import membership, sockets
+from dida.client.requests import live
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.health import health_of
+from dida.client.sending import shared
 from dida.django import definition as django_tasks
 from dida.errors import BadRequest, DidaError, SpeaksHttp, Unavailable, Untrusted
 from dida.functions import retry
@@ -29,9 +31,12 @@ from dida.protocols.wire.relay import RelayRuns
 from dida.protocols.wire.runs import OUTBOX_KEY, CallInfo, Run
 from dida.protocols.wire.sensitive import for_viewer
 from dida.scheduler.core.election import Election
-from dida.scheduler.ledger import jobs, ledger, settlement, turns
-from dida.scheduler.ledger.problems import problems_of, status_members
-from dida.scheduler.ledger.rows import Postponed
+from dida.scheduler.ledger import ledger
+from dida.scheduler.ledger.leading.problems import problems_of, status_members
+from dida.scheduler.ledger.life import jobs
+from dida.scheduler.ledger.replay import turns
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.store.rows import Postponed
 from dida.scheduler.server import verbs
 from dida.scheduler.server.node import SchedulerNode
 from dida.scheduler.server.relayed import accept_batch

@@ -25,7 +25,7 @@ from typing import Any
 
 import dida
 from dida.errors import TIMED_OUT, UNAVAILABLE, UNKNOWN_OUTCOME
-from dida.scheduler.ledger.atomic import RAN_AHEAD
+from dida.scheduler.ledger.replay.atomic import RAN_AHEAD
 from tools.bank import ACCOUNTS, TRANSFER, Work, audit_and_transfer, check_out, in_a_step, load
 from tools.harness.nodes import ROOT, until
 from tools.harness.systems import DurableSystem, despite_outages

@@ -1,4 +1,4 @@
-"""How a worker reports that a durable atomic step has met a conflict (`dida.scheduler.ledger.record_lines`).
+"""How a worker reports that a durable atomic step has met a conflict (`dida.scheduler.ledger.steps.record_lines`).
 
 The step ends as if it had raised `Wait` after reading an outdated version of each contended record. A leader that knows
 no lines therefore runs it again, whether it gets the report or finds the stored run.

@@ -14,7 +14,7 @@ from dida.celery.client import connected
 from dida.celery.nodes import Node
 from dida.celery.replies import Replies
 from dida.client.lowlevel import ask_leader
-from dida.client.shared import Destination
+from dida.client.sending.shared import Destination
 from dida.client.sync import Client
 from dida.errors import UNKNOWN_VERB, DidaError
 from dida.protocols.clock import monotonic

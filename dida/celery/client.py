@@ -13,8 +13,8 @@ from kombu.exceptions import OperationalError
 from msgspec.structs import replace
 
 from dida.base.addresses import entry_address
-from dida.client.shared import TIMEOUT, Destination, shared_client
-from dida.client.shared import TIMEOUT_IN_TASK as TIMEOUT_IN_TASK
+from dida.client.sending.shared import TIMEOUT, Destination, shared_client
+from dida.client.sending.shared import TIMEOUT_IN_TASK as TIMEOUT_IN_TASK
 from dida.errors import BadRequest, DidaError, UserError, plain
 from dida.functions.warnings import collector as collector
 from dida.protocols.clock import monotonic

@@ -27,7 +27,7 @@ from dida.celery.replies import Unsupported as Unsupported
 from dida.celery.sensitive import stand_in
 from dida.celery.statistics import queues_of, stats_of
 from dida.client.lowlevel import ask_leader, load_value
-from dida.client.shared import Destination, test_client
+from dida.client.sending.shared import Destination, test_client
 from dida.client.sync import Client
 from dida.protocols.wire.durable import MAX_REVOKED_AT_ONCE, ListRevoked, ListTasks, Revoke, Stage
 

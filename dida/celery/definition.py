@@ -48,8 +48,8 @@ def definition_of_task(task: Any) -> Definition:
 
 
 def epilogue_for(app: Any) -> Definition:
-    """Return the operator for `dida.scheduler.ledger.epilogues`. It runs in a thread, so a busy pool does not hold it
-    up."""
+    """Return the operator for `dida.scheduler.ledger.queueing.epilogues`. It runs in a thread, so a busy pool does not
+    hold it up."""
 
     def epilogue(ctx: Context, message: str) -> None:
         """Tell Celery that one of its tasks was cancelled or lost."""

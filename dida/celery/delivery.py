@@ -43,7 +43,7 @@ from dida.celery.sending import holds_back
 from dida.celery.sensitive_messages import in_sensitive_task
 from dida.celery.time_limits import TimeLimits
 from dida.celery.worker import worker_of
-from dida.client.driver import is_debugging
+from dida.client.connections.driver import is_debugging
 from dida.errors import SUPERSEDED, DidaError
 from dida.functions import decisions
 from dida.functions.context import Context, link_of_context

@@ -9,7 +9,7 @@ from celery._state import get_current_task
 
 from dida.celery.message import TaskMessage
 from dida.celery.sending import current_series
-from dida.client.task_options import current_options
+from dida.client.sending.task_options import current_options
 from dida.errors import UserError
 
 HEADER = "dida_options"

@@ -15,7 +15,7 @@ from celery.result import AsyncResult, ResultSet
 from dida.base.adapters import declared_databases
 from dida.celery.client import SCHEME
 from dida.celery.sending import current_series
-from dida.client.task_options import call_with_options, current_options, is_in_block
+from dida.client.sending.task_options import call_with_options, current_options, is_in_block
 from dida.errors import UserError
 from dida.functions.origin import sql_body
 

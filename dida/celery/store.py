@@ -1,4 +1,4 @@
-"""Reads and writes the results that the ledger keeps (`dida.scheduler.ledger.results`). Large ones go to the blob
+"""Reads and writes the results that the ledger keeps (`dida.scheduler.ledger.ended.results`). Large ones go to the blob
 store."""
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dida.blobs.references import MAX_INLINE, Packed, pack
 from dida.celery.client import connected
 from dida.celery.sensitive_messages import in_sensitive_task
 from dida.client.lowlevel import ask_leader, load_value, store_packed
-from dida.client.shared import Destination
+from dida.client.sending.shared import Destination
 from dida.errors import InvalidValue, StorageFull
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.results import MAX_KEY, SMALL_VALUE, GetResults, PutResult

@@ -31,7 +31,7 @@ from dida.celery.replies import Replies, Unsupported
 from dida.celery.sending import Unroutable, current_series, holds_back
 from dida.celery.sensitive_messages import HEADER, carried_operators, with_inherited_mark
 from dida.client.lowlevel import ask_leader, run_request, store_input
-from dida.client.shared import Destination, create_queue, submit, test_client
+from dida.client.sending.shared import Destination, create_queue, submit, test_client
 from dida.errors import IdInUse, UserError
 from dida.functions.origin import on_direct_call, with_origin
 from dida.functions.warnings import collector

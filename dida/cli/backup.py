@@ -48,8 +48,8 @@ def create(dest: str, url: str | None, form: str) -> None:
 
     Keys and tokens are included, encrypted, if DIDA_BACKUP_PASSPHRASE is set.
     """
-    from dida.client.membership import renewing
-    from dida.client.sockets import Connections
+    from dida.client.connections.membership import renewing
+    from dida.client.connections.sockets import Connections
     from dida.protocols.security.client import Access
     from dida.supervisor.backup.creation import Creation
     from dida.supervisor.backup.encryption import PASSPHRASE

@@ -53,7 +53,7 @@ def _own_config() -> Path:
 
 def _check_project(file: Path) -> None:
     from dida.cli.check_nodes import check_nodes
-    from dida.client.declared import Declared
+    from dida.client.admin.declared import Declared
     from dida.functions.encoding import encode
     from dida.services.stock import stock_folder
 
@@ -123,7 +123,7 @@ def _check_bundle(app: App, config: Path) -> None:
 
     A mistake in `requirements` is an error. Any other obstacle is a warning, because the project may never be deployed.
     """
-    from dida.client.shipping import app_files
+    from dida.client.deploying.shipping import app_files
 
     try:
         if app.requirements:

@@ -17,7 +17,7 @@ from dida.base.platforms import require_posix
 from dida.cli import connection, local
 from dida.cli.join_token import cleaned
 from dida.cli.output import CONSOLE, emit, say, warn
-from dida.client import membership
+from dida.client.connections import membership
 from dida.errors import Forbidden, UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.standing import Action, no_cluster_error

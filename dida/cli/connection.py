@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dida.cli.output import FORMS, warn
-from dida.client.project_system import not_running, tries_default_port
+from dida.client.connections.project_system import not_running, tries_default_port
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import StateFolder
@@ -96,7 +96,7 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
     A `guessed` node is refused if it does not answer, and named on standard error if it has no project.
     """
     from dida.base.addresses import Address
-    from dida.client.sockets import Connections
+    from dida.client.connections.sockets import Connections
     from dida.protocols.security.client import Access
     from dida.protocols.wire.messages import Status
 

@@ -34,8 +34,8 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
 
     Runs that have started keep their version. The queues and schedules in dida.toml are applied too.
     """
-    from dida.client.declared import Declared
-    from dida.client.deployments import default_folder
+    from dida.client.admin.declared import Declared
+    from dida.client.deploying.deployments import default_folder
 
     if (given := (folder is not None) + listing + rollback + clear) > 1:
         raise UserError("give only one of FOLDER, --list, --rollback and --clear")

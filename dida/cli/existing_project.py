@@ -15,8 +15,8 @@ from pathlib import Path
 from msgspec import structs
 
 from dida.cli.output import warn
-from dida.client.own_package import project_name
-from dida.client.shipping import is_environment
+from dida.client.deploying.own_package import project_name
+from dida.client.deploying.shipping import is_environment
 from dida.errors import UserError
 from dida.machine.project.config import CONFIG, Project
 from dida.machine.project.locate import project_root

@@ -102,7 +102,7 @@ def _emit_log_line(form: str, line: LogLine) -> None:
 @asks
 def stream(run: str, after: int, timeout: float | None, url: str | None, form: str) -> None:
     """Print the items that a run emits, until it ends (verb: stream)."""
-    from dida.client.live import members_of
+    from dida.client.requests.live import members_of
 
     with system(url) as d:
         for item in d.find(whole_id(d, run)).stream(after, timeout=timeout):

@@ -12,8 +12,8 @@ import click
 from dida.base.text import escape_controls
 from dida.cli.connection import asks, system, with_url
 from dida.cli.output import as_table, emit, page, warn
-from dida.client.disagreements import located
-from dida.client.health import Health, health_of
+from dida.client.requests.disagreements import located
+from dida.client.requests.health import Health, health_of
 from dida.errors import NO_SUCH_NODE, UNAVAILABLE, DidaError, Unavailable, exit_status
 
 if TYPE_CHECKING:

@@ -145,7 +145,7 @@ def shell(node: str | None, url: str | None) -> None:
 
     NODE is an id or URL (default: the scheduler). Type help for the verbs. DIDA_TOKEN is used if set.
     """
-    from dida.client.shell import talk
+    from dida.client.admin.shell import talk
 
     if node is not None and ":" not in node:
         with system(url) as d:

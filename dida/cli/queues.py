@@ -174,7 +174,7 @@ def set_schedule(
 
 def warn_of_missing(d: Client, operators: set[str]) -> None:
     """Warn if no worker has one of a schedule's operators."""
-    from dida.client.declared import missing_operators_warning
+    from dida.client.admin.declared import missing_operators_warning
 
     if warning := missing_operators_warning(d, operators):
         warn(warning)

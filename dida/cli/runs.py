@@ -301,7 +301,7 @@ def map_(
     Outputs are printed in input order. Failures and a summary go to standard error.
     """
     from dida.client.outcomes import Outcome
-    from dida.client.streams import check_map_options
+    from dida.client.requests.streams import check_map_options
     from dida.console.data_files import parse_inputs
     from dida.console.reasons import exception_first
     from dida.console.tables import counted, printable
@@ -411,7 +411,7 @@ def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
 
 def selection(app: str | None, since: str | None, until: str | None, state: str | None, **filters: Any) -> ListRuns:
     """Return the request for the runs that match the options of `with_filters`."""
-    from dida.client.filters import check_period, time_filter
+    from dida.client.requests.filters import check_period, time_filter
     from dida.protocols.clock import time_of_day
     from dida.protocols.wire.runs import ListRuns
     from dida.protocols.wire.settings import build

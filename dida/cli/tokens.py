@@ -14,8 +14,8 @@ from dida.base.addresses import entry_address
 from dida.base.text import escape_controls
 from dida.cli.connection import urls_of, with_form
 from dida.cli.output import emit, say, warn
-from dida.client.membership import renewing
-from dida.client.server_connection import connect_to_server
+from dida.client.admin.server_connection import connect_to_server
+from dida.client.connections.membership import renewing
 from dida.errors import TimedOut, Unavailable, UnknownVerb, UserError, plain
 from dida.machine.cluster.folder import TOKENS, MachineFolder
 from dida.machine.project import locate

@@ -5,7 +5,7 @@ from dida.client import connect
 A program without Twisted uses `dida.connect` or `dida.aio`. What these need of this package knows no reactor, so
 nothing is imported here before it is used.
 
-Read `conversation` first.
+Read `requests.conversation` first.
 """
 
 from __future__ import annotations
@@ -13,24 +13,26 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from dida.compat import former_module
+
 if TYPE_CHECKING:
-    from dida.client.blocking import Client, connect
     from dida.client.scheduler_client import SchedulerClient
-    from dida.client.storage_client import StorageClient
+    from dida.client.storage.blocking import Client, connect
+    from dida.client.storage.storage_client import StorageClient
     from dida.client.system_client import connect_system
 
 __all__ = ["Client", "SchedulerClient", "StorageClient", "connect", "connect_system"]
 
 _PLACES = {
-    "Client": "blocking",
-    "connect": "blocking",
+    "Client": "storage.blocking",
+    "connect": "storage.blocking",
     "SchedulerClient": "scheduler_client",
-    "StorageClient": "storage_client",
+    "StorageClient": "storage.storage_client",
     "connect_system": "system_client",
 }
 
 
 def __getattr__(name: str) -> Any:
     if name not in _PLACES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return former_module(__name__, name)
     return getattr(import_module(f"{__name__}.{_PLACES[name]}"), name)

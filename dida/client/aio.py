@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 
 from dida.base.addresses import Address
 from dida.client.awaited import Client, Drive
-from dida.client.connecting import find_system
-from dida.client.conversation import Ask, Call, Conversation
-from dida.client.driver import Driver
-from dida.client.membership import renewing
-from dida.client.project_system import required_urls
-from dida.client.sockets import after_handshake, connection_errors, refused, slow_handshake
+from dida.client.connections.driver import Driver
+from dida.client.connections.membership import renewing
+from dida.client.connections.project_system import required_urls
+from dida.client.connections.sockets import after_handshake, connection_errors, refused, slow_handshake
+from dida.client.requests.conversation import Ask, Call, Conversation
+from dida.client.requests.restarts import find_system
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.machine.project.locate import locate
 from dida.protocols.clock import monotonic

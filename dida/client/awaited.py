@@ -14,12 +14,12 @@ from dida.base.records import Change
 from dida.client import calls
 from dida.client.blobs import AwaitedBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
-from dida.client.conversation import Call, Conversation, Operator
-from dida.client.driver import Awaited
-from dida.client.live import StreamItem, StreamReader
-from dida.client.logs import LogReader
+from dida.client.connections.driver import Awaited
 from dida.client.outcomes import Outcome, Started
-from dida.client.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
+from dida.client.requests.conversation import Call, Conversation, Operator
+from dida.client.requests.live import StreamItem, StreamReader
+from dida.client.requests.logs import LogReader
+from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from dida.blobs.handle import Blob, kept_reference, reference_of
-from dida.client.conversation import Call, Conversation
-from dida.client.driver import Awaited, Blocking, driven
+from dida.client.connections.driver import Awaited, Blocking, driven
+from dida.client.requests.conversation import Call, Conversation
 
 if TYPE_CHECKING:
     from dida.blobs.store import Source

@@ -6,16 +6,16 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, Unpack
 
-from dida.client import live
-from dida.client.conversation import LOOK, Call, Conversation, check_outside_sql_step
-from dida.client.deployments import CodeDeployment
-from dida.client.driver import driven
-from dida.client.filters import RunFilters, deletion, filtered
-from dida.client.health import Health
+from dida.client.connections.driver import driven
+from dida.client.deploying.deployments import CodeDeployment
 from dida.client.outcomes import Outcome, RunFailed, Started
 from dida.client.queues import QueuesAndSchedules
+from dida.client.requests import live
+from dida.client.requests.conversation import LOOK, Call, Conversation, check_outside_sql_step
+from dida.client.requests.filters import RunFilters, deletion, filtered
+from dida.client.requests.health import Health
+from dida.client.requests.run_calls import with_options as with_options
 from dida.client.results import ChildPage, NodeInfo, OperatorInfo, Phase, RunPage, RunStatus, UpgradeInfo, WorkerInfo
-from dida.client.run_calls import with_options as with_options
 from dida.errors import UserError
 from dida.functions.encoding import Codec, codec, encode
 from dida.protocols.wire.durable import Retry, Retryable, Signal, Tree

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
-from dida.client.run_calls import Operator, with_options
+from dida.client.requests.run_calls import Operator, with_options
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import EMPTY_SHAPE, Run
@@ -32,14 +32,14 @@ def leader_reply(client: Client, request: Request) -> Ok:
 
 def stacks_of(client: Client, run: str) -> Mapping[str, Any]:
     """Return where a running task is, as the members of the reply to `stack`."""
-    from dida.client.stacks import read_stacks  # a sender does without
+    from dida.client.requests.stacks import read_stacks  # a sender does without
 
     return client._drive(read_stacks(client._talk, run))
 
 
 def check_queue_limits(client: Client, change: ChangeQueue) -> None:
     """Raise BadRequest if the scheduler would ignore a limit that the request sets."""
-    from dida.client.sharing import check_limits_known  # a sender does without
+    from dida.client.requests.leader_calls import check_limits_known  # a sender does without
 
     client._drive(check_limits_known(client._talk, change))
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from inspect import Parameter, signature
 from typing import Any, Literal, Unpack
 
-from dida.client.conversation import Call, Conversation, Operator, check_options_known
-from dida.client.driver import driven
+from dida.client.connections.driver import driven
+from dida.client.requests.conversation import Call, Conversation, Operator, check_options_known
+from dida.client.requests.leader_calls import check_limits_known
 from dida.client.results import QueueInfo, ScheduleInfo
-from dida.client.sharing import check_limits_known
 from dida.errors import BadRequest
 from dida.functions.encoding import encode
 from dida.protocols.wire.durable import LABEL_IGNORED, ChangeQueue, ChangeSchedule, ListQueues, ListSchedules

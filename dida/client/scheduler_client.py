@@ -19,9 +19,9 @@ from twisted.internet.defer import Deferred, succeed
 from dida.base.addresses import Address
 from dida.base.timestamps import Timestamp
 from dida.blobs.references import value_reference
-from dida.client.conversation import Ask, Call, Conversation
-from dida.client.filters import RunFilters, filtered
-from dida.client.sessions import RequestIds
+from dida.client.requests.conversation import Ask, Call, Conversation
+from dida.client.requests.filters import RunFilters, filtered
+from dida.client.storage.sessions import RequestIds
 from dida.client.system_client import Connections
 from dida.errors import TimedOut, Unavailable
 from dida.protocols.lines import GRACE

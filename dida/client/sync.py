@@ -22,18 +22,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
 
 from dida.base.records import Change
-from dida.client import calls, driver, figures
+from dida.client import calls
 from dida.client.blobs import ClientBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
-from dida.client.connecting import find_system
-from dida.client.conversation import Call, Conversation, Operator
-from dida.client.live import StreamItem, StreamReader
-from dida.client.logs import LogReader
-from dida.client.membership import renewing
+from dida.client.connections import driver
+from dida.client.connections.membership import renewing
+from dida.client.connections.project_system import required_urls
+from dida.client.connections.sync_driver import Driver as Driver
 from dida.client.outcomes import Outcome, Started
-from dida.client.project_system import required_urls
-from dida.client.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
-from dida.client.sync_driver import Driver as Driver
+from dida.client.requests import figures
+from dida.client.requests.conversation import Call, Conversation, Operator
+from dida.client.requests.live import StreamItem, StreamReader
+from dida.client.requests.logs import LogReader
+from dida.client.requests.restarts import find_system
+from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
 from dida.errors import DidaError
 from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import ListableStorage

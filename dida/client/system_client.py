@@ -21,8 +21,8 @@ from twisted.internet.task import deferLater
 
 from dida.base.addresses import Address
 from dida.client.awaited import Client
-from dida.client.conversation import Ask, Call, Conversation
-from dida.client.driver import Driver
+from dida.client.connections.driver import Driver
+from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.errors import TIMED_OUT, DidaError, Forbidden, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady

@@ -13,10 +13,10 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from msgspec.structs import replace
 
-from dida.client.driver import is_debugging
+from dida.client.connections.driver import is_debugging
 from dida.client.lowlevel import load_value
 from dida.client.results import RunStatus
-from dida.client.shared import sender_threads, test_client
+from dida.client.sending.shared import sender_threads, test_client
 from dida.django import api, transactions
 from dida.django.arguments import TaskCall, enqueued_call, parameters_of
 from dida.django.client import Options, connected, read_options

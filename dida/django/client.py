@@ -12,7 +12,7 @@ from django.conf import settings
 
 from dida.base import decoding
 from dida.base.addresses import entry_address
-from dida.client.shared import TIMEOUT, Destination, shared_client
+from dida.client.sending.shared import TIMEOUT, Destination, shared_client
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import NonEmpty, known_settings
 from dida.protocols.security.client import entry_urls

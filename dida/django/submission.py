@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.client.lowlevel import run_request, store_input
-from dida.client.shared import submit
-from dida.client.task_options import current_options
+from dida.client.sending.shared import submit
+from dida.client.sending.task_options import current_options
 from dida.django import api
 from dida.django.arguments import TaskCall
 from dida.django.client import Options, connected

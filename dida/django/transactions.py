@@ -7,8 +7,8 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from dida.client import open_transactions
-from dida.client.open_transactions import connections_in_transaction
+from dida.client.sending import open_transactions
+from dida.client.sending.open_transactions import connections_in_transaction
 
 
 class _AfterCommit:

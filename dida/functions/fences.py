@@ -1,10 +1,10 @@
 """Keeps an SQL step from being reported as failed while its transaction has committed, or still could.
 
 Before an attempt touches the database, it tells the ledger that the step is *in doubt*. The ledger does not let such a
-step fail or be cancelled (`dida.scheduler.ledger.settlement`). An attempt that finds the step in doubt already first
-settles its predecessors: it either finds their receipt, or stores a *fence* under the receipt's key. A fence holds the
-rank of the attempt that wrote it, and no attempt of a lower rank may commit. An attempt that ends without a commit
-lifts the doubt.
+step fail or be cancelled (`dida.scheduler.ledger.steps.settlement`). An attempt that finds the step in doubt already
+first settles its predecessors: it either finds their receipt, or stores a *fence* under the receipt's key. A fence
+holds the rank of the attempt that wrote it, and no attempt of a lower rank may commit. An attempt that ends without a
+commit lifts the doubt.
 
 This module does no I/O. `dida.sql` and the simulator supply the ledger's records and the database.
 """

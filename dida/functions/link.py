@@ -108,7 +108,7 @@ class StepLink:
 
     @property
     def is_settling(self) -> bool:
-        """True if the ledger has launched the step only to settle it (`dida.scheduler.ledger.settlement`)."""
+        """True if the ledger has launched the step only to settle it (`dida.scheduler.ledger.steps.settlement`)."""
         return self.ending is not None and self.ending[0] in ("cancelled", "failed")
 
     def enter(self, operator: str) -> None:

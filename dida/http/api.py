@@ -1,8 +1,8 @@
 """The HTTP interface: each route is a class for what it takes, and a call of a conversation that answers it.
 
-A route's function gets the `Exchange`, and returns a `Response` (as a generator, see `dida.client.conversation`).
-`dida.http.openapi` describes the routes from the same classes. Errors have the codes of the line protocol; their
-statuses are in `dida.errors.STATUS`.
+A route's function gets the `Exchange`, and returns a `Response` (as a generator, see
+`dida.client.requests.conversation`). `dida.http.openapi` describes the routes from the same classes. Errors have the
+codes of the line protocol; their statuses are in `dida.errors.STATUS`.
 
 The module is a little long because the table of all routes stands beside their functions.
 """
@@ -22,10 +22,10 @@ from dida.base.addresses import is_transient
 from dida.base.records import Record
 from dida.base.versions import MAX_NUMBER, Version
 from dida.blobs.references import value_reference
-from dida.client import figures
 from dida.client.calls import with_options
-from dida.client.conversation import Call
-from dida.client.filters import AGES, check_period, time_filter
+from dida.client.requests import figures
+from dida.client.requests.conversation import Call
+from dida.client.requests.filters import AGES, check_period, time_filter
 from dida.console.commits import NewTransaction, conflict_text
 from dida.errors import BadRequest, DidaError
 from dida.functions.encoding import encode

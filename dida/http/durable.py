@@ -11,8 +11,8 @@ from msgspec import Meta, Struct, field, to_builtins
 from msgspec.structs import asdict, replace
 
 from dida.client import calls
-from dida.client.conversation import Call, check_options_known
-from dida.client.sharing import check_limits_known
+from dida.client.requests.conversation import Call, check_options_known
+from dida.client.requests.leader_calls import check_limits_known
 from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
 from dida.http import conditions

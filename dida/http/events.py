@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from dida.client.conversation import Call, Conversation
-from dida.client.live import POLL, StreamReader, members_of
+from dida.client.requests.conversation import Call, Conversation
+from dida.client.requests.live import POLL, StreamReader, members_of
 from dida.protocols.wire import grammar
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.runs import GOING_ON

@@ -9,10 +9,10 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from dida.client import live
-from dida.client.conversation import Call
-from dida.client.logs import LogReader
-from dida.client.stacks import read_stacks
+from dida.client.requests import live
+from dida.client.requests.conversation import Call
+from dida.client.requests.logs import LogReader
+from dida.client.requests.stacks import read_stacks
 from dida.errors import BAD_REQUEST, BadRequest, Forbidden
 from dida.http.durable import SignalValue
 from dida.http.events import END, EVENT_STREAM, StreamEvents

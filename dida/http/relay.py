@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from dida import errors
 from dida.base.addresses import Address, NodeAddress
 from dida.base.permissions import Permission
-from dida.client.conversation import FIND, GRACE, Ask, Call, Conversation
+from dida.client.requests.conversation import FIND, GRACE, Ask, Call, Conversation
 from dida.errors import BadRequest, DidaError, Unreachable, plain
 from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from dida.base.records import Access
-from dida.client.health import Health
+from dida.client.requests.health import Health
 from dida.client.results import (
     DeploymentInfo,
     NodeInfo,

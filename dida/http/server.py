@@ -33,7 +33,7 @@ from dida.base.permissions import NOTHING, Permission
 from dida.base.text import without_bom
 from dida.blobs.references import MAX_VALUE
 from dida.client.awaited import Drive
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest, DidaError
 from dida.functions.json_text import read_exactly, with_floats
 from dida.http import exchange

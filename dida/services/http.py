@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.console.application import Application
 from dida.errors import NO_SUCH_OPERATOR, DidaError, UserError

@@ -12,7 +12,7 @@ from twisted.python import usage
 
 from dida.base.addresses import Address, NodeAddress, node_id
 from dida.base.records import label_problem
-from dida.client.sessions import KNOWN_VALUES, KnownValues
+from dida.client.storage.sessions import KNOWN_VALUES, KnownValues
 from dida.errors import UserError
 from dida.machine.project.config import Project, app_config, load, resolved
 from dida.machine.project.reloading import reloads_by_default

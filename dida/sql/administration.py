@@ -7,7 +7,7 @@ from secrets import token_hex
 
 from dida.base.addresses import HERE, is_loopback
 from dida.protocols.wire.outbox import MAX_ROWS, MAX_TEXT, Backlog, Command, CommandResult, UnsentRow
-from dida.scheduler.ledger.identity import LOCAL, UNCLAIMED, foreign_owner, may_adopt, succeeds
+from dida.scheduler.ledger.declared.identity import LOCAL, UNCLAIMED, foreign_owner, may_adopt, succeeds
 from dida.sql.database import Connection, Database
 from dida.sql.erasing import erase_results, keys_with_results
 from dida.sql.errors import Failure

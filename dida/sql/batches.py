@@ -16,7 +16,7 @@ from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.options import options_of
 from dida.protocols.wire.relay import Relayed, RelayRuns, check_relayable
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.retention import KEY_AGE
+from dida.scheduler.ledger.ended.retention import KEY_AGE
 from dida.sql.envelope import Envelope
 
 RECHECK_AGE = KEY_AGE / 2

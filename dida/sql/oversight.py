@@ -14,7 +14,7 @@ from dida.base import decoding
 from dida.protocols.clock import monotonic, time_of_day
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.outbox import MAX_TEXT, Backlog, Command, CommandResult, Instructions, ReportOutbox
-from dida.scheduler.ledger.identity import LOCAL, UNCLAIMED
+from dida.scheduler.ledger.declared.identity import LOCAL, UNCLAIMED
 from dida.sql import administration
 from dida.sql.database import Database
 

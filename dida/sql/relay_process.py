@@ -18,9 +18,9 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Any, NoReturn
 
-from dida.client.conversation import Conversation
 from dida.client.lowlevel import ask_leader
-from dida.client.shared import Destination, create_queue, shared_client
+from dida.client.requests.conversation import Conversation
+from dida.client.sending.shared import Destination, create_queue, shared_client
 from dida.client.sync import Client
 from dida.errors import Unavailable
 from dida.protocols.clock import monotonic, sleep, time_of_day

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from dida.base.records import is_operator_name
 from dida.blobs.references import MAX_VALUE, expanded
 from dida.client.lowlevel import ask_leader, offer_operators, store_input
-from dida.client.shared import submit, test_client
+from dida.client.sending.shared import submit, test_client
 from dida.errors import BadRequest, InvalidValue, UserError, shown
 from dida.functions.origin import check_send, on_direct_call, with_origin
 from dida.protocols.clock import time_of_day

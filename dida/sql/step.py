@@ -18,7 +18,7 @@ from random import Random
 from threading import Event
 from typing import TYPE_CHECKING, Any, cast
 
-from dida.client.driver import is_debugging
+from dida.client.connections.driver import is_debugging
 from dida.errors import NonRetryable
 from dida.functions.context import link_of_context
 from dida.functions.definition import Stop

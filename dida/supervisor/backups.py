@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import json, structs
 
 from dida.base.addresses import Address
-from dida.client.sockets import Connections
+from dida.client.connections.sockets import Connections
 from dida.errors import DidaError, UserError, plain
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.pcs.backups import ScheduleState, schedule_state, system_name

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from attrs import define
 
-from dida.client.membership import Removed, renew
+from dida.client.connections.membership import Removed, renew
 from dida.errors import DidaError
 from dida.machine.cluster.folder import MachineFolder
 from dida.supervisor.duties import Duty, describe

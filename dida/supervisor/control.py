@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from dida.base.addresses import Address
-from dida.client.sockets import CONNECT, Connections
+from dida.client.connections.sockets import CONNECT, Connections
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
 from dida.machine.pcs.client import NodeTable, activity_in, stop_error
 from dida.machine.pcs.draining import LOOK_INTERVAL

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from threading import Event
 
 import dida
-from dida.client.declared import Declared, missing_operators_warning
+from dida.client.admin.declared import Declared, missing_operators_warning
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome
 from dida.machine.project.config import CONFIG
 from dida.machine.project.locate import SystemState

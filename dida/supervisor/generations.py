@@ -9,7 +9,7 @@ from threading import Lock
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client.membership import TIMEOUT, Peers
+from dida.client.connections.membership import TIMEOUT, Peers
 from dida.errors import DidaError, UnknownVerb, UserError
 from dida.machine.cluster.folder import ROSTER, TOKENS, MachineFolder
 from dida.machine.cluster.generations import Generations

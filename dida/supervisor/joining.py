@@ -16,8 +16,8 @@ from msgspec import json
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client import membership
-from dida.client.sockets import Connection
+from dida.client.connections import membership
+from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, Forbidden, UnknownOutcome, UserError
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client import membership
-from dida.client.membership import Peers
-from dida.client.sockets import Connections
+from dida.client.connections import membership
+from dida.client.connections.membership import Peers
+from dida.client.connections.sockets import Connections
 from dida.errors import BadRequest, DidaError, Forbidden, TimedOut, Unavailable, UnknownVerb, UserError, plain
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.standing import Action, Standing, standing_of

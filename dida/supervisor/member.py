@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.client.membership import renew
+from dida.client.connections.membership import renew
 from dida.errors import UserError
 from dida.machine.cluster.folder import Machine, MachineFolder
 from dida.machine.cluster.standing import Action

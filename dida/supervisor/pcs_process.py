@@ -15,9 +15,9 @@ from msgspec import json
 
 from dida.base.addresses import Address, is_loopback
 from dida.base.file_modes import PRIVATE_DIRECTORY, private
-from dida.client.health import KEEPS_DYING, MAX_REASONS
-from dida.client.membership import CONNECT_TIMEOUT, TIMEOUT
-from dida.client.sockets import Connection
+from dida.client.connections.membership import CONNECT_TIMEOUT, TIMEOUT
+from dida.client.connections.sockets import Connection
+from dida.client.requests.health import KEEPS_DYING, MAX_REASONS
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.machine.cluster.folder import Machine, MachineFolder
 from dida.machine.pcs.kept_table import KeptTable

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from dida.base.addresses import Address
-from dida.client.sockets import Connections
+from dida.client.connections.sockets import Connections
 from dida.errors import DidaError, Unavailable, UserError
 from dida.machine.pcs.kept_table import KeptTable
 from dida.machine.pcs.messages import STOP_DEADLINE, NodeEntry

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Sequence
 
 from dida.base.addresses import Address
-from dida.client.membership import ListSync, Peers, Removed, RosterSync
+from dida.client.connections.membership import ListSync, Peers, Removed, RosterSync
 from dida.errors import DidaError, UserError, plain
 from dida.machine.cluster.folder import MachineFolder
 from dida.supervisor.duties import Duty

@@ -17,8 +17,8 @@ from msgspec import json, structs
 
 from dida.base.permissions import ACCESS
 from dida.blobs.access import BLOB_GATEWAY
-from dida.client.declared import Declared
-from dida.client.membership import peers_of
+from dida.client.admin.declared import Declared
+from dida.client.connections.membership import peers_of
 from dida.machine.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import store_system_name

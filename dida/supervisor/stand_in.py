@@ -89,7 +89,7 @@ class StandIn:
         machine = membership.read()
         number = self._project.all_workers + 1
         if machine is not None:
-            from dida.client.membership import renew
+            from dida.client.connections.membership import renew
 
             if machine.workers < number:
                 renew(membership, number)

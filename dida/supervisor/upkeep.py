@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dida.base.addresses import Address
-from dida.client.membership import Peers, Removed
+from dida.client.connections.membership import Peers, Removed
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.standing import REMOVED, Action
 from dida.supervisor import facts

@@ -14,9 +14,9 @@ from msgspec.structs import asdict, replace
 
 from dida.base.adapters import declared_databases
 from dida.base.addresses import NodeAddress
-from dida.client.conversation import Ask, Call, Compute, Conversation
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.client.outcomes import Outcome, Started
+from dida.client.requests.conversation import Ask, Call, Compute, Conversation
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
 from dida.functions.warnings import DidaWarning, collector

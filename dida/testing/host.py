@@ -17,7 +17,7 @@ from typing import Any
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from dida.client.driver import is_debugging
+from dida.client.connections.driver import is_debugging
 from dida.functions.large import may_block
 from dida.functions.link import on_task_error
 from dida.functions.sql_step import after_commit, receipt_suffix

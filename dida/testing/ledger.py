@@ -45,9 +45,9 @@ from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.record_watch import GAP_INTERVAL, WATCH_INTERVAL
 from dida.scheduler.core.tasks import Tasks
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.queues import NEVER
-from dida.scheduler.ledger.rows import ENDED, PARKED, Schedule
-from dida.scheduler.ledger.table import LEADER
+from dida.scheduler.ledger.queueing.queues import NEVER
+from dida.scheduler.ledger.store.rows import ENDED, PARKED, Schedule
+from dida.scheduler.ledger.store.table import LEADER
 from dida.scheduler.runs.catalog import Catalog, Places
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs

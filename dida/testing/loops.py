@@ -19,9 +19,9 @@ from traceback import walk_stack
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from dida.client.driver import is_debugging
+from dida.client.connections.driver import is_debugging
 from dida.client.forks import PerProcess
-from dida.client.shared import test_client
+from dida.client.sending.shared import test_client
 from dida.functions.resources import close_resources, open_resources
 from dida.testing.lendable_loop import LendableLoop
 from dida.testing.lock import step_executor, step_lock

@@ -17,15 +17,15 @@ from zope.interface import implementer
 from dida.base.addresses import Address, StorageAddress
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
-from dida.client.operations import (
+from dida.client.storage.operations import (
     ClientOperation,
     ListOperation,
     Pause,
     operation_of,
 )
-from dida.client.replicas import ReplicaDirectory
-from dida.client.sessions import CausalContext, RequestIds
-from dida.client.storage_client import StorageClient
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.sessions import CausalContext, RequestIds
+from dida.client.storage.storage_client import StorageClient
 from dida.functions.encoding import encode
 from dida.functions.state import AnyDeleted
 from dida.functions.storage import Storage

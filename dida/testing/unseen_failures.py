@@ -8,7 +8,7 @@ from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.results import GetResults
 from dida.protocols.wire.runs import TASK_ID, ListRuns, Result
-from dida.scheduler.ledger.rows import FAILED
+from dida.scheduler.ledger.store.rows import FAILED
 from dida.scheduler.runs.runs import Runs
 
 

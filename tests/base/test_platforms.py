@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.task import Clock
 
-from dida.client import shipping
+from dida.client.deploying import shipping
 from dida.machine.pcs.processes import POLL_INTERVAL, AdoptedProcess, is_running, start_time
 from dida.worker.runner.code import watch
 from dida.worker.runner.process import seccomp

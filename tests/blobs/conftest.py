@@ -5,7 +5,7 @@ from weakref import WeakSet
 import pytest
 
 from dida.blobs import handle
-from dida.client import driver
+from dida.client.connections import driver
 
 
 @pytest.fixture(autouse=True)

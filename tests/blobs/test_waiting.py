@@ -19,8 +19,8 @@ import dida
 from dida.blobs import timed
 from dida.blobs.references import pack
 from dida.blobs.store import prepare, store_at
-from dida.client.conversation import Conversation
-from dida.client.driver import Driver
+from dida.client.connections.driver import Driver
+from dida.client.requests.conversation import Conversation
 from dida.protocols.wire.flows import SEMANTICS, Event, Turn
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import StepMeta

@@ -8,8 +8,8 @@ from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import OperationalError
 
 from dida.protocols.wire.results import PutResult
-from dida.scheduler.ledger import results
-from dida.scheduler.ledger.rows import StoredResult
+from dida.scheduler.ledger.ended import results
+from dida.scheduler.ledger.store.rows import StoredResult
 from dida.scheduler.server.metrics import ledger_metrics
 from dida.testing import local_client
 

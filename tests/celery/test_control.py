@@ -8,7 +8,7 @@ from kombu.exceptions import OperationalError
 
 from dida.protocols.wire.durable import Revoke
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger import tasks
+from dida.scheduler.ledger.life import tasks
 from dida.testing import local_client
 
 NODE = f"w1@{socket.gethostname()}"

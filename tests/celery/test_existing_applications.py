@@ -15,7 +15,7 @@ from dida.base.addresses import Address
 from dida.celery.checks import warnings_for
 from dida.celery.project import Project
 from dida.cli.main import main
-from dida.client.sockets import Connection
+from dida.client.connections.sockets import Connection
 from dida.errors import Unavailable
 from dida.protocols.security.client import Access
 from dida.testing import local_client

@@ -4,8 +4,8 @@ import pytest
 from kombu.exceptions import OperationalError
 
 from dida.celery import client
-from dida.client import shared
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
+from dida.client.sending import shared
 from dida.errors import Unavailable
 
 

@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from dida.client import shared
+from dida.client.sending import shared
 
 MAX_OWN_MODULES = 100
 NOT_FOR_SENDERS = (
@@ -20,9 +20,9 @@ NOT_FOR_SENDERS = (
     "kombu.matcher",
     "dida.celery.chords",
     "dida.celery.control",
-    "dida.client.health",
-    "dida.client.membership",
-    "dida.client.operations",
+    "dida.client.requests.health",
+    "dida.client.connections.membership",
+    "dida.client.storage.operations",
     "dida.client.sync",
     "dida.functions.context",
     "dida.functions.definition",

@@ -18,7 +18,7 @@ from dida.functions import decisions
 from dida.functions.warnings import collector
 from dida.protocols.wire.live import BEGUN, DECISION
 from dida.scheduler.core.results import ResultRequests
-from dida.scheduler.ledger.rows import Key, OnceRecord
+from dida.scheduler.ledger.store.rows import Key, OnceRecord
 from dida.scheduler.runs import placement
 from dida.testing import local_client
 from dida.testing.worker import _Died

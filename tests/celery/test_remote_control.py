@@ -15,7 +15,7 @@ from dida.celery import commands, control, nodes
 from dida.celery.broadcast import AwaitedReplies
 from dida.celery.checks import warnings_for
 from dida.celery.refused_calls import refused_calls
-from dida.scheduler.ledger import tasks
+from dida.scheduler.ledger.life import tasks
 from tests.celery import test_control
 from tests.celery.test_control import NODE
 

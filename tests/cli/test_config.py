@@ -4,7 +4,7 @@ import pytest
 from click.testing import CliRunner
 
 from dida.cli.main import main
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.errors import UserError
 from dida.functions.encoding import encode
 from dida.machine.project.config import Project, load

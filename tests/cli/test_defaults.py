@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 from dida.base.text import escape_controls
 from dida.cli.main import main
-from dida.client import declared
-from dida.client.declared import Declared
-from dida.client.health import health_of
+from dida.client.admin import declared
+from dida.client.admin.declared import Declared
+from dida.client.requests.health import health_of
 from dida.errors import UserError
 from dida.machine.project.config import Project, load, looks_like_no_directory, resolved
 from dida.protocols.wire.app import App

@@ -235,7 +235,7 @@ def test_a_dry_run_lists_only_what_would_be_retried(url, d):
 def test_an_expired_key_starts_a_run_that_can_write(tmp_path):
     """The storage still refuses the journal of the key's first run."""
     (tmp_path / "sitecustomize.py").write_text(
-        "import dida.scheduler.ledger.retention as it; it.MAX_AGE = it.KEY_AGE = 1.0"
+        "import dida.scheduler.ledger.ended.retention as it; it.MAX_AGE = it.KEY_AGE = 1.0"
     )
     (tmp_path / "operators").mkdir()
     shutil.copy(flows.__file__, tmp_path / "operators")

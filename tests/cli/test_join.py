@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from dida.cli import cluster, local
 from dida.cli.main import main
-from dida.client import membership
+from dida.client.connections import membership
 from dida.errors import Forbidden, Unavailable, UnknownOutcome, Unreachable, UserError
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder
@@ -85,8 +85,8 @@ def test_a_machine_keeps_the_newest_list_and_a_recovery_outranks_it(server):
 @pytest.mark.parametrize(
     ("step", "problem"),
     [
-        ("dida.client.membership.Connection", Unreachable("connection reset")),
-        ("dida.client.membership._ask", Unavailable("not finished", object={"pending": True})),
+        ("dida.client.connections.membership.Connection", Unreachable("connection reset")),
+        ("dida.client.connections.membership._ask", Unavailable("not finished", object={"pending": True})),
         ("dida.machine.cluster.folder.MachineFolder.store", UserError("cannot write")),
         ("dida.supervisor.joining._adopt_generation", Unavailable("lost the connection")),
     ],

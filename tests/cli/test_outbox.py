@@ -5,8 +5,8 @@ from click.testing import CliRunner
 
 from dida.cli.main import main
 from dida.protocols.wire.outbox import Backlog, ReportOutbox
-from dida.scheduler.ledger.outboxes import Outboxes
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.declared.outboxes import Outboxes
+from dida.scheduler.ledger.store.table import Table
 
 
 @pytest.mark.parametrize("form", ["table", "json", "value"])

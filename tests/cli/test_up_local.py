@@ -13,7 +13,7 @@ from dida import connect
 from dida.cli.down import down
 from dida.cli.local import up
 from dida.cli.output import CONSOLE
-from dida.client import shared
+from dida.client.sending import shared
 from dida.errors import Unavailable, UserError
 from dida.machine.cluster.standing import require_local_urls, require_local_variables
 from dida.machine.project.locate import locate

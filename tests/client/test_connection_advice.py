@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.errors import TlsRequired, Unavailable, Untrusted
 
 

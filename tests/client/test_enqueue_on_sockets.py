@@ -8,9 +8,10 @@ import sys
 import pytest
 
 import dida
-from dida.client import aio, enqueuing, shared
-from dida.client.sockets import Connections
-from dida.client.sync_driver import Driver
+from dida.client import aio
+from dida.client.connections.sockets import Connections
+from dida.client.connections.sync_driver import Driver
+from dida.client.sending import enqueuing, shared
 from dida.errors import Unavailable, Unreachable
 from dida.protocols.wire.messages import Ok, System
 from dida.protocols.wire.runs import Result, Run

@@ -8,7 +8,7 @@ from dida import errors
 from dida.base.addresses import Address, StorageAddress
 from dida.base.placement import Ring, Shards
 from dida.base.versions import Version
-from dida.client.operations import (
+from dida.client.storage.operations import (
     ClientOperation,
     Done,
     NoOther,
@@ -21,8 +21,8 @@ from dida.client.operations import (
     WriteOperation,
     joined,
 )
-from dida.client.replicas import ReplicaDirectory
-from dida.client.sessions import CausalContext, RequestIds
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.sessions import CausalContext, RequestIds
 from dida.errors import DidaError, Unavailable
 from dida.interfaces import Record
 from dida.protocols.wire.messages import Error, No, Ok, Read, UpdateIf, Write

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.client.health import health_of, with_the_dead
+from dida.client.requests.health import health_of, with_the_dead
 
 
 def node(id, role, state="ready", **members):

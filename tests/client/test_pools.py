@@ -7,7 +7,8 @@ import socket
 import pytest
 
 from dida.base.addresses import Address
-from dida.client import aio, sockets
+from dida.client import aio
+from dida.client.connections import sockets
 from dida.errors import Unreachable
 from dida.protocols.security.client import Access
 from dida.protocols.wire.messages import Ok, Ping

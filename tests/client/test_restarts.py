@@ -6,9 +6,9 @@ import pytest
 
 from dida.base.addresses import Address
 from dida.base.coroutines import finish
-from dida.client import shared
-from dida.client.conversation import Conversation
-from dida.client.sync_driver import Driver
+from dida.client.connections.sync_driver import Driver
+from dida.client.requests.conversation import Conversation
+from dida.client.sending import shared
 from dida.errors import UNAVAILABLE, Unavailable, Unreachable
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Ok, Status, System
 from dida.protocols.wire.runs import Run

@@ -3,8 +3,8 @@
 import pytest
 
 import dida
-from dida.client.conversation import Conversation
 from dida.client.outcomes import Started
+from dida.client.requests.conversation import Conversation
 from dida.errors import NoSuchRun
 
 

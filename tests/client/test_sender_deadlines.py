@@ -12,9 +12,9 @@ from kombu.exceptions import OperationalError
 
 import dida
 from dida.celery import client as celery_client
-from dida.client import enqueuing, shared
-from dida.client.conversation import Conversation
-from dida.client.sync_driver import Driver
+from dida.client.connections.sync_driver import Driver
+from dida.client.requests.conversation import Conversation
+from dida.client.sending import enqueuing, shared
 from dida.django import backend
 from dida.django import client as django_client
 from dida.errors import DidaError, TimedOut, Unavailable

@@ -1,7 +1,7 @@
 """What a client of the storage keeps of what it has seen."""
 
 from dida.base.versions import Version
-from dida.client.sessions import CausalContext, KnownValues
+from dida.client.storage.sessions import CausalContext, KnownValues
 
 
 def test_a_run_keeps_short_values_up_to_a_limit() -> None:

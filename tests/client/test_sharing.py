@@ -3,7 +3,7 @@
 import pytest
 
 from dida.cli.queues import _queue_rows
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import Project
 from dida.testing import client as testing

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dida.base.permissions import Permission
-from dida.client import shipping
-from dida.client.deployments import bundle_of, default_folder
-from dida.client.shipping import UNSEEN_DATABASES, app_files
+from dida.client.deploying import shipping
+from dida.client.deploying.deployments import bundle_of, default_folder
+from dida.client.deploying.shipping import UNSEEN_DATABASES, app_files
 from dida.errors import BadRequest
 from dida.protocols.security import tokens
 from dida.protocols.wire import bundles

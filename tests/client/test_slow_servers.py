@@ -12,12 +12,14 @@ import pytest
 from twisted.internet.task import Clock
 
 from dida.base.addresses import Address
-from dida.client import aio, shared, sockets, sync
-from dida.client.connecting import find_system
-from dida.client.conversation import Ask
-from dida.client.discovery import Discovery
+from dida.client import aio, sync
+from dida.client.connections import sockets
+from dida.client.connections.sync_driver import Driver
 from dida.client.effects import Pause
-from dida.client.sync_driver import Driver
+from dida.client.requests.conversation import Ask
+from dida.client.requests.discovery import Discovery
+from dida.client.requests.restarts import find_system
+from dida.client.sending import shared
 from dida.errors import TimedOut, Unavailable, Unreachable
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic, utc

@@ -6,7 +6,7 @@ import pytest
 import pytest_twisted
 from twisted.internet.defer import succeed
 
-from dida.client.stacks import read_stacks
+from dida.client.requests.stacks import read_stacks
 from dida.errors import UNKNOWN_VERB, BadRequest, DidaError
 from dida.protocols.wire.messages import Error
 from dida.scheduler.server.control import RemoteControl

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 import dida.aio
 from dida.cli.main import main
-from dida.client import shared
-from dida.client.sockets import Connections
-from dida.client.sync_driver import Driver
+from dida.client.connections.sockets import Connections
+from dida.client.connections.sync_driver import Driver
+from dida.client.sending import shared
 from dida.errors import Unavailable, Unreachable, UserError
 from dida.protocols.wire.messages import Ok, System
 from dida.protocols.wire.runs import Run

@@ -13,9 +13,10 @@ from twisted.python.failure import Failure
 
 from dida.base.addresses import StorageAddress
 from dida.base.versions import Version
-from dida.client import connect, operations
-from dida.client.blocking import BlockingStorage
-from dida.client.storage_client import StorageClient
+from dida.client import connect
+from dida.client.storage import operations
+from dida.client.storage.blocking import BlockingStorage
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError, TimedOut, Unavailable, UserError
 from dida.interfaces import IStorage, Record
 from dida.protocols.wire.journal import History

@@ -5,7 +5,7 @@ import pytest
 from dida import errors
 from dida.base.addresses import Address
 from dida.client import sync
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.protocols.security.client import Access
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.messages import Error, Ok, Status

@@ -9,7 +9,7 @@ import pytest
 from dida import errors
 from dida.client import awaited, sync
 from dida.client.calls import RunOptions
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.protocols.security.client import Access
 from dida.protocols.wire.deployments import Upload
 from dida.protocols.wire.messages import Error, Ok, System

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import dida
-from dida.client import run_calls
 from dida.client.lowlevel import run_without_arguments
+from dida.client.requests import run_calls
 from dida.errors import BadRequest, NoSuchRun
 from dida.protocols.wire.records import short_id
 from dida.testing.chains import operator_for, target_of

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import dida
-from dida.client.task_options import current_options
+from dida.client.sending.task_options import current_options
 from dida.errors import BadRequest
 
 

@@ -9,7 +9,7 @@ import pickle  # noqa: TID251 - only what this test has pickled
 import pytest
 
 import dida
-from dida.client.tasks import METHODS
+from dida.client.sending.tasks import METHODS
 from dida.functions.definition import definition_in, definition_of, registered
 from dida.worker.runner.code.decorated import roughly
 from dida.worker.runner.code.loading import OperatorFolder

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from dida.scheduler.ledger.rows import Queue, Schedule
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import Queue, Schedule
+from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
 from tests.compat.test_format4 import run_on_sample, unpack
 

@@ -9,8 +9,8 @@ import pytest
 
 from dida.protocols.wire.records import short_id
 from dida.scheduler.archive import details
-from dida.scheduler.ledger.rows import Job, Pack
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import Job, Pack
+from dida.scheduler.ledger.store.table import Table
 from dida.storage.disk.archive import settled
 from tests.compat.test_format4 import run_on_sample, unpack
 from tests.support.ledgers import StoredLedger

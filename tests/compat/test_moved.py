@@ -26,7 +26,7 @@ def test_every_former_module_has_the_objects_of_its_successor():
 
 
 def test_a_former_package_has_its_modules_and_no_others():
-    from dida.scheduler.ledger import jobs
+    from dida.scheduler.ledger.life import jobs
     from dida.worker.hosts.engine import EngineSteps
 
     assert dida.ledger.jobs is jobs and import_module("dida.worker.engines").EngineSteps is EngineSteps

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.machine.project.config import Project, load
 from dida.supervisor.founding import settings_of
 from dida.supervisor.node_options import ROLES, node_options

@@ -18,8 +18,8 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from dida.base.addresses import StorageAddress
 from dida.base.versions import Version
-from dida.client.blocking import BlockingStorage
-from dida.client.storage_client import StorageClient
+from dida.client.storage.blocking import BlockingStorage
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.functions.texts import raised
 from dida.interfaces import ENGINES, Record

@@ -19,7 +19,7 @@ from dida.protocols.wire.runs import ListRuns, Result
 from dida.protocols.wire.sensitive import for_viewer
 from dida.scheduler.core import figures
 from dida.scheduler.core.ended import Ended
-from dida.scheduler.ledger.turns import Turns
+from dida.scheduler.ledger.replay.turns import Turns
 from dida.scheduler.runs.run_view import brief, result, still_running
 from dida.worker.server.flow_events import FlowEvents
 

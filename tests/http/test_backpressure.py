@@ -3,7 +3,7 @@
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.http.backpressure import PATIENCE
 from dida.http.events import Event, StreamEvents
 from dida.http.exchange import Response

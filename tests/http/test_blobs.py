@@ -12,7 +12,7 @@ import pytest
 
 import dida
 import dida.aio
-from dida.client.gateway_blobs import GatewayStore
+from dida.client.connections.gateway_blobs import GatewayStore
 from tests.support.whole import Whole
 from tools.harness.secured import SECURED
 

@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.errors import BadRequest, UnknownVerb
 from dida.http.api import match
 from dida.http.durable import QueueSettings

@@ -7,7 +7,7 @@ from twisted.internet.defer import fail
 from twisted.internet.task import Clock
 
 import dida
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.errors import NoSuchRun, TimedOut, Unavailable
 from dida.http import server
 from tests.http.test_live_runs import CODE

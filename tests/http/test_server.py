@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
-from dida.client.conversation import Call, Conversation
+from dida.client.requests.conversation import Call, Conversation
 from dida.http import server
 from dida.http.server import Gateway
 

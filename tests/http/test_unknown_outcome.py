@@ -5,7 +5,7 @@ import time
 import pytest
 
 from dida.base.permissions import EVERYTHING
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.client.sync import Driver
 from dida.errors import UnknownOutcome
 from dida.http.api import match

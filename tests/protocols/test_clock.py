@@ -15,7 +15,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.selectreactor import SelectReactor
 from twisted.internet.task import Clock, LoopingCall, deferLater
 
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.protocols.clock import steady, time_of_day
 from dida.protocols.links import ReconnectingClient
 from tools.harness.nodes import ROOT, environment, free_port

@@ -8,7 +8,7 @@ import pytest
 import pytest_twisted
 from twisted.internet.threads import deferToThread
 
-from dida.client.sessions import KnownValues
+from dida.client.storage.sessions import KnownValues
 from dida.errors import UserError
 from dida.services import engines
 from dida.services.node import Listening

@@ -12,8 +12,8 @@ from dida.functions.state import finish
 from dida.protocols.wire.live import ROLLED_BACK
 from dida.protocols.wire.messages import FIRST
 from dida.protocols.wire.results import AttemptId
-from dida.scheduler.ledger.rows import Doubt, Job
-from dida.scheduler.ledger.settlement import record_doubt
+from dida.scheduler.ledger.steps.settlement import record_doubt
+from dida.scheduler.ledger.store.rows import Doubt, Job
 from dida.sql.receipts import Receipt, Row, Taken
 from dida.testing import local_client, run_chain
 

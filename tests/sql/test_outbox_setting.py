@@ -11,7 +11,7 @@ from django.db import transaction
 from django.test import override_settings
 
 from dida.celery.definition import offer_to_test
-from dida.client import shared
+from dida.client.sending import shared
 from dida.testing import local_client
 from tests.sql.test_sending import unsent
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 import pytest
 
 import dida
-from dida.client.conversation import Conversation
 from dida.client.lowlevel import ask_leader
+from dida.client.requests.conversation import Conversation
 from dida.client.sync import Client
 from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun, TimedOut, UserError
 from dida.protocols.clock import time_of_day

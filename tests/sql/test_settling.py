@@ -9,8 +9,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 import dida
 from dida.functions.fences import SqlAttempt, is_below
-from dida.scheduler.ledger import settlement
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.steps import settlement
 from dida.sql.errors import Failure
 from dida.sql.receipts import Receipt
 from dida.sql.step import StepTransaction

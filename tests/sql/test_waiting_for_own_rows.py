@@ -7,7 +7,7 @@ from celery import chord, group
 from celery.exceptions import TimeoutError as ResultTimeout
 from django.db import transaction
 
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.client.sync import Client
 from dida.errors import NoSuchRun, TimedOut
 from dida.testing import local_client

@@ -7,8 +7,8 @@ from twisted.internet.defer import succeed
 from twisted.internet.task import Clock, deferLater
 
 from dida.base.addresses import Address
-from dida.client import deployments
-from dida.client.discovery import Discovery
+from dida.client.deploying import deployments
+from dida.client.requests.discovery import Discovery
 from dida.errors import TimedOut, Unavailable, UnknownOutcome, Unreachable
 from dida.machine.pcs import node_process
 from dida.machine.pcs.messages import NodeEntry, Output, Stop, Tell

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dida.cli.check_nodes import check_nodes
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.errors import UserError
 from dida.machine.pcs.messages import NodeEntry
 from dida.protocols.wire.cluster import ClusterSettings, Ports

@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 from twisted.internet.task import Clock
 
-from dida.client.membership import Removed
+from dida.client.connections.membership import Removed
 from dida.errors import Unavailable, Unreachable
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder

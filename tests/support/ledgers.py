@@ -2,9 +2,9 @@
 
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.effects import Launch, LedgerEnvironment
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.effects import Launch, LedgerEnvironment
+from dida.scheduler.ledger.store.table import Table
 
 
 def store(records, writes):

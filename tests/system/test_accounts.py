@@ -34,7 +34,7 @@ def echo(text: str) -> str:
 """
 SENDER = """
 import os, dida, tasks
-import dida.client.gateway_blobs, encodings.idna
+import dida.client.connections.gateway_blobs, encodings.idna
 
 def send(text):
     assert tasks.echo.enqueue(text).value() == text + "!"

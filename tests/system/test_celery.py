@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
-from dida.client import shared
+from dida.client.sending import shared
 from dida.errors import DidaError
 from tests.support.apps import is_alive, write
 from tests.support.machines import Machine

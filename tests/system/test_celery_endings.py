@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 from celery import Celery
 
-from dida.client import shared
+from dida.client.sending import shared
 from tools.harness.nodes import ROOT, free_port, until
 from tools.harness.systems import DurableSystem
 

@@ -3,7 +3,7 @@
 import pytest
 from celery import Celery
 
-from dida.client import shared
+from dida.client.sending import shared
 from tools.harness.nodes import NodeProcess, free_port, until
 from tools.harness.systems import DurableSystem
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from dida.base.addresses import Address
-from dida.client.sockets import Connection
+from dida.client.connections.sockets import Connection
 from dida.errors import DidaError
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.security.client import Access

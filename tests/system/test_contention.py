@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import dida
-from dida.scheduler.ledger.atomic import RAN_AHEAD
+from dida.scheduler.ledger.replay.atomic import RAN_AHEAD
 from tests.support.whole import Whole
 
 OPERATORS = """

@@ -209,7 +209,7 @@ def test_a_large_flow_is_shown_in_part(system):
 
 
 def test_waiting_ends_when_a_flow_is_parked(system, tmp_path, monkeypatch):
-    monkeypatch.setattr("dida.client.run_calls.STANDBY_LOOK", 0.5)
+    monkeypatch.setattr("dida.client.requests.run_calls.STANDBY_LOOK", 0.5)
     (tmp_path / "f").write_text("one")
     run = cli("run", tmp_path / "f", "fickle", status=1).split()[2]
     (tmp_path / "f").write_text("two")

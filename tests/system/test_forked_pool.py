@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError, WorkerLostError
 
-from dida.client import shared
+from dida.client.sending import shared
 from tests.support.apps import System, is_alive, parent_of, runners, write
 from tests.support.buckets import FakeS3, error
 from tools.harness.nodes import ROOT, until

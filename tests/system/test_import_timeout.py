@@ -6,7 +6,7 @@ import pytest
 
 from dida import RunFailed
 from dida.errors import BadRequest
-from dida.scheduler.ledger.deployments import UPLOAD_TIMEOUT
+from dida.scheduler.ledger.declared.deployments import UPLOAD_TIMEOUT
 from tests.support.apps import System, write
 from tests.system.test_up import SMALL, dida, running
 from tools.harness.nodes import free_port

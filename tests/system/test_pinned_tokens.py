@@ -12,10 +12,11 @@ import dida
 from dida.base.addresses import Address, is_transient
 from dida.celery.client import connected, destination_of
 from dida.cli.tokens import token as command
-from dida.client import connect_system, worker_certificate
-from dida.client.shared import close_all
-from dida.client.sockets import Connection
-from dida.client.worker_certificate import WorkerCertificate
+from dida.client import connect_system
+from dida.client.admin import worker_certificate
+from dida.client.admin.worker_certificate import WorkerCertificate
+from dida.client.connections.sockets import Connection
+from dida.client.sending.shared import close_all
 from dida.errors import DidaError, Forbidden
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.security.client import Access

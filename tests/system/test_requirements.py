@@ -12,7 +12,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import dida
-from dida.client.deployments import bundle_of
+from dida.client.deploying.deployments import bundle_of
 from dida.errors import BadRequest
 from dida.protocols.wire.app import APP_FILE
 from dida.protocols.wire.bundles import unpack

@@ -39,7 +39,7 @@ LOSE_ONE_TASK = """
 import os, sys
 if "default_worker" in " ".join(sys.orig_argv):
     def audit(event, details):
-        if event == "socket.connect" and sys._getframe(2).f_globals["__name__"] == "dida.client.sockets":
+        if event == "socket.connect" and sys._getframe(2).f_globals["__name__"] == "dida.client.connections.sockets":
             if os.path.exists("FOLDER/lose"):
                 os.remove("FOLDER/lose")
                 os._exit(1)

@@ -6,7 +6,7 @@ import signal
 import pytest
 from celery import Celery
 
-from dida.client import shared
+from dida.client.sending import shared
 from tests.support.apps import System, write
 from tools.harness.nodes import until
 

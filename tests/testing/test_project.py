@@ -7,7 +7,7 @@ import pytest
 
 import dida
 from dida.protocols.wire.app import App
-from dida.scheduler.ledger.rates import SPACING
+from dida.scheduler.ledger.queueing.rates import SPACING
 from dida.testing import every_crash, local_client
 from dida.worker.runner.code.app import AppCode
 from tests.support.apps import write

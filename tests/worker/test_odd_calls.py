@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 import dida.protocols.wire.journal
 from dida.base.versions import Version
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.interfaces import Access
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker

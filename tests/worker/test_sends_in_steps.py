@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 import pytest_twisted
 
-from dida.client.connecting import find_system
-from dida.client.conversation import Conversation
-from dida.client.sync_driver import Driver
+from dida.client.connections.sync_driver import Driver
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.restarts import find_system
 from dida.errors import DidaError, TimedOut
 from dida.functions.origin import sending
 from dida.protocols.security.client import Access
@@ -22,8 +22,8 @@ from tests.worker.test_waiting_for_dida import durable, stage  # noqa: F401 - a 
 
 OPERATOR = """
 import time, dida
-from dida.client.connecting import find_system
-from dida.client.conversation import Conversation
+from dida.client.requests.restarts import find_system
+from dida.client.requests.conversation import Conversation
 from dida.client.sync import Client, Driver
 from dida.protocols.security.client import Access
 from dida.protocols.wire.messages import Ok

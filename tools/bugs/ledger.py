@@ -12,25 +12,25 @@ from dida.functions import fences
 from dida.protocols.wire import exemptions
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger import ledger as ledger_module
-from dida.scheduler.ledger import settlement
-from dida.scheduler.ledger.attempts import Attempts
-from dida.scheduler.ledger.cancellation import Cancellation
-from dida.scheduler.ledger.children import Children
-from dida.scheduler.ledger.compensations import Compensations
-from dida.scheduler.ledger.effects import Acknowledge, Launch, Release
-from dida.scheduler.ledger.history import History
-from dida.scheduler.ledger.jobs import Jobs
-from dida.scheduler.ledger.key_rates import KeyRates
-from dida.scheduler.ledger.labels import LabelledSteps
-from dida.scheduler.ledger.leadership import Leadership
+from dida.scheduler.ledger.declared.schedules import Schedules
+from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.leading.leadership import Leadership
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.lines import ArrivalLine, KeyTurns
-from dida.scheduler.ledger.queues import Backlog
-from dida.scheduler.ledger.rates import Starts
-from dida.scheduler.ledger.retries import Retries
-from dida.scheduler.ledger.rotation import Rotation
-from dida.scheduler.ledger.rows import CANCELLED, COMPENSATING, Postponed, Schedule
-from dida.scheduler.ledger.schedules import Schedules
+from dida.scheduler.ledger.life.cancellation import Cancellation
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.life.retries import Retries
+from dida.scheduler.ledger.queueing.key_rates import KeyRates
+from dida.scheduler.ledger.queueing.labels import LabelledSteps
+from dida.scheduler.ledger.queueing.lines import ArrivalLine, KeyTurns
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.queueing.rates import Starts
+from dida.scheduler.ledger.queueing.rotation import Rotation
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.steps.attempts import Attempts
+from dida.scheduler.ledger.store.effects import Acknowledge, Launch, Release
+from dida.scheduler.ledger.store.rows import CANCELLED, COMPENSATING, Postponed, Schedule
+from dida.scheduler.ledger.workflows.compensations import Compensations
+from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.runs.reservations import Reservations
 from dida.storage.replication.executed import ReplyCache
 from dida.testing.simulator.plan import OBSTACLES

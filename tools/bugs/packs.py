@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from dida.protocols.wire.live import LEDGER_FORMAT
-from dida.scheduler.ledger import ledger, packs
-from dida.scheduler.ledger.packed_runs import PackedRun, PackedRuns
-from dida.scheduler.ledger.packing import Packing
-from dida.scheduler.ledger.packs import Packs
-from dida.scheduler.ledger.results import Results
-from dida.scheduler.ledger.retention import Retention
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger import ledger
+from dida.scheduler.ledger.ended.packed_runs import PackedRun, PackedRuns
+from dida.scheduler.ledger.ended.results import Results
+from dida.scheduler.ledger.ended.retention import Retention
+from dida.scheduler.ledger.life.packing import Packing
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.packs import Packs
+from dida.scheduler.ledger.store.table import Table
 from tools.bugs.deliberate import QUIET, Bug, around
 
 PACKS = QUIET | {"replicas": "1", "durable": "4", "faults": "6", "pause": "50", "packs": "2"}

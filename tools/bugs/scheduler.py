@@ -14,15 +14,15 @@ from dida.scheduler.core.dispatch import Dispatcher
 from dida.scheduler.core.durable import Term
 from dida.scheduler.core.live import LiveRequests
 from dida.scheduler.core.plain import PlainRuns
-from dida.scheduler.ledger import leadership
-from dida.scheduler.ledger.atomic import Proposal, Proposals
-from dida.scheduler.ledger.attempts import Attempts
-from dida.scheduler.ledger.effects import Streamed
-from dida.scheduler.ledger.leadership import Leadership
-from dida.scheduler.ledger.retention import Retention
-from dida.scheduler.ledger.streams import Streams
-from dida.scheduler.ledger.turns import Turns
-from dida.scheduler.ledger.waiters import Waiters
+from dida.scheduler.ledger.belongings.streams import Streams
+from dida.scheduler.ledger.ended.retention import Retention
+from dida.scheduler.ledger.leading import leadership
+from dida.scheduler.ledger.leading.leadership import Leadership
+from dida.scheduler.ledger.replay.atomic import Proposal, Proposals
+from dida.scheduler.ledger.replay.turns import Turns
+from dida.scheduler.ledger.steps.attempts import Attempts
+from dida.scheduler.ledger.steps.waiters import Waiters
+from dida.scheduler.ledger.store.effects import Streamed
 from dida.scheduler.runs import adoption, endings
 from dida.worker.core.reports import Outcomes
 from dida.worker.core.write_buffer import WriteBuffer

@@ -6,11 +6,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dida.scheduler.ledger.jobs import Jobs
-from dida.scheduler.ledger.labels import LabelledSteps
+from dida.scheduler.ledger.ended.results import Results
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.results import Results
-from dida.scheduler.ledger.tasks import Tasks
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.life.tasks import Tasks
+from dida.scheduler.ledger.queueing.labels import LabelledSteps
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.pools import Pools
 from tools.bugs.deliberate import Bug, around

@@ -13,7 +13,7 @@ from typing import Any
 from attrs import define, field, frozen
 
 from dida.base.addresses import Address, StorageAddress, node_id
-from dida.client.conversation import Conversation
+from dida.client.requests.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.console.puppetmaster.line_work import all_of
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unreachable, UserError

@@ -8,10 +8,10 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 
-from dida.client.conversation import Call
 from dida.client.outcomes import Outcome
+from dida.client.requests.conversation import Call
+from dida.client.requests.streams import Map, Mapped
 from dida.client.scheduler_client import DirectConversation
-from dida.client.streams import Map, Mapped
 from dida.console.puppetmaster.context import Context
 from dida.console.puppetmaster.nodes import Event
 from dida.console.style import cut

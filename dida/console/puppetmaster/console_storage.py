@@ -15,11 +15,11 @@ from twisted.logger import Logger
 from dida.base.addresses import StorageAddress
 from dida.base.records import Page
 from dida.base.timestamps import Timestamp
-from dida.client.conversation import Conversation
-from dida.client.replicas import ReplicaDirectory
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.streams import Watch
 from dida.client.scheduler_client import RunResult
-from dida.client.storage_client import StorageClient
-from dida.client.streams import Watch
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.storage_client import StorageClient
 from dida.client.system_client import Connections
 from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.line_work import Output

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
 
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.console.data_files import Row
 from dida.console.puppetmaster.console_storage import going_on
 from dida.console.puppetmaster.line_work import all_of

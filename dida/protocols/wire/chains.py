@@ -76,7 +76,8 @@ Reason = Annotated[str, msgspec.Meta(max_length=4000)]
 
 
 class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """The durable run of which a one-step run, its child, executes a step (`dida.scheduler.ledger.children`)."""
+    """The durable run of which a one-step run, its child, executes a step
+    (`dida.scheduler.ledger.leading.children`)."""
 
     run: Name
     term: int

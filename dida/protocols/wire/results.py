@@ -1,4 +1,4 @@
-"""The verbs for results that a framework keeps under its own keys (`dida.scheduler.ledger.results`)."""
+"""The verbs for results that a framework keeps under its own keys (`dida.scheduler.ledger.ended.results`)."""
 
 from __future__ import annotations
 

@@ -71,7 +71,8 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     awaits_operator: bool = False
     """True if the run waits while no worker knows its operator, and is neither refused nor failed."""
     epilogue: ClientId = ""
-    """An operator that gets the input if the run ends behind its step's back (`dida.scheduler.ledger.epilogues`)."""
+    """An operator that gets the input if the run ends behind its step's back
+    (`dida.scheduler.ledger.queueing.epilogues`)."""
     ending: tuple[str, str] | None = None
     """For an epilogue, and for a step that is being settled, the kind of ending and its description."""
     arguments: Annotated[str, msgspec.Meta(max_length=MAX_ARGUMENTS)] = ""

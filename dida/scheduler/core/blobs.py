@@ -8,8 +8,8 @@ from operator import itemgetter
 from dida.blobs.references import digests_in
 from dida.protocols.wire.runs import DONE
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger.retention import MAX_AGE
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.ended.retention import MAX_AGE
+from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.run_record import RunRecord
 
 

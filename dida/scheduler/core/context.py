@@ -47,7 +47,7 @@ class WorkerDirectory(Sized, Protocol):
 
 
 class StorageDirectory(Protocol):
-    """The known storage nodes: see `dida.client.replicas`."""
+    """The known storage nodes: see `dida.client.storage.replicas`."""
 
     @property
     def living(self) -> Sequence[StorageAddress]: ...

@@ -16,7 +16,7 @@ from dida.protocols.wire.run_ids import is_run_id
 from dida.scheduler.core.loans import MAX_DEPTH, Loans
 from dida.scheduler.core.waits import OpenRun, Waits
 from dida.scheduler.ledger.queue_load import is_waiting
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.run_record import RunRecord
 
 INTERVAL = 1.0

@@ -13,8 +13,8 @@ from msgspec import Struct
 from dida.base.timestamps import Timestamp
 from dida.protocols.wire.chains import ReportTo
 from dida.protocols.wire.messages import Epoch, Reply, Request
-from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.store.effects import Release
+from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.run_record import RunRecord
 
 

@@ -1,4 +1,4 @@
-"""Runs a scheduler's part in the ledger (`dida.scheduler.ledger.leadership`).
+"""Runs a scheduler's part in the ledger (`dida.scheduler.ledger.leading.leadership`).
 
 It is dormant, and sends nothing, until a durable feature is used or a storage node mentions that it holds a ledger.
 """
@@ -39,11 +39,11 @@ from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.effects import Acknowledge, LedgerEffect, LedgerEnvironment
-from dida.scheduler.ledger.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
+from dida.scheduler.ledger.leading.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
+from dida.scheduler.ledger.leading.problems import status_members
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.problems import status_members
-from dida.scheduler.ledger.table import LEADER
+from dida.scheduler.ledger.store.effects import Acknowledge, LedgerEffect, LedgerEnvironment
+from dida.scheduler.ledger.store.table import LEADER
 
 T = TypeVar("T")
 
@@ -159,7 +159,7 @@ class Election:
 
     @property
     def _least_format(self) -> int:
-        """The format that a leader must know, or 0. It never falls (`dida.scheduler.ledger.formats`)."""
+        """The format that a leader must know, or 0. It never falls (`dida.scheduler.ledger.store.formats`)."""
         leader = self.state.leader
         return leader.format if leader is not None and leader.format >= PACKS_FORMAT else 0
 

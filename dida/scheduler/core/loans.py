@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dida.protocols.wire.chains import Holding
 from dida.scheduler.core.stopping_workers import StoppingWorkers
 from dida.scheduler.core.waits import OpenRun, Waits
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
 

@@ -21,8 +21,8 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.dispatch import Dispatcher
 from dida.scheduler.core.effects import AskScheduler, DropRun, FenceRun, Log, RunEnded, SaveRun, TellWorkers, Wait
 from dida.scheduler.core.tasks import Work, checked
-from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.leadership import Leader
+from dida.scheduler.ledger.leading.leadership import Leader
+from dida.scheduler.ledger.store.effects import Release
 from dida.scheduler.runs import endings, epochs, placement
 from dida.scheduler.runs.losses import without
 from dida.scheduler.runs.run_record import RunRecord

@@ -1,4 +1,4 @@
-"""Finds out when the records change that steps wait for (`dida.scheduler.ledger.waiters`).
+"""Finds out when the records change that steps wait for (`dida.scheduler.ledger.steps.waiters`).
 
 The storage's feed of changes only says which records to read. After a gap in it, or under a new leader, all of them are
 read, so no wake-up depends on the feed being complete.
@@ -14,7 +14,7 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import ReadVersion, Wait, WatchRecords
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.leadership import POLL
+from dida.scheduler.ledger.leading.leadership import POLL
 from dida.scheduler.ledger.ledger import Ledger
 
 READERS = 16

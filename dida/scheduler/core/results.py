@@ -10,8 +10,8 @@ from dida.scheduler.core.effects import Wait
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.requests import LedgerRequests
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.effects import ResultStored
-from dida.scheduler.ledger.results import Results
+from dida.scheduler.ledger.ended.results import Results
+from dida.scheduler.ledger.store.effects import ResultStored
 
 MAX_WAITING = 10_000
 """The most requests that wait for a result."""

@@ -1,4 +1,4 @@
-"""Carries the turns of flows (`dida.scheduler.ledger.turns`) to the workers."""
+"""Carries the turns of flows (`dida.scheduler.ledger.replay.turns`) to the workers."""
 
 from __future__ import annotations
 

@@ -16,10 +16,10 @@ from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskWorker
 from dida.scheduler.core.election import LEADER_CHANGED, Election, NotLeading
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.history import difference
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.rows import ACTIVE, PARKED, Job
-from dida.scheduler.ledger.turns import DEADLINE
+from dida.scheduler.ledger.replay.turns import DEADLINE
+from dida.scheduler.ledger.store.rows import ACTIVE, PARKED, Job
+from dida.scheduler.ledger.workflows.history import difference
 from dida.scheduler.runs.reservations import users_labels, worker_with
 
 TRIES = 8

@@ -20,7 +20,7 @@ from dida.protocols.wire.runs import GOING_ON
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import FenceRun, Wait
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.leadership import POLL, TRANSIENT
+from dida.scheduler.ledger.leading.leadership import POLL, TRANSIENT
 from dida.scheduler.runs import epochs
 from dida.scheduler.runs.reported import on_outcome
 from dida.scheduler.runs.run_record import RunRecord

@@ -11,8 +11,8 @@ from itertools import islice
 from dida.protocols.wire.chains import Holding
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import GOING_ON
-from dida.scheduler.ledger.jobs import Jobs
-from dida.scheduler.ledger.rows import ENDED, Job
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.rows import ENDED, Job
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 

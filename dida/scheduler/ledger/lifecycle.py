@@ -1,4 +1,4 @@
-"""What the parts of `dida.scheduler.ledger.jobs.Jobs` may use of it."""
+"""What the parts of `dida.scheduler.ledger.life.jobs.Jobs` may use of it."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Protocol
 
 from sortedcontainers import SortedSet
 
-from dida.scheduler.ledger.answers import Answers
-from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.families import Families
-from dida.scheduler.ledger.labels import LabelledSteps
-from dida.scheduler.ledger.queues import Backlog
-from dida.scheduler.ledger.retention import Retention
-from dida.scheduler.ledger.rows import Job
-from dida.scheduler.ledger.sensitivity import Sensitivity
-from dida.scheduler.ledger.streams import Streams
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.belongings.answers import Answers
+from dida.scheduler.ledger.belongings.families import Families
+from dida.scheduler.ledger.belongings.sensitivity import Sensitivity
+from dida.scheduler.ledger.belongings.streams import Streams
+from dida.scheduler.ledger.ended.retention import Retention
+from dida.scheduler.ledger.queueing.labels import LabelledSteps
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.rows import Job
+from dida.scheduler.ledger.store.table import Table
 
 
 class Lifecycle(Protocol):

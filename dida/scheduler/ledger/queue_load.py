@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Any
 
-from dida.scheduler.ledger.jobs import Jobs
-from dida.scheduler.ledger.queues import Backlog
-from dida.scheduler.ledger.rows import Job
-from dida.scheduler.ledger.turns import Turns
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.replay.turns import Turns
+from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs.run_record import RunRecord
 
 

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from dida.errors import DidaError, plain
 from dida.scheduler.core.blobs import may_delete, named_blobs, result_blobs
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger.clock_jumps import ClockJumps
+from dida.scheduler.ledger.store.clock_jumps import ClockJumps
 
 GRACE = 86_400.0
 """The default for how long a blob outlasts its last use, in seconds."""

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 
 from dida import errors
 from dida.base.metrics import Metric, gauge
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, advised
 from dida.protocols.wire.app import APP, APP_FILE, import_timeout
 from dida.protocols.wire.bundles import app_of, has_requirements, names_in, pack, parts_of, version_of
@@ -42,7 +42,7 @@ from dida.protocols.wire.messages import Error, Ok, Reply, Request, System
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger.deployments import MAX_UPLOADS
+from dida.scheduler.ledger.declared.deployments import MAX_UPLOADS
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.server.driver import Driver
 from dida.scheduler.server.presence import ANNOUNCE_EVERY

@@ -12,13 +12,13 @@ from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
 from dida.base.addresses import Address
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import INTERNAL, DidaError, Unavailable
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.scheduler.core import effects
 from dida.scheduler.core.tasks import Tasks, Work
-from dida.scheduler.ledger.effects import Release
+from dida.scheduler.ledger.store.effects import Release
 from dida.scheduler.server.journals import Journals
 from dida.scheduler.server.workers import Workers
 

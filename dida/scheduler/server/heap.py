@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 
-from dida.scheduler.ledger.leadership import Leadership
+from dida.scheduler.ledger.leading.leadership import Leadership
 
 MANY_ROWS = 10_000
 """A smaller ledger is left to the collector."""

@@ -18,7 +18,7 @@ from dida.scheduler.core import figures
 from dida.scheduler.core.blobs import last_uses
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger.slices import finish
+from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import Position
 from dida.scheduler.runs.run_index import listed, matches

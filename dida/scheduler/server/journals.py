@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.messages import Forget, Reply, Retain

@@ -8,7 +8,7 @@ from dida.base.metrics import Metric, counter, gauge
 from dida.protocols.wire.durable import ListQueues
 from dida.scheduler.core.demand import waiting_without_slot
 from dida.scheduler.core.election import Election
-from dida.scheduler.ledger.rows import FAILED
+from dida.scheduler.ledger.store.rows import FAILED
 
 
 def ledger_metrics(election: Election) -> Iterator[Metric]:

@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, is_transient, node_id
 from dida.base.metrics import Metric, counter, gauge
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines

@@ -16,7 +16,7 @@ from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.outbox import ChangeOutbox, Command, CommandResult, Instructions, ReportOutbox
 from dida.protocols.wire.run_ids import own_run
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger import identity
+from dida.scheduler.ledger.declared import identity
 from dida.scheduler.server.driver import Driver
 from dida.scheduler.server.waiting import WaitingRoom
 

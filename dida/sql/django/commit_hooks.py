@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from dida.client.shared import test_client
+from dida.client.sending.shared import test_client
 from dida.functions.warnings import DidaWarning
 
 MAX_HOOKS = 1000

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from asgiref.sync import AsyncToSync
 from django.db import connections, transaction
 
-from dida.client.driver import is_debugging
-from dida.client.shared import test_client
+from dida.client.connections.driver import is_debugging
+from dida.client.sending.shared import test_client
 from dida.sql.database import Database
 from dida.sql.envelope import Envelope
 from dida.sql.schema import OUTBOX

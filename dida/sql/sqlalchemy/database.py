@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from dida.client.forks import PerProcess
-from dida.client.shared import test_client
+from dida.client.sending.shared import test_client
 from dida.errors import NonRetryable, UserError
 from dida.sql import registry
 from dida.sql.api import ApplicationDatabase

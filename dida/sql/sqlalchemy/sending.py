@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Engine, MetaData, RootTransaction, event
 from sqlalchemy.orm import Session, SessionTransaction, registry
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
-from dida.client.driver import is_debugging
-from dida.client.shared import test_client
+from dida.client.connections.driver import is_debugging
+from dida.client.sending.shared import test_client
 from dida.sql.envelope import Envelope
 from dida.sql.sender import hand_to_debugger, hand_to_test, row_for
 from dida.sql.sqlalchemy.metadata import tables

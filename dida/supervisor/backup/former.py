@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client.sockets import Connection
+from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, UserError
 from dida.protocols.clock import utc
 from dida.protocols.security.client import Access

@@ -22,10 +22,9 @@ from dida.protocols.wire import history
 from dida.scheduler.archive import run_table
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.archive.run_table import MAX_NAMES, NotNow, RunTable
-from dida.scheduler.ledger.history import History
-from dida.scheduler.ledger.identity import rename_after_recovery
-from dida.scheduler.ledger.leadership import Leader
-from dida.scheduler.ledger.rows import (
+from dida.scheduler.ledger.declared.identity import rename_after_recovery
+from dida.scheduler.ledger.leading.leadership import Leader
+from dida.scheduler.ledger.store.rows import (
     DEFAULT_QUEUE,
     ENDED,
     QUEUED,
@@ -40,7 +39,8 @@ from dida.scheduler.ledger.rows import (
     Schedule,
     Segment,
 )
-from dida.scheduler.ledger.table import LEADER, STAGED, Table, Writes
+from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes
+from dida.scheduler.ledger.workflows.history import History
 from dida.storage.disk import archive
 from dida.storage.disk.folder import DataFolder
 from dida.storage.replication.config import Config

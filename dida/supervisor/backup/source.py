@@ -18,8 +18,8 @@ import msgspec
 from dida.base import decoding
 from dida.base.addresses import Address, entry_address
 from dida.base.timestamps import Timestamp, merge_into
-from dida.client.discovery import is_slow
-from dida.client.sockets import Connections
+from dida.client.connections.sockets import Connections
+from dida.client.requests.discovery import is_slow
 from dida.errors import DidaError, Forbidden, SpeaksHttp, TimedOut, Unavailable, UnknownVerb, UserError, plain
 from dida.protocols.clock import monotonic, sleep
 from dida.protocols.slowdown import stretched

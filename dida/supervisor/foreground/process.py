@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.addresses import Address, host_and_port
-from dida.client.worker_certificate import WorkerCertificate
+from dida.client.admin.worker_certificate import WorkerCertificate
 from dida.errors import DidaError, Unavailable, UserError, plain
 from dida.machine.cluster.folder import TOKENS
 from dida.services.node import NodeService

@@ -13,7 +13,7 @@ from typing import NoReturn
 from twisted.logger import Logger, globalLogBeginner
 
 from dida.base.addresses import is_loopback
-from dida.client.worker_certificate import WorkerCertificate
+from dida.client.admin.worker_certificate import WorkerCertificate
 from dida.errors import UserError
 from dida.protocols.shortage import raise_descriptor_limit
 from dida.services.own_process import shared_reactor

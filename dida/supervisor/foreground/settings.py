@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.errors import UserError
 from dida.machine.pcs.launch import node_option
 from dida.machine.project.config import CONFIG, Project, load, located, resolved

@@ -12,8 +12,8 @@ from math import inf
 from typing import Any
 
 from dida.base.addresses import Address
-from dida.client.disagreements import awaiting
-from dida.client.membership import TIMEOUT, Peers
+from dida.client.connections.membership import TIMEOUT, Peers
+from dida.client.requests.disagreements import awaiting
 from dida.errors import DidaError
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.clock import monotonic

@@ -8,7 +8,7 @@ from typing import BinaryIO
 from dida.blobs.files import Files
 from dida.blobs.references import Reference
 from dida.blobs.store import BlobStore, FileStore
-from dida.client.operations import route_of
+from dida.client.storage.operations import route_of
 from dida.client.sync import Client
 from dida.errors import NoSuchRecord
 from dida.protocols.wire.messages import Commit, ListRecords, Read, Request, Update, Versions

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dida.base.masking import masked
 from dida.blobs.store import store_at, substitutes
-from dida.client.driver import Driver
+from dida.client.connections.driver import Driver
 from dida.client.lowlevel import ask_leader, blob_store, bypass_stand_in, leader_reply
 from dida.client.sync import Client
 from dida.errors import BadRequest

@@ -17,7 +17,7 @@ from dida.protocols.wire.flows import Turn, Turned
 from dida.protocols.wire.grammar import structure, unstructure
 from dida.protocols.wire.messages import LedgerCommit, Ok, Read, Reply
 from dida.protocols.wire.records import NO_MARK
-from dida.scheduler.ledger.rows import Job, RecordedCommand, Segment
+from dida.scheduler.ledger.store.rows import Job, RecordedCommand, Segment
 from dida.testing.simulator.bank import Bank
 from dida.testing.simulator.operators import ATOMIC, TILLS
 from dida.testing.simulator.process import Process

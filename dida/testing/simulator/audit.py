@@ -17,9 +17,9 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, Ok, Reply, Request
-from dida.scheduler.ledger.epilogues import records_ending
-from dida.scheduler.ledger.leadership import Leader
-from dida.scheduler.ledger.rows import (
+from dida.scheduler.ledger.leading.leadership import Leader
+from dida.scheduler.ledger.queueing.epilogues import records_ending
+from dida.scheduler.ledger.store.rows import (
     DONE,
     ENDED,
     FAILED,
@@ -33,7 +33,7 @@ from dida.scheduler.ledger.rows import (
     Segment,
     StoredResult,
 )
-from dida.scheduler.ledger.table import LEADER, Table
+from dida.scheduler.ledger.store.table import LEADER, Table
 from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import DONE, Job
+from dida.scheduler.ledger.store.rows import DONE, Job
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.operators import CALLBACK
 from dida.testing.simulator.runs import SimulatedRuns

@@ -13,7 +13,7 @@ from dida.protocols.wire.messages import Ok, Reply, Request
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
 from dida.scheduler.core.tasks import Work
-from dida.scheduler.ledger.rows import RUNNING
+from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 from dida.testing.simulator.audit import FRESH, QUEUES, SCHEDULE, Audit
 from dida.testing.simulator.decisions import DecidingClients

@@ -12,7 +12,7 @@ from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import ListRuns, Run
-from dida.scheduler.ledger.rows import DEFAULT_QUEUE, DONE, ENDED, Job
+from dida.scheduler.ledger.store.rows import DEFAULT_QUEUE, DONE, ENDED, Job
 from dida.testing.simulator.audit import Audit
 from dida.testing.simulator.flows import FLOWS, root_of
 from dida.testing.simulator.live import Submit

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from dida.functions.flows.api import Flow
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.errors import StepFailed
-from dida.scheduler.ledger.rows import DONE, FAILED, Job
+from dida.scheduler.ledger.store.rows import DONE, FAILED, Job
 
 SIGNALS = "abc"
 """The values that are sent to a listener, one after the other."""

@@ -11,8 +11,8 @@ from dida.protocols.wire.live import AskFlow, Items, ReadStream
 from dida.protocols.wire.messages import Ok, Reply, Request, UpdateIf
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import DONE, Chunk, Job
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import DONE, Chunk, Job
+from dida.scheduler.ledger.store.table import Table
 from dida.testing.simulator.operators import GATE, OPEN
 from dida.testing.simulator.runs import SimulatedRuns
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dida.scheduler.ledger.rows import DONE, Job, Key, StoredResult
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import DONE, Job, Key, StoredResult
+from dida.scheduler.ledger.store.table import Table
 from dida.testing.simulator.stored import Batch, StoredRows
 
 KEPT_WITH_A_SUCCESS = ("Segment", "Chunk", "Published", "RequestReply")

@@ -13,7 +13,7 @@ from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import DEFAULT_QUEUE, DONE, Job
+from dida.scheduler.ledger.store.rows import DEFAULT_QUEUE, DONE, Job
 from dida.testing.simulator.audit import RARE, Audit
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.needs import RESERVED_WORKER

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from dida.scheduler.ledger.rows import QUEUED, RUNNING, Job, Queue
+from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job, Queue
 from dida.testing.simulator.needs import THREADS, Place, place_for
 
 MAX_PASSES = 3

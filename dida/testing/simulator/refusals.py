@@ -25,8 +25,8 @@ from dida.protocols.wire.messages import (
     Write,
 )
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.rows import Job, Revocation
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import Job, Revocation
+from dida.scheduler.ledger.store.table import Table
 from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.network import Cluster
 

@@ -11,7 +11,7 @@ from functools import partial
 from random import Random
 
 from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
-from dida.scheduler.ledger.leadership import Leader
+from dida.scheduler.ledger.leading.leadership import Leader
 from dida.testing.simulator.scheduler import Scheduler, World, needs_packs_format
 
 OLD_FORMAT = PACKS_FORMAT - 1

@@ -36,8 +36,8 @@ from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
 from dida.scheduler.core.tasks import Tasks
-from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.row_text import COMPRESSED
+from dida.scheduler.ledger.store.effects import Release
+from dida.scheduler.ledger.store.row_text import COMPRESSED
 from dida.scheduler.runs import roll_call
 from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.fleet import Fleet

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from dida.scheduler.ledger.rows import QUEUED, RUNNING, Job, Queue
+from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job, Queue
 from dida.testing.simulator.needs import OPERATOR_RATES
 
 

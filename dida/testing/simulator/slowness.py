@@ -14,7 +14,7 @@ from attrs import define
 
 from dida import errors
 from dida.protocols.wire.chains import Ended, Execute, Failed
-from dida.scheduler.ledger.rows import Job
+from dida.scheduler.ledger.store.rows import Job
 from dida.testing.simulator.flows import root_of
 from dida.testing.simulator.process import Process
 from dida.testing.simulator.scheduler import World

@@ -18,7 +18,7 @@ from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.results import AttemptId
 from dida.protocols.wire.runs import Cancel, Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import CANCELLED, DONE, FAILED, Job
+from dida.scheduler.ledger.store.rows import CANCELLED, DONE, FAILED, Job
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.operators import ONCE, SLEEP, SQL_STEP
 from dida.testing.simulator.runs import SimulatedRuns

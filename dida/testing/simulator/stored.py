@@ -12,9 +12,9 @@ from typing import Any
 from attrs import Factory, define, evolve
 from msgspec.structs import astuple
 
-from dida.scheduler.ledger.row_text import from_stored
-from dida.scheduler.ledger.rows import TAGS, Job
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.row_text import from_stored
+from dida.scheduler.ledger.store.rows import TAGS, Job
+from dida.scheduler.ledger.store.table import Table
 from dida.testing.simulator.operators import ATOMIC
 
 PACK = "Pack/"

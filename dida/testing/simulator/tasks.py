@@ -16,7 +16,7 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.results import GetResults
 from dida.protocols.wire.runs import TASK_ID, Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import CANCELLED, DONE, ENDED, Job, StoredResult
+from dida.scheduler.ledger.store.rows import CANCELLED, DONE, ENDED, Job, StoredResult
 from dida.testing.simulator.audit import Audit
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.needs import QUEUE_LABELS, RESERVED_QUEUE, TASKS

@@ -15,7 +15,7 @@ from dida.protocols.wire.chains import Execute, Holding, RunWait
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
-from dida.scheduler.ledger.rows import ENDED
+from dida.scheduler.ledger.store.rows import ENDED
 from dida.testing.simulator.audit import Audit
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.needs import NESTED_QUEUE

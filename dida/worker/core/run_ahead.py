@@ -1,8 +1,8 @@
 """Running ahead: a worker executes a flow's next atomic steps within its turn, and buffers their writes.
 
 Nothing leaves the worker but the turn's reply, so there is nothing to fence or to resume. The leader commits the buffer
-together with the flow's history (`dida.scheduler.ledger.atomic`), or drops it. A step that does anything but succeed
-soon is left out, and then runs like any other call.
+together with the flow's history (`dida.scheduler.ledger.replay.atomic`), or drops it. A step that does anything but
+succeed soon is left out, and then runs like any other call.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.failure_kinds import FailureKind
-from dida.client.verbs import decode_call, encode_result
+from dida.client.storage.verbs import decode_call, encode_result
 from dida.errors import BadRequest, DidaError
 from dida.functions.texts import bounded
 from dida.functions.warnings import add_warning

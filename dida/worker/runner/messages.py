@@ -166,7 +166,7 @@ class Call(Message):
 
     number: int
     request: Any
-    """The request, or between processes what `dida.client.verbs.encode_call` makes of it."""
+    """The request, or between processes what `dida.client.storage.verbs.encode_call` makes of it."""
 
 
 class Abandon(Message):

@@ -15,7 +15,7 @@ from typing import Any
 
 from zope.interface import implementer
 
-from dida.client.verbs import decode_result, encode_call
+from dida.client.storage.verbs import decode_result, encode_call
 from dida.errors import TIMED_OUT, DidaError, Unavailable
 from dida.functions.storage import Storage
 from dida.interfaces import IStorage

@@ -2,7 +2,7 @@
 
 `Threads` executes calls in a bounded number of threads. A thread can't be stopped: one whose call is given up is
 replaced, up to a limit, and counts as stuck until the call returns. They are daemon threads, so a stuck one
-does not keep the process alive. `dida.client.blocking.blocking` is the other direction.
+does not keep the process alive. `dida.client.storage.blocking.blocking` is the other direction.
 """
 
 from __future__ import annotations

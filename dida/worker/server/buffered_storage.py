@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, succeed
 
 from dida.base.records import Committed, Record
-from dida.client.verbs import arguments_of
+from dida.client.storage.verbs import arguments_of
 from dida.errors import NO_SUCH_RECORD, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
 from dida.functions.state import AnyDeleted

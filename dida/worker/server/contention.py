@@ -3,8 +3,8 @@
 A transaction waits for its turn in place of its backoff. An atomic step that would overtake the waiting ones has its
 commit refused on the worker, and so joins them.
 
-A durable atomic step waits in the ledger instead (`dida.scheduler.ledger.record_lines`). When its turn has come there,
-it also takes one here, before its first read, because other kinds of steps know only this worker's queues.
+A durable atomic step waits in the ledger instead (`dida.scheduler.ledger.steps.record_lines`). When its turn has come
+there, it also takes one here, before its first read, because other kinds of steps know only this worker's queues.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from dida.client.sessions import CausalContext
-from dida.client.storage_client import StorageClient
+from dida.client.storage.sessions import CausalContext
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.clock import time_of_day
 from dida.protocols.link_pool import ConnectionPool

@@ -11,8 +11,8 @@ from attrs import evolve
 from msgspec.structs import replace
 
 from dida.base.failure_kinds import FailureKind
-from dida.client.sessions import KNOWN_VALUES, KnownValues
-from dida.client.storage_client import StorageClient
+from dida.client.storage.sessions import KNOWN_VALUES, KnownValues
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError, plain
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.shortage import lack_of_descriptors

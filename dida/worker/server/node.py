@@ -22,7 +22,7 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress
 from dida.base.metrics import Metric, gauge
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from dida.client.shipping import app_files
+from dida.client.deploying.shipping import app_files
 from dida.errors import BadRequest, Unavailable, UserError
 from dida.machine.project.config import Project, load, located, resolved
 from dida.protocols.shortage import Lacking

@@ -21,10 +21,10 @@ from dida.base.conflicts import IN_LINE
 from dida.base.records import Access, Committed, Record
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
-from dida.client.operations import epoch_of, route_of
-from dida.client.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUpdate
-from dida.client.storage_client import StorageClient
-from dida.client.verbs import arguments_of
+from dida.client.storage.operations import epoch_of, route_of
+from dida.client.storage.sessions import KNOWN_VALUES, CausalContext, KnownValues, RunUpdate
+from dida.client.storage.storage_client import StorageClient
+from dida.client.storage.verbs import arguments_of
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.functions.defaults import KeepDefaults
 from dida.functions.large import any_deleted, in_thread

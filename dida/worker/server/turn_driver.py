@@ -11,7 +11,7 @@ from attrs import Factory, define
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.errors import DidaError
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.flows import TURN_WAIT, Turn, Turned

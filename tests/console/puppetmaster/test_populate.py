@@ -9,7 +9,7 @@ import pytest
 import pytest_twisted
 
 from dida.base.addresses import StorageAddress
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.console.data_files import Row
 from dida.console.puppetmaster.populate import AT_ONCE, populate
 from dida.errors import UserError

@@ -8,9 +8,9 @@ import pytest
 import dida
 from dida.functions.warnings import DidaWarning
 from dida.protocols.wire.flows import Event
-from dida.scheduler.ledger.retention import KEY_AGE, MAX_AGE
-from dida.scheduler.ledger.rows import HeldSignal
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_AGE
+from dida.scheduler.ledger.store.rows import HeldSignal
+from dida.scheduler.ledger.store.table import Table
 from tests.support.flows import do, echo, log, reason, undo
 
 

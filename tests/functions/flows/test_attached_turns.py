@@ -7,9 +7,9 @@ import pytest
 import dida
 from dida.protocols.wire.flows import Turn
 from dida.scheduler.core.effects import AskWorker
-from dida.scheduler.ledger.children import WITH_ITS_FLOW
-from dida.scheduler.ledger.rows import Job
-from dida.scheduler.ledger.step_times import StepTimes
+from dida.scheduler.ledger.leading.children import WITH_ITS_FLOW
+from dida.scheduler.ledger.steps.step_times import StepTimes
+from dida.scheduler.ledger.store.rows import Job
 from dida.testing import local_client
 from tests.support.examples import examples
 

@@ -7,12 +7,12 @@ import pytest
 import dida
 from dida.functions.flows.sessions import Sessions
 from dida.protocols.wire.durable import Retry, Signal
-from dida.scheduler.ledger import builds
-from dida.scheduler.ledger.children import Children
-from dida.scheduler.ledger.effects import Launch
-from dida.scheduler.ledger.problems import problems_of
-from dida.scheduler.ledger.turns import MAX_LOSSES
-from dida.scheduler.ledger.views import Views
+from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.leading.views import Views
+from dida.scheduler.ledger.replay.turns import MAX_LOSSES
+from dida.scheduler.ledger.store.effects import Launch
+from dida.scheduler.ledger.workflows import builds
 from dida.scheduler.runs import endings, placement
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive

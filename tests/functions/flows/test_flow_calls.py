@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 import dida
 from dida.functions.flows.awaits import AST_LOCK, forgotten_await
-from dida.scheduler.ledger import flows
+from dida.scheduler.ledger.workflows import flows
 from dida.testing import NotDeterministic, every_crash
 from tests.support.flows import do, echo, log, reason, undo
 

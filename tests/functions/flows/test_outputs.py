@@ -6,7 +6,7 @@ import dida
 from dida.errors import BadRequest
 from dida.protocols.wire.messages import Ok
 from dida.scheduler.core.effects import AskScheduler
-from dida.scheduler.ledger import streams
+from dida.scheduler.ledger.belongings import streams
 from dida.testing import local_client
 
 

@@ -15,7 +15,8 @@ from dida.protocols.wire.live import AskFlow, ReadPublished, ReadStream
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.runs import ListRuns, Result
 from dida.scheduler.core.blobs import named_blobs
-from dida.scheduler.ledger import packing, packs
+from dida.scheduler.ledger.life import packing
+from dida.scheduler.ledger.store import packs
 from dida.testing import local_client
 
 broken = set()

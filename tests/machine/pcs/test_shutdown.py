@@ -5,7 +5,7 @@ from attrs import evolve
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 
-from dida.client.health import health_of
+from dida.client.requests.health import health_of
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.pcs.shutdown import OrderlyStop
 from dida.protocols.progress import Activity

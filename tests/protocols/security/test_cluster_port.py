@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import capturedLogs
 
 from dida.base.addresses import Address
-from dida.client import membership
+from dida.client.connections import membership
 from dida.errors import BadRequest, DidaError, Forbidden
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import Machine, MachineFolder

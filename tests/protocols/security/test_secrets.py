@@ -20,8 +20,8 @@ from dida.base.addresses import Address, split_urls
 from dida.cli.join_token import hidden
 from dida.cli.protect import secrets
 from dida.cli.start import init
-from dida.client import worker_certificate
-from dida.client.sensitive import sensitive_file
+from dida.client.admin import worker_certificate
+from dida.client.deploying.sensitive import sensitive_file
 from dida.errors import BadRequest, Forbidden, Unavailable, UserError
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder

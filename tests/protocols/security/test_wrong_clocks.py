@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from dida.base.addresses import Address
-from dida.client import membership
+from dida.client.connections import membership
 from dida.machine.cluster import registrar
 from dida.machine.cluster.folder import MachineFolder
 from dida.protocols.security import authority

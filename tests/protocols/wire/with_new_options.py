@@ -9,13 +9,13 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli import queues, runs
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.http import api, exchange, openapi
 from dida.machine.project.config import Project
 from dida.protocols.wire import grammar
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.rows import Job
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.rows import Job
+from dida.scheduler.ledger.store.table import Table
 from dida.testing import local_client
 
 GIVEN = {"tenant": "u", "expires": "1m", "notes": {"a": "b=c"}}

@@ -18,9 +18,9 @@ from dida.scheduler.core.effects import (
     RunEnded,
     TellWorkers,
 )
-from dida.scheduler.ledger import cancellation
-from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.leadership import HEARTBEAT, POLL, TAKEOVER
+from dida.scheduler.ledger.leading.leadership import HEARTBEAT, POLL, TAKEOVER
+from dida.scheduler.ledger.life import cancellation
+from dida.scheduler.ledger.store.effects import Release
 from tests.support.leaders import LeadingScheduler, failure_of
 
 LEASE = TAKEOVER - HEARTBEAT

@@ -12,8 +12,8 @@ from dida.protocols.wire.live import ReadStream, Upgrade
 from dida.protocols.wire.messages import Error, No
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.core.effects import FenceRun
-from dida.scheduler.ledger.step_times import StepTimes
-from dida.scheduler.ledger.turns import DEADLINE, MAX_LOSSES
+from dida.scheduler.ledger.replay.turns import DEADLINE, MAX_LOSSES
+from dida.scheduler.ledger.steps.step_times import StepTimes
 from tests.support.leaders import LeadingScheduler
 
 CALL_A, CALL_B = Command("call", "a"), Command("call", "b")

@@ -6,8 +6,8 @@ from dida.errors import Unavailable
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.results import PutResult
-from dida.scheduler.ledger import packs
-from dida.scheduler.ledger.rows import DONE
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.rows import DONE
 from tests.support.leaders import LeadingScheduler
 
 KEYS = "k0", "k2", "k4"

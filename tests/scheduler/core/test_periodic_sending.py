@@ -6,8 +6,8 @@ from dida.base.adapters import PERIODIC_SENDER
 from dida.protocols.wire.chains import Execute, Permit
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.scheduler.core.demand import has_waiting_work
-from dida.scheduler.ledger import jobs
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.life import jobs
 from tests.support.leaders import LeadingScheduler
 
 SENDER = PERIODIC_SENDER + "shop"

@@ -8,7 +8,7 @@ from dida.errors import Unavailable
 from dida.protocols.wire.chains import Execute
 from dida.scheduler.core.effects import ReadVersion, WatchRecords
 from dida.scheduler.core.record_watch import READERS
-from dida.scheduler.ledger.leadership import POLL
+from dida.scheduler.ledger.leading.leadership import POLL
 from tests.support.leaders import LeadingScheduler, failure_of
 
 AFTER = {"1:a": 1}

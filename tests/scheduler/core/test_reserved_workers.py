@@ -7,7 +7,7 @@ from dida.protocols.wire.chains import Adopt, Execute
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs import placement
 from tests.support.leaders import LeadingScheduler
 

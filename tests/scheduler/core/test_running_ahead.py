@@ -10,8 +10,8 @@ from dida.protocols.wire.durable import ChangeQueue, Signal
 from dida.protocols.wire.flows import AtomicStep, AtomicSteps, Command, Event, Turn, Turned
 from dida.protocols.wire.messages import LedgerCommit, Ok
 from dida.protocols.wire.runs import Cancel, Run
-from dida.scheduler.ledger import leadership
-from dida.scheduler.ledger.atomic import Proposal
+from dida.scheduler.ledger.leading import leadership
+from dida.scheduler.ledger.replay.atomic import Proposal
 from tests.support.leaders import START, LeadingScheduler
 
 

@@ -6,7 +6,7 @@ from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, Unavailable
 from dida.protocols.wire.chains import HOP_TIMEOUT, Adopt, Execute
 from dida.protocols.wire.messages import Error, Ok
 from dida.scheduler.core.effects import AskLedger, FenceRun, Introduce
-from dida.scheduler.ledger.rates import MAX_PAUSE, Starts
+from dida.scheduler.ledger.queueing.rates import MAX_PAUSE, Starts
 from tests.support.leaders import LeadingScheduler
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dida.scheduler.ledger.effects import Acknowledge, Changed, Launch, Release, ResultStored
-from dida.scheduler.ledger.rows import DONE, Job
+from dida.scheduler.ledger.store.effects import Acknowledge, Changed, Launch, Release, ResultStored
+from dida.scheduler.ledger.store.rows import DONE, Job
 from dida.testing import local_client
 
 POOLED = Job("r1", "", ("pooled",))

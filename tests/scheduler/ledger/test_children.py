@@ -6,9 +6,9 @@ from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.live import Emit
 from dida.protocols.wire.messages import Epoch
-from dida.scheduler.ledger.children import Children
-from dida.scheduler.ledger.effects import Launch
-from dida.scheduler.ledger.views import Views
+from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.leading.views import Views
+from dida.scheduler.ledger.store.effects import Launch
 from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dida.scheduler.ledger.clock_jumps import DOUBT
-from dida.scheduler.ledger.retention import MAX_AGE
+from dida.scheduler.ledger.ended.retention import MAX_AGE
+from dida.scheduler.ledger.store.clock_jumps import DOUBT
 from tests.support.ledgers import StoredLedger
 
 YEAR = 365 * 86_400

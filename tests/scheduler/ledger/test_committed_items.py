@@ -1,7 +1,7 @@
 """Readers of a stream see only what a failover cannot take back."""
 
 from dida.protocols.wire.live import Items
-from dida.scheduler.ledger.effects import Streamed
+from dida.scheduler.ledger.store.effects import Streamed
 from tests.support.ledgers import StoredLedger
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dida.scheduler.ledger import crowding, retention
-from dida.scheduler.ledger.problems import problems_of
-from dida.scheduler.ledger.retention import CROWDED_AGE
+from dida.scheduler.ledger.ended import crowding, retention
+from dida.scheduler.ledger.ended.retention import CROWDED_AGE
+from dida.scheduler.ledger.leading.problems import problems_of
 from tests.scheduler.ledger.test_packed_runs import Aged
 
 

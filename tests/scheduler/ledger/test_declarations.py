@@ -2,14 +2,14 @@
 
 import pytest
 
-from dida.client.declared import Declared
+from dida.client.admin.declared import Declared
 from dida.errors import BadRequest, UserError
 from dida.machine.project.config import Project
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
-from dida.scheduler.ledger.declarations import MAX_UNDECLARED
-from dida.scheduler.ledger.problems import problems_of
-from dida.scheduler.ledger.rows import DeclaredSchedule, Queue, Schedule
+from dida.scheduler.ledger.declared.declarations import MAX_UNDECLARED
+from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.store.rows import DeclaredSchedule, Queue, Schedule
 from tests.support.ledgers import StoredLedger
 
 

@@ -6,15 +6,15 @@ import zipfile
 
 import pytest
 
-from dida.client.deployments import bundle_of
+from dida.client.deploying.deployments import bundle_of
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.bundles import MAX_UNPACKED, unpack, version_of
 from dida.protocols.wire.deployments import MAX_BUNDLE, Deploy, Manifest
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger.deployments import MAX_HISTORY, UPLOAD_TIMEOUT
-from dida.scheduler.ledger.effects import Deployed, LedgerEnvironment
+from dida.scheduler.ledger.declared.deployments import MAX_HISTORY, UPLOAD_TIMEOUT
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store.effects import Deployed, LedgerEnvironment
+from dida.scheduler.ledger.store.table import Table
 from dida.scheduler.runs import placement
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive

@@ -7,8 +7,8 @@ import pytest
 from dida.errors import BadRequest
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import LedgerCommit
-from dida.scheduler.ledger.rows import Format
-from dida.scheduler.ledger.table import LEADER
+from dida.scheduler.ledger.store.rows import Format
+from dida.scheduler.ledger.store.table import LEADER
 from tests.support.leaders import LeadingScheduler
 from tests.support.ledgers import StoredLedger
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dida.scheduler.ledger.leadership import POLL, TAKEOVER
-from dida.scheduler.ledger.table import LEADER
+from dida.scheduler.ledger.leading.leadership import POLL, TAKEOVER
+from dida.scheduler.ledger.store.table import LEADER
 from tests.scheduler.ledger.test_leadership import Scheduler, elected
 
 SOON = 2 * POLL

@@ -11,10 +11,11 @@ from dida.errors import DidaError
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Request
 from dida.protocols.wire.runs import Run
-from dida.scheduler.ledger import leadership, table
-from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.leadership import MAX_BYTES, POLL, TAKEOVER, Leadership, Sleep, _fits
-from dida.scheduler.ledger.table import LEADER, STAGED
+from dida.scheduler.ledger.leading import leadership
+from dida.scheduler.ledger.leading.leadership import MAX_BYTES, POLL, TAKEOVER, Leadership, Sleep, _fits
+from dida.scheduler.ledger.store import table
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.table import LEADER, STAGED
 from tests.support.ledgers import store
 
 

@@ -7,8 +7,9 @@ import pytest
 import dida
 from dida.errors import Unavailable
 from dida.protocols.wire.live import Emit, Items, Once
-from dida.scheduler.ledger import answers, attempts, streams
-from dida.scheduler.ledger.rows import OnceRecord, Published
+from dida.scheduler.ledger.belongings import answers, streams
+from dida.scheduler.ledger.steps import attempts
+from dida.scheduler.ledger.store.rows import OnceRecord, Published
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 

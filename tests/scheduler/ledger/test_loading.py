@@ -9,12 +9,13 @@ import pytest
 from dida.errors import Unavailable
 from dida.protocols.wire.messages import LedgerList, Request
 from dida.scheduler.core.election import NotLeading
-from dida.scheduler.ledger import leadership, slices, table
-from dida.scheduler.ledger.jobs import Jobs
-from dida.scheduler.ledger.leadership import TAKEOVER, Leader, Leadership, Loading, Sleep
+from dida.scheduler.ledger.leading import leadership
+from dida.scheduler.ledger.leading.leadership import TAKEOVER, Leader, Leadership, Loading, Sleep
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.rows import Job
-from dida.scheduler.ledger.table import STAGED, Table
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store import slices, table
+from dida.scheduler.ledger.store.rows import Job
+from dida.scheduler.ledger.store.table import STAGED, Table
 from dida.scheduler.server import heap
 from tests.scheduler.ledger.test_leadership import Scheduler, Store, elected
 from tests.scheduler.server.test_forgetting import Cluster

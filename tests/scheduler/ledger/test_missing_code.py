@@ -7,7 +7,7 @@ from dida.protocols.wire.chains import Postponement
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.messages import Epoch
 from dida.protocols.wire.runs import CallInfo, Cancel
-from dida.scheduler.ledger.problems import problems_of
+from dida.scheduler.ledger.leading.problems import problems_of
 from tests.scheduler.ledger.test_labels import CPU, GPU, Labelled, launched
 
 CAUSE = "jobs.py line 3: SyntaxError: invalid syntax"

@@ -3,10 +3,10 @@
 import pytest
 
 from dida.protocols.wire.outbox import Backlog, ReportOutbox
-from dida.scheduler.ledger import identity
-from dida.scheduler.ledger.outboxes import FORGET_AFTER, REPORT_LIFETIME, SILENT_AFTER, Outboxes
-from dida.scheduler.ledger.rows import KnownOutbox
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.declared import identity
+from dida.scheduler.ledger.declared.outboxes import FORGET_AFTER, REPORT_LIFETIME, SILENT_AFTER, Outboxes
+from dida.scheduler.ledger.store.rows import KnownOutbox
+from dida.scheduler.ledger.store.table import Table
 
 IDLE = ReportOutbox("shop", "relay1", Backlog("live"))
 

@@ -6,10 +6,12 @@ from dida.blobs.references import PREFIX
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.results import PutResult
 from dida.protocols.wire.runs import OUTBOX_KEY
-from dida.scheduler.ledger import packing, packs, results, retention
-from dida.scheduler.ledger.packed_runs import PackedRun
-from dida.scheduler.ledger.rows import DONE, Job, Key, Pack
-from dida.scheduler.ledger.table import record_of
+from dida.scheduler.ledger.ended import results, retention
+from dida.scheduler.ledger.ended.packed_runs import PackedRun
+from dida.scheduler.ledger.life import packing
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.rows import DONE, Job, Key, Pack
+from dida.scheduler.ledger.store.table import record_of
 from tests.support.ledgers import StoredLedger
 
 

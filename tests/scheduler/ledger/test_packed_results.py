@@ -10,9 +10,10 @@ import pytest
 
 from dida.blobs.references import PREFIX
 from dida.protocols.wire.results import GetResults, PutResult
-from dida.scheduler.ledger import packs, results
-from dida.scheduler.ledger.effects import Acknowledge
-from dida.scheduler.ledger.rows import StoredResult
+from dida.scheduler.ledger.ended import results
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.effects import Acknowledge
+from dida.scheduler.ledger.store.rows import StoredResult
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 

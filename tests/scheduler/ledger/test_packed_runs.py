@@ -10,14 +10,16 @@ from dida.errors import DidaError
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, Retry, Tree
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.runs import Cancel, ListRuns, Run
-from dida.scheduler.ledger import packed_runs, packing, packs, retention
-from dida.scheduler.ledger.aliases import run_id_for
-from dida.scheduler.ledger.effects import Acknowledge, Changed
+from dida.scheduler.ledger.ended import packed_runs, retention
+from dida.scheduler.ledger.ended.retention import KEY_AGE, MAX_AGE, PACK_SPAN
+from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.retention import KEY_AGE, MAX_AGE, PACK_SPAN
-from dida.scheduler.ledger.rows import DONE, ENDED, RUNNING, Failure, Key
-from dida.scheduler.ledger.table import Table
-from dida.scheduler.ledger.views import Views
+from dida.scheduler.ledger.life import packing
+from dida.scheduler.ledger.life.aliases import run_id_for
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.effects import Acknowledge, Changed
+from dida.scheduler.ledger.store.rows import DONE, ENDED, RUNNING, Failure, Key
+from dida.scheduler.ledger.store.table import Table
 from dida.scheduler.runs.run_index import RunIndex
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger

@@ -7,11 +7,11 @@ import zlib
 import pytest
 from msgspec import Struct
 
-from dida.scheduler.ledger import packs
-from dida.scheduler.ledger.effects import LedgerEnvironment
-from dida.scheduler.ledger.formats import raise_format
-from dida.scheduler.ledger.slices import finish
-from dida.scheduler.ledger.table import Table
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.formats import raise_format
+from dida.scheduler.ledger.store.slices import finish
+from dida.scheduler.ledger.store.table import Table
 from tests.support.ledgers import store
 
 TWINS = "plumless", "buckeroo"

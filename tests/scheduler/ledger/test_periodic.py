@@ -8,8 +8,8 @@ from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.protocols.wire.periodic import Periodic
-from dida.scheduler.ledger.epilogues import is_for_any_worker
-from dida.scheduler.ledger.rows import Schedule
+from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker
+from dida.scheduler.ledger.store.rows import Schedule
 from tests.support.ledgers import StoredLedger
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo
-from dida.scheduler.ledger.rows import Failure
+from dida.scheduler.ledger.store.rows import Failure
 from tests.scheduler.ledger.test_periodic import Leader, code
 
 

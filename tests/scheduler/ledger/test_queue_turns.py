@@ -8,11 +8,11 @@ import pytest
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.runs import CallInfo, Cancel
-from dida.scheduler.ledger import jobs
-from dida.scheduler.ledger.children import Children
-from dida.scheduler.ledger.effects import Launch
-from dida.scheduler.ledger.problems import problems_of
-from dida.scheduler.ledger.rows import Failure
+from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.leading.problems import problems_of
+from dida.scheduler.ledger.life import jobs
+from dida.scheduler.ledger.store.effects import Launch
+from dida.scheduler.ledger.store.rows import Failure
 from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive

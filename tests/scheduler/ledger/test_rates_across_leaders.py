@@ -4,8 +4,8 @@ import pytest
 
 from dida.protocols.wire.chains import Permit
 from dida.protocols.wire.durable import ChangeQueue
-from dida.scheduler.ledger.rates import SPACING
-from dida.scheduler.ledger.rows import Key
+from dida.scheduler.ledger.queueing.rates import SPACING
+from dida.scheduler.ledger.store.rows import Key
 from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
 from tests.support.leaders import LeadingScheduler
 
@@ -166,7 +166,7 @@ def test_a_fast_rate_stores_nothing_and_a_slow_one_nothing_for_long(kind):
 
 
 def test_beyond_the_limit_the_keys_share_one_record_and_none_starts_too_early(monkeypatch):
-    monkeypatch.setattr("dida.scheduler.ledger.stored_starts.MAX_STORED", 3)
+    monkeypatch.setattr("dida.scheduler.ledger.life.stored_starts.MAX_STORED", 3)
     it = limited("per_key_rate", HOUR)
     for key in "abcdefgh":
         run_one(it, key)

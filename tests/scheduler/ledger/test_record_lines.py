@@ -6,11 +6,11 @@ from dida.base.conflicts import OUTDATED
 from dida.base.versions import Version
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
-from dida.scheduler.ledger import jobs
-from dida.scheduler.ledger.problems import MANY_LOST_TURNS, problems_of
+from dida.scheduler.ledger.leading.problems import MANY_LOST_TURNS, problems_of
+from dida.scheduler.ledger.life import jobs
 from dida.scheduler.ledger.queue_load import QueueLoad
-from dida.scheduler.ledger.record_lines import TURN_MARGIN, TURNS_IN_A_ROW
-from dida.scheduler.ledger.rows import Failure, Postponed
+from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN, TURNS_IN_A_ROW
+from dida.scheduler.ledger.store.rows import Failure, Postponed
 from tests.support.ledgers import StoredLedger
 
 

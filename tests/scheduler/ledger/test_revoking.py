@@ -4,8 +4,8 @@ import pytest
 
 from dida.protocols.wire.durable import Revoke
 from dida.protocols.wire.runs import TASK_ID
-from dida.scheduler.ledger.children import Children
-from dida.scheduler.ledger.effects import Launch
+from dida.scheduler.ledger.leading.children import Children
+from dida.scheduler.ledger.store.effects import Launch
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.ledgers import StoredLedger

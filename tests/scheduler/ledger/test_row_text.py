@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from dida.blobs.references import digests_in
 from dida.protocols.wire.runs import CallInfo
-from dida.scheduler.ledger.formats import raise_format
-from dida.scheduler.ledger.row_text import MAX_INPUT, from_stored, to_stored
-from dida.scheduler.ledger.rows import CANCELLED, Job
-from dida.scheduler.ledger.table import PART, Table, record_of
+from dida.scheduler.ledger.store.formats import raise_format
+from dida.scheduler.ledger.store.row_text import MAX_INPUT, from_stored, to_stored
+from dida.scheduler.ledger.store.rows import CANCELLED, Job
+from dida.scheduler.ledger.store.table import PART, Table, record_of
 from dida.storage.replication.store import bytes_of
 from tests.support.ledgers import store
 

@@ -10,7 +10,7 @@ import pytest
 from dida.errors import BadRequest
 from dida.protocols.wire import calendar
 from dida.protocols.wire.durable import ChangeSchedule, Retry
-from dida.scheduler.ledger.rows import Failure, Schedule
+from dida.scheduler.ledger.store.rows import Failure, Schedule
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
 

@@ -12,10 +12,10 @@ from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.flows import CallOptions
 from dida.protocols.wire.runs import Cancel
-from dida.scheduler.ledger import queues
-from dida.scheduler.ledger.rates import SPACING
-from dida.scheduler.ledger.rows import PendingCompensation, Postponed
-from dida.scheduler.ledger.views import Views
+from dida.scheduler.ledger.leading.views import Views
+from dida.scheduler.ledger.queueing import queues
+from dida.scheduler.ledger.queueing.rates import SPACING
+from dida.scheduler.ledger.store.rows import PendingCompensation, Postponed
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive

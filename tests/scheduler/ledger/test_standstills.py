@@ -2,12 +2,12 @@
 
 import pytest
 
-from dida.client.health import health_of
+from dida.client.requests.health import health_of
 from dida.errors import Unavailable
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo
-from dida.scheduler.ledger.capacity import MIN_HEADROOM
-from dida.scheduler.ledger.problems import problems_of, status_members
+from dida.scheduler.ledger.leading.problems import problems_of, status_members
+from dida.scheduler.ledger.queueing.capacity import MIN_HEADROOM
 from tests.support.ledgers import StoredLedger
 
 

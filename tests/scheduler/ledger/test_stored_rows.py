@@ -9,9 +9,10 @@ import pytest
 from dida.errors import BadRequest, DidaError
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
-from dida.scheduler.ledger import retention, table
-from dida.scheduler.ledger.effects import Release
-from dida.scheduler.ledger.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
+from dida.scheduler.ledger.ended import retention
+from dida.scheduler.ledger.store import table
+from dida.scheduler.ledger.store.effects import Release
+from dida.scheduler.ledger.store.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
 from tests.support.ledgers import StoredLedger, store
 
 

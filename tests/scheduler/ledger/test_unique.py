@@ -5,9 +5,9 @@ import pytest
 from dida.errors import BadRequest, IdInUse
 from dida.protocols.wire.durable import ChangeQueue, ListTasks, Retry, Revoke
 from dida.protocols.wire.runs import TASK_ID, CallInfo, Cancel
-from dida.scheduler.ledger import retention
-from dida.scheduler.ledger.aliases import run_id_for
-from dida.scheduler.ledger.rows import CANCELLED, QUEUED, Failure, Job
+from dida.scheduler.ledger.ended import retention
+from dida.scheduler.ledger.life.aliases import run_id_for
+from dida.scheduler.ledger.store.rows import CANCELLED, QUEUED, Failure, Job
 from tests.support.ledgers import StoredLedger
 
 

@@ -11,9 +11,9 @@ from attrs import Factory, define
 
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
-from dida.client.operations import ClientOperation, Done, Pause, ReadOperation, SwapOperation, WriteOperation
-from dida.client.replicas import ReplicaDirectory
-from dida.client.sessions import CausalContext, RunUpdate
+from dida.client.storage.operations import ClientOperation, Done, Pause, ReadOperation, SwapOperation, WriteOperation
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.sessions import CausalContext, RunUpdate
 from dida.errors import NO_SUCH_VERSION, DidaError
 from dida.interfaces import Access
 from dida.protocols.wire import grammar

@@ -21,8 +21,8 @@ from dida.scheduler.archive.history import Archive
 from dida.scheduler.core import ended, figures
 from dida.scheduler.core.effects import RunEnded
 from dida.scheduler.core.ended import Ended, mark_of
-from dida.scheduler.ledger import packs
-from dida.scheduler.ledger.slices import finish
+from dida.scheduler.ledger.store import packs
+from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.server import archiving, backups, history
 
 

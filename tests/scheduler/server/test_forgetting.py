@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from twisted.internet.defer import Deferred
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, transient_id
-from dida.client.conversation import Conversation
-from dida.client.health import health_of, with_the_dead
-from dida.client.logs import LogReader
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.health import health_of, with_the_dead
+from dida.client.requests.logs import LogReader
 from dida.client.system_client import Connections
 from dida.http.api import list_targets
 from dida.machine.cluster import registrar

@@ -10,7 +10,7 @@ from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import Ok
 from dida.scheduler.core.effects import AskScheduler
 from dida.scheduler.core.election import CHECK_INTERVAL, NotLeading
-from dida.scheduler.ledger.rows import NO_LIMITS
+from dida.scheduler.ledger.store.rows import NO_LIMITS
 from dida.testing import local_client
 from dida.testing.ledger import LocalScheduler
 

@@ -10,7 +10,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from dida.base.placement import Shards
-from dida.client.health import health_of
+from dida.client.requests.health import health_of
 from dida.errors import UserError
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.wire import grammar

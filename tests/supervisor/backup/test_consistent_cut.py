@@ -7,11 +7,11 @@ import pytest
 
 from dida.protocols.wire.backups import BackupRecords
 from dida.protocols.wire.results import PutResult
-from dida.scheduler.ledger import leadership
-from dida.scheduler.ledger.effects import Acknowledge, LedgerEnvironment
-from dida.scheduler.ledger.packs import Packs
-from dida.scheduler.ledger.rows import Pack, StoredResult
-from dida.scheduler.ledger.table import STAGED, Table
+from dida.scheduler.ledger.leading import leadership
+from dida.scheduler.ledger.store.effects import Acknowledge, LedgerEnvironment
+from dida.scheduler.ledger.store.packs import Packs
+from dida.scheduler.ledger.store.rows import Pack, StoredResult
+from dida.scheduler.ledger.store.table import STAGED, Table
 from dida.storage.server.snapshots import Snapshots
 from dida.supervisor.backup import restoring
 from tests.support.leaders import LeadingScheduler

@@ -11,7 +11,7 @@ from msgspec import structs
 from dida.blobs import objects
 from dida.blobs.references import pack
 from dida.blobs.sweep import sweep
-from dida.client.shipping import AppFiles, folder_files
+from dida.client.deploying.shipping import AppFiles, folder_files
 from dida.errors import Unavailable, UserError
 from dida.machine.pcs import backups as pcs
 from dida.machine.project.locate import SystemState

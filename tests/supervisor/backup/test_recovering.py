@@ -29,9 +29,9 @@ from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import Run
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.archive.run_table import NotNow, RunTable
-from dida.scheduler.ledger.leadership import Leader
-from dida.scheduler.ledger.rows import DONE, WAITING, Format, Job, Queue, RecordedCommand, Schedule, Segment
-from dida.scheduler.ledger.table import LEADER, STAGED, Table, record_of
+from dida.scheduler.ledger.leading.leadership import Leader
+from dida.scheduler.ledger.store.rows import DONE, WAITING, Format, Job, Queue, RecordedCommand, Schedule, Segment
+from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, record_of
 from dida.scheduler.runs.archived import entry_of
 from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.keeping import Keeping

@@ -12,7 +12,7 @@ from typing import Annotated
 from attrs import frozen
 from twisted.internet.task import deferLater
 
-from dida.client.storage_client import StorageClient
+from dida.client.storage.storage_client import StorageClient
 from dida.console import fields
 from dida.console.puppetmaster.client_runs import ClientRun
 from dida.console.puppetmaster.commands.base import Command, Execution

@@ -21,7 +21,7 @@ import msgspec
 from dida import __version__
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.client.sockets import Connection
+from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, Unavailable
 from dida.protocols.clock import sleep
 from dida.protocols.security.client import Access

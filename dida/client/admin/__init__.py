@@ -1,0 +1,1 @@
+"""What commands and machines need to administer a system. Read `declared` first."""

@@ -1,0 +1,186 @@
+"""What the blocking, asyncio and Twisted clients share: stepping through a call, directly or via a gateway."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial, wraps
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
+
+from dida.base.addresses import Address, ProxiedAddress
+from dida.blobs.access import BLOB_GATEWAY, StoreAccess, accesses
+from dida.client.effects import Ask, Call, Compute, Pause, UseBlobs
+from dida.client.forks import PerProcess
+from dida.errors import DidaError, SpeaksHttp
+from dida.protocols.security.client import Access
+from dida.protocols.wire.messages import Reply
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
+
+T = TypeVar("T")
+P = ParamSpec("P")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Blocking:
+    """Marks the classes whose `driven` methods block."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _declare(cls, lambda result: result)
+
+
+class Awaited:
+    """Marks those whose `driven` methods are awaited."""
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        _declare(cls, lambda result: GenericAlias(Awaitable, result))
+
+
+class _Method(Protocol[P, T_co]):
+    @overload
+    def __get__(self, instance: Blocking, owner: object, /) -> Callable[P, T_co]: ...
+    @overload
+    def __get__(self, instance: Awaited, owner: object, /) -> Callable[P, Awaitable[T_co]]: ...
+
+
+def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
+    """Make a call a method of every client, or of its runs."""
+
+    @wraps(call)
+    def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return self._drive(call(self, *args, **kwargs))
+
+    return cast("_Method[P, T_co]", method)
+
+
+def _declare(kind: type, returns: Callable[[str], object]) -> None:
+    """Give a class its own copies of the `driven` methods, for which `help` and `inspect` show what callers get."""
+    for name, shared in inspect.getmembers(kind, inspect.isfunction):
+        declared = str(shared.__annotations__.get("return")) if hasattr(shared, "__wrapped__") else ""
+        if declared.startswith("Call["):
+            method: Any = driven(inspect.unwrap(shared))
+            result = returns(declared.removeprefix("Call[").removesuffix("]"))
+            method.__annotations__ = {**shared.__annotations__, "return": result}
+            method.__signature__ = inspect.signature(shared).replace(return_annotation=result)
+            setattr(kind, name, method)
+
+
+class Driver(ABC):
+    """Performs the I/O of a conversation's calls. Only one thread at a time is inside the conversation.
+
+    If one of `urls` turns out to be a gateway, all requests go through it, with `token` if there is one.
+    """
+
+    stand_in: Driver | None = None
+    """`dida debug` sets this on the class, and then answers the requests of all clients in its process."""
+
+    def __init__(self, urls: Collection[Address] = (), token: str | None = None) -> None:
+        self._urls = urls
+        self._token = token
+        self._gateway: Address | None = None
+        self._lock = PerProcess(threading.Lock)
+        self.blob_access = StoreAccess()
+        accesses.add(self.blob_access)
+
+    def take_turns_with(self, other: Driver) -> None:
+        """Share another driver's lock, so that both may drive the same conversation."""
+        self._lock = other._lock
+
+    async def result(self, call: Call[T]) -> T:
+        """Return the result of a call."""
+        lock = self._lock.get()
+        given: Any = None
+        try:
+            while True:
+                try:
+                    with lock:
+                        step = call.throw(given) if isinstance(given, DidaError) else call.send(given)
+                except StopIteration as end:
+                    result: T = end.value
+                    return result
+                try:
+                    if isinstance(step, UseBlobs):
+                        given = await self._use_blobs(step)
+                    elif isinstance(step, Compute):
+                        given = await self.blocking(step.work)
+                    else:
+                        given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
+                except DidaError as problem:
+                    given = problem
+        finally:
+            call.close()
+
+    def blob_store(self, location: str, gateway: str = "") -> BlobStore:
+        """Return the store at a location, as this client can reach it."""
+        if self._gateway is not None:
+            return _gateway_store(self._gateway, self.access(), self._token)
+        from dida.blobs.fallback import FallbackStore  # slow to import
+        from dida.blobs.store import store_at
+
+        store = store_at(location, timed=True)
+        if not gateway or os.environ.get(BLOB_GATEWAY):  # a gateway must not ask itself
+            return store
+        return FallbackStore(store, partial(_gateway_store, Address.parse(gateway), self.access(), self._token))
+
+    def access(self) -> Access:
+        """Return how a blocking connection shows who this client is."""
+        return Access()
+
+    async def _use_blobs(self, step: UseBlobs) -> Any:
+        store = self.blob_store(step.location, step.gateway)
+        self.blob_access.find = lambda: store
+        self.blob_access.is_known = True
+        return await self.blocking(lambda: step.work(store))
+
+    async def blocking(self, work: Callable[[], T]) -> T:
+        """Call a function that blocks."""
+        from dida.functions.large import in_thread  # slow to import, and the blocking client does without
+
+        return await in_thread(work)
+
+    async def _reply(self, step: Ask) -> Reply:
+        if self.stand_in is not None:
+            return await self.stand_in.ask(step)
+        if self._gateway is None and not isinstance(step.address, ProxiedAddress):
+            try:
+                return await self.ask(step)
+            except SpeaksHttp:
+                if step.address not in self._urls:
+                    raise
+        from dida.client.connections import relay  # http.client is slow to import, and few clients need it
+
+        gateway = self._gateway or step.address
+        response = await self.post(gateway, relay.encode(gateway, step, self._token), step.timeout)
+        reply = relay.decode(gateway, response, self._token)
+        self._gateway = gateway
+        return reply
+
+    @abstractmethod
+    async def ask(self, step: Ask) -> Reply:
+        """Send a request to its node and return the reply. Raises DidaError if there is none."""
+
+    @abstractmethod
+    async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
+        """Send bytes on a new connection and return all that arrives until it closes. Raises DidaError."""
+
+    @abstractmethod
+    async def pause(self, seconds: float) -> object:
+        """Wait."""
+
+
+def _gateway_store(gateway: Address, access: Access, token: str | None) -> BlobStore:
+    from dida.client.connections.gateway_blobs import GatewayStore  # slow to import
+
+    return GatewayStore(gateway, access, token)
+
+
+def is_debugging() -> bool:
+    """Return True in the process of `dida debug`."""
+    return Driver.stand_in is not None

@@ -1,0 +1,298 @@
+"""A machine's own part in membership: joining, renewing its certificates, and copying the roster. All of it blocks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from typing import Protocol
+
+import msgspec
+
+from dida.base import decoding
+from dida.base.addresses import Address
+from dida.client.connections.sockets import CONNECT, TLS_MISMATCH, Connection, Connections
+from dida.client.requests.servers import KnownServers
+from dida.errors import (
+    DidaError,
+    Forbidden,
+    SpeaksHttp,
+    Unavailable,
+    UnknownOutcome,
+    Unreachable,
+    Untrusted,
+    UserError,
+    advised,
+    plain,
+)
+from dida.machine.cluster.folder import Machine, MachineFolder
+from dida.protocols.clock import time_of_day, utc
+from dida.protocols.security.client import Access, require_tls
+from dida.protocols.slowdown import stretched
+from dida.protocols.wire.cluster import WITH_NODES, Authority, Enrolment, JoinCluster, Ports, Roster, ShowRoster
+from dida.protocols.wire.messages import Reply, Request, System, expect_ok
+from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerList
+from dida.protocols.wire.whole import KnownNodes
+
+TIMEOUT = 5.0
+"""Seconds for a server's reply."""
+LIST_TIMEOUT = CHANGE_TIMEOUT + 2 * TIMEOUT
+"""Seconds for a reply that may have to wait for a change of the list of servers."""
+CONNECT_TIMEOUT = 1.5
+RETRY_AFTER = 10.0
+"""Seconds after which a client tries again to renew a certificate that is still valid."""
+
+
+class Removed(Forbidden):
+    """The cluster has revoked this machine's key."""
+
+
+class Introduction(msgspec.Struct, frozen=True):
+    """What a server tells anybody. Only `authority` is verified."""
+
+    authority: str
+    servers: tuple[str, ...]
+    ports: Ports
+    workers: int
+    """The number that a machine runs unless it says otherwise."""
+    numbered: tuple[str, ...] = ()
+
+
+def introduction_of(server: Address, token: str) -> Introduction:
+    """Return what a server says of its cluster, if that is the one of the token. Nothing secret is sent."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding
+
+    from dida.machine.cluster.invitations import Invitation, fingerprint
+
+    pinned = Invitation.parse(token).authority
+    try:
+        with closing(Connection(server, Access.trusting_anybody(), stretched(CONNECT))) as connection:
+            reply = expect_ok(connection.ask(Authority(), stretched(TIMEOUT)))
+        authority = x509.load_pem_x509_certificate(reply.words[0].encode())
+        alone = authority.public_bytes(Encoding.PEM).decode()  # OpenSSL would trust whatever else the text has
+        said = decoding.convert({**reply.object, "authority": alone}, Introduction)
+    except DidaError as problem:
+        has_answered = isinstance(problem, SpeaksHttp | Untrusted) or TLS_MISMATCH in problem.object
+        if isinstance(problem, Unreachable) and not has_answered:
+            raise advised(
+                Unreachable, plain(problem), "check the name, that dida up runs there, and any firewall"
+            ) from None
+        raise _wrong_port(server) from None
+    except (ValueError, LookupError):
+        raise _wrong_port(server) from None
+    if fingerprint(authority) != pinned:
+        raise Untrusted(f"{server} is not a server of the cluster that made this token, so the token was not sent")
+    return said
+
+
+def _wrong_port(server: Address) -> Unavailable:
+    reason = f"{server} is not the port of a cluster's server"
+    return advised(Unavailable, reason, "use the line that dida invite prints")
+
+
+def join(
+    folder: MachineFolder, server: Address, token: str, name: str, workers: int, authority: str, nonce: str = ""
+) -> Machine:
+    """Join a cluster with a new key. `authority` is from `introduction_of`. Raises DidaError."""
+    from dida.machine.cluster.registrar import join_request, make_key
+    from dida.protocols.security.authority import key_hash
+    from dida.protocols.security.files import write
+
+    key = make_key(folder.path)
+    request = msgspec.structs.replace(join_request(key, token.strip(), name, workers), nonce=nonce)
+    try:
+        enrolment = decoding.convert(_ask(server, authority, with_time_for_change(request)), Enrolment)
+    except Untrusted as problem:
+        raise Untrusted(f"{plain(problem)}; the token was not sent") from None
+    except Unreachable as problem:  # it has answered a moment ago
+        raise advised(UnknownOutcome, plain(problem), "run dida join again") from None
+    assert enrolment.settings is not None
+    machine = Machine(name, enrolment.role, enrolment.settings, key_hash(key.public_key()))
+    with finishing_join():
+        write(folder.path / "ca.pem", authority.encode())
+        folder.store(machine, enrolment, workers, time_of_day())
+        return folder.machine
+
+
+@contextmanager
+def finishing_join() -> Iterator[None]:
+    """Turn a DidaError into UnknownOutcome, since the cluster may have admitted this machine already."""
+    try:
+        yield
+    except DidaError as problem:
+        raise advised(UnknownOutcome, plain(problem), "run dida join again") from None
+
+
+def with_time_for_change(request: Request) -> Request:
+    """Return the request with a deadline that lets the server say why its list has not changed."""
+    return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + stretched(TIMEOUT))
+
+
+def _ask(server: Address, authority: str, request: Request) -> object:
+    """Ask a server's PCS without showing a certificate, which may have expired."""
+    access = Access.by(authority, "")
+    access.kinds = ("pcs",)
+    is_join = isinstance(request, JoinCluster)  # a renewal has other servers to turn to
+    with closing(Connection(server, access, stretched(CONNECT) if is_join else CONNECT_TIMEOUT)) as connection:
+        if not is_join:
+            return expect_ok(connection.ask(request, TIMEOUT)).object
+        with finishing_join():
+            reply = connection.ask(request, stretched(LIST_TIMEOUT))
+        return expect_ok(reply).object
+
+
+def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
+    """Get new certificates, for so many workers or as many as before. Raises Removed, and other DidaErrors."""
+    require_tls()
+    from dida.machine.cluster.registrar import Registrar, renew_request
+
+    machine = folder.machine
+    request = renew_request(folder, workers := machine.workers if workers is None else workers)
+    problem: DidaError = Unavailable("the cluster has no servers")
+    listed = [address for _, address in machine.settings.on_servers("pcs")]
+    for address in [server] if server else listed:
+        try:
+            if machine.role == "server":
+                enrolment = Registrar(folder).renew(request, utc())
+            else:
+                enrolment = decoding.convert(_ask(address, (folder.path / "ca.pem").read_text(), request), Enrolment)
+            issued = _time_of_issue(enrolment, address)
+        except DidaError as caught:
+            if caught.object.get("removed"):
+                folder.change(removed=True)
+                raise Removed(*caught.words) from None
+            problem = caught
+        else:
+            folder.store(machine, enrolment, workers, issued)
+            return
+    raise Unavailable(f"no server can renew this machine's certificates: {plain(problem)}")
+
+
+def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
+    """Return when new certificates began. Raises Unavailable if by this machine's clock they are of no use."""
+    from cryptography import x509
+
+    certificate = x509.load_pem_x509_certificate(next(iter(enrolment.certificates.values())).encode())
+    issued = certificate.not_valid_after_utc.timestamp() - enrolment.lifetime
+    now = time_of_day()
+    if not certificate.not_valid_before_utc.timestamp() <= now < issued + enrolment.lifetime / 2:
+        raise Unavailable(f"the clock of {server.host} differs from this one by {abs(issued - now):,.0f} s: correct it")
+    return min(issued, now)
+
+
+def renewing(access: Access, servers: KnownServers | None = None) -> Access:
+    """Let a client's certificate renew itself whenever it connects, if `dida join` has made it.
+
+    What the client learns of its `servers` is then saved beside the certificate.
+    """
+    if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
+        access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
+        if servers is not None:
+            servers.exchange = partial(_exchange_servers, MachineFolder(access.files.parent))
+    return access
+
+
+def _exchange_servers(folder: MachineFolder, servers: ServerList) -> ServerList:
+    with suppress(UserError, OSError):  # the directory may be read-only
+        if folder.machine.role not in WITH_NODES:  # otherwise that is up to dida up
+            folder.learn(servers)
+        return max(servers, folder.machine.settings.server_list, key=lambda each: each.version)
+    return servers
+
+
+def learn_servers(folder: MachineFolder, server: Address) -> None:
+    """Get the list of servers from one that this machine may never have heard of. Raises DidaError."""
+    renew(folder, server=server)
+    access = Access.given(folder.certificate(folder.machine.own_id))
+    access.kinds = ("pcs",)
+    with closing(Connection(server, access)) as connection:
+        servers = decoding.convert(expect_ok(connection.ask(System(), TIMEOUT)).object, KnownNodes).servers
+    if servers is not None:
+        folder.learn(servers)
+
+
+def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
+    now = time_of_day()
+    if not_before[0] - RETRY_AFTER <= now < not_before[0]:  # the clock may have been set back
+        return
+    machine = folder.dated_machine()
+    not_before[0] = min(now + RETRY_AFTER, machine.renew_at)
+    if machine.is_due(now):
+        not_before[0] = min(now + RETRY_AFTER, machine.expires)
+        try:
+            renew(folder)
+        except (DidaError, OSError) as problem:
+            if isinstance(problem, Removed) or now >= machine.expires:
+                raise (
+                    problem
+                    if isinstance(problem, DidaError)
+                    else UserError(f"cannot renew in {folder.path}: {problem}")
+                ) from None
+
+
+class Peers(Protocol):
+    """The nodes that a machine can ask. Tests answer from memory."""
+
+    def ask(self, address: Address, request: Request, timeout: float, /) -> Reply:
+        """Return a node's reply. Raises DidaError if there is none."""
+
+
+def peers_of(folder: MachineFolder, kind: str = "pcs") -> Connections:
+    """Return connections to the nodes of one kind, which show the machine's own certificate."""
+    access = Access.given(folder.certificate(folder.machine.own_id))
+    access.kinds = (kind,)
+    access.token = None
+    return Connections(access)
+
+
+class ListSync:
+    """Copies the committed list of servers from a server's own storage node."""
+
+    def __init__(self, folder: MachineFolder, peers: Peers | None = None) -> None:
+        machine = folder.machine
+        self._folder = folder
+        self._storage = Address(machine.name, machine.settings.ports.storage)
+        self._peers = peers or peers_of(folder, "storage")
+
+    def pull(self) -> None:
+        """Raises DidaError unless the node is serving."""
+        reply = expect_ok(self._peers.ask(self._storage, ChangeServers(), TIMEOUT))
+        self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
+
+
+class RosterSync:
+    """Copies the roster from one server, unless that has been removed and does not know it yet."""
+
+    def __init__(self, folder: MachineFolder, server: Address, peers: Peers | None = None) -> None:
+        self._folder = folder
+        self._server = server
+        self._digest = ""
+        self._peers = peers or peers_of(folder)
+
+    def pull(self, may_merge: Callable[[], bool] = lambda: True) -> None:
+        """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors.
+
+        `may_merge` is called while the roster is locked, since a recovery may become known during the request.
+        """
+        request = ShowRoster(self._digest, self._folder.machine.settings.server_list)
+        try:
+            reply = expect_ok(self._peers.ask(self._server, request, TIMEOUT))
+        except DidaError as problem:
+            if problem.object.get("removed"):
+                self._check_server(self._folder.roster())
+                raise Removed(*problem.words) from None
+            raise
+        if reply.object:
+            self._check_server(theirs := decoding.convert(reply.object, Roster))
+            if "servers" in reply.object:
+                self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
+            self._folder.update_roster(lambda roster: roster.merged(theirs) if may_merge() else roster)
+        self._digest = reply.words[0] if may_merge() else ""
+
+    def _check_server(self, roster: Roster) -> None:
+        """Raise Forbidden if this machine has revoked every key that the server has in that roster."""
+        keys = {key for key, it in roster.members.items() if (it.name, it.role) == (self._server.host, "server")}
+        if keys and keys.issubset(self._folder.roster().revoked()):
+            raise Forbidden(f"{self._server.host} has been removed from the cluster")

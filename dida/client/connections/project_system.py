@@ -1,0 +1,141 @@
+"""What a client does when the system of its project is stopped, or has come back on other ports.
+
+While it is stopped, the default port belongs to someone else, so only projects with older `defaults` still try it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar
+
+from dida.base.addresses import entry_address
+from dida.base.text import decode_text, escape_controls
+from dida.client.effects import Call
+from dida.client.requests.discovery import Nodes
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.errors import DidaError, Unavailable, UserError
+from dida.machine.project.files import CONFIG, StateFolder
+from dida.machine.project.locate import Location
+
+T = TypeVar("T")
+
+
+class NotRunning(Unavailable, UserError):
+    """`dida.connect()` has found no system for its project. Earlier releases raised a plain UserError."""
+
+    def __init__(self, text: str) -> None:
+        super(UserError, self).__init__(self.code, text)
+
+
+def not_running(root: Path) -> str:
+    """Return the words for a stopped system."""
+    return f"the system of {root} is not running"
+
+
+def required_urls(found: Location) -> list[str]:
+    """Return the URLs for `dida.connect`, which never tries the default port. Raises NotRunning."""
+    if not found.urls and found.root is not None:
+        raise NotRunning(f"missing URL, since {not_running(found.root)}: start it with dida up, or set DIDA_URL")
+    return found.urls
+
+
+def tries_default_port(root: Path) -> bool:
+    """Return True unless the project's `defaults` rule that out. A mistake in another setting makes no difference."""
+    import tomllib  # a sender does without these while its system runs
+
+    from dida.protocols.wire.defaults import RELEASES
+
+    try:
+        release = tomllib.loads(decode_text((root / CONFIG).read_bytes(), CONFIG))["app"]["defaults"]
+        return not RELEASES[str(release)].no_fallback_to_default_port
+    except (OSError, UserError, ValueError, KeyError, TypeError):
+        return True
+
+
+def locate_running(search: Callable[[], Location], wait: Callable[[], bool], default_url: str) -> Location:
+    """Return where a sender connects. Raises Unavailable if the system of its project is stopped.
+
+    `wait` pauses before the next `search`, or returns False if the sender does not try again.
+    """
+    while True:
+        found = search()
+        if found.urls or found.root is None:
+            return found
+        if tries_default_port(found.root):
+            _log_fallback(found.root, default_url)
+            return found
+        if not wait():
+            raise Unavailable(not_running(found.root))
+
+
+@cache  # once for each project, since a sender connects again after every failure
+def _log_fallback(root: Path, url: str) -> None:
+    import logging  # slow to import
+
+    from dida.protocols.wire.defaults import LATEST
+
+    logging.getLogger("dida").warning(
+        "dida: warning: %s, so tasks are sent to %s: set DIDA_URL if you mean that system,"
+        ' or else defaults = "%s" under [app] in dida.toml',
+        escape_controls(not_running(root)),
+        url,
+        LATEST,
+    )
+
+
+class StopWatcher:
+    """Notices that the `dida up` to which a sender has connected has ended, since others may then take its ports."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._file = str(StateFolder.of_project(root).addresses)
+        self._written = self._time_of_file()
+
+    def has_stopped(self) -> bool:
+        """Return True if the sender must look for the system again. That costs one `stat` while it runs."""
+        if self._written is None or self._time_of_file() == self._written:
+            return False
+        if tries_default_port(self._root):  # its next search could end at another system
+            self._written = None
+            return False
+        return True
+
+    def _time_of_file(self) -> int | None:
+        try:
+            return os.stat(self._file).st_mtime_ns
+        except OSError:
+            return None
+
+
+def following(call: Call[T], nodes: Nodes, search: Callable[[], Location]) -> Call[T]:
+    """Carry out a call, and look where the system is before it begins and after each request that has failed."""
+    _relocate(nodes, search)
+    with closing(call):
+        given: Any = None
+        while True:
+            try:
+                step = call.throw(given) if isinstance(given, DidaError) else call.send(given)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            try:
+                given = yield step
+            except DidaError as problem:
+                given = problem
+                _relocate(nodes, search)
+
+
+def _relocate(nodes: Nodes, search: Callable[[], Location]) -> None:
+    try:
+        found = search()
+    except (OSError, UserError):  # the known nodes may well answer
+        return
+    if found.source != "supervisor":  # it is stopped, and a profile's cluster does not have its runs
+        return
+    urls = tuple(map(entry_address, found.urls))
+    if urls != nodes.urls:
+        nodes.urls, nodes.replicas, nodes.schedulers, nodes.others = urls, ReplicaDirectory(), [], {}

@@ -1,0 +1,56 @@
+"""Line requests wrapped in HTTP, for clients that can reach only a gateway (`POST /v1/lines`). No I/O."""
+
+from __future__ import annotations
+
+import json
+from http.client import HTTPException, HTTPResponse
+from io import BytesIO
+from types import SimpleNamespace
+from typing import Any, cast
+
+from dida.base.addresses import Address, ProxiedAddress
+from dida.base.permissions import UNKNOWN_TOKEN
+from dida.client.requests.conversation import Ask
+from dida.errors import FORBIDDEN, UNAVAILABLE, DidaError, Unavailable, Unreachable
+from dida.protocols.wire import grammar
+from dida.protocols.wire.messages import Reply
+
+
+def encode(gateway: Address, step: Ask, token: str | None) -> bytes:
+    """Return the HTTP request that passes a line on to a node, or to the gateway itself."""
+    node = "" if step.address == gateway else str(step.address)
+    body = json.dumps({"node": node, "line": grammar.encode(step.request).decode()})
+    headers = "Content-Type: application/json", f"Content-Length: {len(body)}"
+    return head(gateway, "POST /v1/lines", token, *headers) + body.encode()
+
+
+def head(gateway: Address, request: str, token: str | None, *headers: str) -> bytes:
+    """Return an HTTP request without its body. `request` is the method and the path."""
+    method, path = request.split()
+    prefix = gateway.path if isinstance(gateway, ProxiedAddress) else ""
+    lines = [f"{method} {prefix}{path} HTTP/1.1", f"Host: {gateway}", "Connection: close", *headers]
+    if token:
+        if not token.isprintable():
+            raise DidaError(FORBIDDEN, "the token contains a line break or control character: remove it")
+        lines.append(f"Authorization: Bearer {token}")
+    return "\r\n".join([*lines, "", ""]).encode()
+
+
+def decode(gateway: Address, data: bytes, token: str | None = None) -> Reply:
+    """Return the node's reply in an HTTP response; raise the gateway's error."""
+    if not data:
+        raise Unavailable(f"lost the connection to {gateway}")
+    try:
+        response = HTTPResponse(cast(Any, SimpleNamespace(makefile=lambda mode: BytesIO(data))))
+        response.begin()
+        members = json.loads(response.read())
+        if response.status == 200:
+            return grammar.decode_reply(members["line"].encode())[1]
+        code, detail = members["code"], members["detail"]
+    except (HTTPException, ValueError, KeyError, TypeError):
+        raise Unavailable(f"the server at {gateway} is not a DIDA node or gateway") from None
+    if response.status == 401 and token:
+        raise DidaError(FORBIDDEN, UNKNOWN_TOKEN)
+    if members.get("sent") is False:
+        raise Unreachable(detail)
+    raise Unavailable(detail) if code == UNAVAILABLE else DidaError(code, detail)

@@ -1,0 +1,1 @@
+"""Selects the files of an application, and deploys them. Read `deployments` first."""

@@ -1,0 +1,179 @@
+"""The calls that deploy code, for every client."""
+
+from __future__ import annotations
+
+import os
+from base64 import b64encode
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from dida.client.connections.driver import driven
+from dida.client.requests.conversation import Call, Conversation
+from dida.client.results import DeploymentInfo
+from dida.client.storage.operations import Pause
+from dida.errors import BadRequest, Unavailable, UnknownVerb, UserError
+from dida.machine.project.config import CONFIG, Project, app_config, config_around, load, located, resolved
+from dida.protocols.wire.app import APP, APP_FILE
+from dida.protocols.wire.deployments import (
+    DEPLOY_TIMEOUT,
+    INSTALL_POLL,
+    MAX_INSTALL_TIMEOUT,
+    Deploy,
+    Install,
+    ListDeployments,
+    Upload,
+    deploy_timeout,
+)
+
+MAX_CHECKS = 30
+"""How often a deployment is requested while the workers are still importing it. They give up sooner."""
+
+
+def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
+    """Return the bundle of a project with an `[app]`, or of any other folder. Raises BadRequest."""
+    from dida.client.deploying import shipping  # it is slow to import, like zipfile
+    from dida.protocols.wire import bundles
+
+    try:
+        if (config := app_config(root)) is None or (app := load(config, Project).app) is None:
+            return bundles.pack(shipping.folder_files(root))
+        selected = shipping.AppFiles(root, resolved(app, root, str(config)))
+    except UserError as problem:
+        raise BadRequest(*problem.words) from None
+    except BadRequest as problem:
+        raise _located(problem, root) from None
+    for text in selected.warnings():
+        warn(located(text, str(config)))
+    return bundles.pack(selected.files)
+
+
+def _located(problem: BadRequest, root: Path) -> BadRequest:
+    if app_config(root) is None:
+        return problem
+    return BadRequest(located(" ".join(problem.words), str(root / CONFIG)))
+
+
+def default_folder() -> Path:
+    """Return what to deploy of the project around the working directory. Raises BadRequest."""
+    config = config_around(Path.cwd())
+    try:
+        project = load(config, Project) if config else Project()
+    except UserError as problem:
+        raise BadRequest(*problem.words) from None
+    root = config.parent if config else Path.cwd()
+    folder = root if project.app else root / os.path.expanduser(project.operators or "operators")
+    if not folder.is_dir():
+        raise BadRequest(
+            f"there is neither an {APP} in {CONFIG} nor a folder {folder}: name a folder, or run dida init"
+        )
+    return folder
+
+
+def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
+    """Store a bundle, and return its version."""
+    from dida.protocols.wire import bundles
+
+    version = bundles.version_of(bundle)
+    for index, part in enumerate(bundles.parts_of(bundle)):
+        yield from talk.ask_leader(Upload(version, index, b64encode(part).decode()))
+    return version
+
+
+def _install(
+    talk: Conversation, version: str, progress: Callable[[str, str], object] | None, is_app: bool
+) -> Call[float]:
+    """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that.
+
+    Return the bundle's `import-timeout`, or 0 if it has none.
+    """
+    shown: dict[str, str] = {}
+    for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
+        try:
+            reply = yield from talk.ask_leader(Install(version, deadline=DEPLOY_TIMEOUT), slow=True)
+        except UnknownVerb:  # release 0.2 would take an application for a plain folder
+            if is_app:
+                raise BadRequest(f"the scheduler is too old to deploy {APP}: upgrade the system first") from None
+            return 0
+        for worker, text in (installing := reply.object["installing"]).items():
+            if progress and text != shown.get(worker):
+                progress(worker, text)
+        if not (shown := installing):
+            return float(reply.object.get("import_timeout", 0))
+        yield Pause(INSTALL_POLL)
+    raise Unavailable(f"the requirements are still being installed on {', '.join(shown)}: see the workers' logs")
+
+
+def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
+    """Change which version is current, and return that. It waits for any requirements to be installed."""
+    if is_app := request.action == "set" and APP_FILE in request.files and not request.version:
+        from dida.protocols.wire import bundles
+
+        bundle = bundles.pack({name: text.encode() for name, text in request.files.items()})
+        request = replace(request, version=(yield from _upload(talk, bundle)), files={})
+    import_timeout = 0.0
+    if request.action == "set" and request.version and not request.files:
+        import_timeout = yield from _install(talk, request.version, None, is_app)
+    return (yield from _switch(talk, request, import_timeout))
+
+
+def _switch(talk: Conversation, request: Deploy, import_timeout: float) -> Call[DeploymentInfo]:
+    slow = request.action == "set"
+    if slow:
+        request = replace(request, deadline=deploy_timeout(import_timeout))
+    for _ in range(MAX_CHECKS):
+        try:
+            return DeploymentInfo((yield from talk.ask_leader(request, slow)).object)
+        except Unavailable as problem:
+            if not problem.object.get("importing"):
+                raise
+    raise Unavailable("the workers are still importing the code: see their logs")
+
+
+def listing(talk: Conversation) -> Call[list[DeploymentInfo]]:
+    """Return the stored versions, newest first."""
+    reply = yield from talk.ask_leader(ListDeployments())
+    return [DeploymentInfo(each) for each in reply.object["deployments"]]
+
+
+class CodeDeployment:
+    """Part of every client. Changes need the admin role; without TLS they work over loopback only."""
+
+    _talk: Conversation
+
+    @driven
+    def deploy(
+        self, folder: str | os.PathLike[str] | None = None, *, progress: Callable[[str, str], object] | None = None
+    ) -> Call[DeploymentInfo]:
+        """Make a project's or a folder's code current on all workers; by default that around the working directory.
+
+        While workers install `requirements`, `progress` is called with a worker's id and what it is doing. Raises
+        `BadRequest` if the code is broken or too large.
+        """
+        from dida.protocols.wire import bundles
+
+        root = default_folder() if folder is None else Path(folder)
+        version = yield from _upload(self._talk, bundle := bundle_of(root, self._talk.warn_once))
+        import_timeout = 0.0
+        try:
+            if APP_FILE in bundles.names_in(bundle):
+                import_timeout = yield from _install(self._talk, version, progress, is_app=True)
+            return (yield from _switch(self._talk, Deploy("set", version), import_timeout))
+        except BadRequest as problem:
+            raise _located(problem, root) from None
+
+    @driven
+    def deployments(self) -> Call[list[DeploymentInfo]]:
+        """Return the stored versions of the code, newest first."""
+        return listing(self._talk)
+
+    @driven
+    def rollback(self) -> Call[DeploymentInfo]:
+        """Make the previous version current, and return it. Raises `BadRequest` if there is none."""
+        return change(self._talk, Deploy("rollback"))
+
+    @driven
+    def clear_deployment(self) -> Call[DeploymentInfo]:
+        """Return to the workers' own folders and hot reload."""
+        return change(self._talk, Deploy("clear"))

@@ -1,0 +1,54 @@
+"""Applies `.gitignore` files as git does, without git. Source: https://git-scm.com/docs/gitignore"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from attrs import frozen
+
+from dida.base.text import without_bom
+from dida.client.deploying.git_patterns import Pattern, parse
+
+
+@frozen
+class Rule:
+    """One line of a `.gitignore`."""
+
+    file: Path
+    line: int
+    pattern: Pattern
+
+
+class GitIgnore:
+    """The rules for a project's directory, which must be absolute. Methods raise OSError."""
+
+    def __init__(self, project: Path) -> None:
+        above = (project, *project.parents)
+        self._top = next((each for each in above if os.path.lexists(each / ".git")), project)
+        self._rules: dict[Path, list[Rule]] = {}
+        for directory in above[: above.index(self._top)]:
+            while rule := self.rule_for(directory, is_directory=True):  # the project is no part of that repository
+                self._rules[rule.file.parent].remove(rule)
+
+    def rule_for(self, path: Path, is_directory: bool) -> Rule | None:
+        """Return the rule that ignores a path, given that its parents are not ignored."""
+        for directory in path.parents:
+            if directory not in self._rules:
+                self._rules[directory] = list(_rules_in(directory / ".gitignore"))
+            name = path.relative_to(directory).as_posix() if self._rules[directory] else ""
+            for rule in reversed(self._rules[directory]):
+                if rule.pattern.matches(name, is_directory):
+                    return None if rule.pattern.negated else rule
+            if directory == self._top:
+                break
+        return None
+
+
+def _rules_in(file: Path) -> Iterator[Rule]:
+    lines = os.fsdecode(without_bom(file.read_bytes())).split("\n") if file.is_file() else []
+    for number, line in enumerate(lines, 1):
+        pattern = parse(line.removesuffix("\r"))
+        if pattern is not None:
+            yield Rule(file, number, pattern)

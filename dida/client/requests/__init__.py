@@ -1,0 +1,1 @@
+"""What to ask which node, and what the replies mean, without any I/O. Read `conversation` first."""

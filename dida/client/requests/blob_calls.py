@@ -1,0 +1,101 @@
+"""Moves large inputs and outputs between a client and the blob store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from dida import errors
+from dida.blobs.references import MAX_ON_LINE, NO_STORE, PREFIX, Packed, expanded, pack, size_on_line, value_reference
+from dida.client.effects import Call, Compute, UseBlobs
+from dida.client.outcomes import Outcome
+from dida.client.requests.leader_calls import LeaderCalls
+from dida.errors import (
+    DidaError,
+    InvalidValue,
+)
+from dida.protocols.wire.grammar import MAX_LINE
+from dida.protocols.wire.runs import (
+    FindBlobs,
+)
+from dida.protocols.wire.texts import plain
+
+if TYPE_CHECKING:
+    from dida.blobs.store import BlobStore
+
+T = TypeVar("T")
+
+
+def input_text(input: object) -> str:
+    """Return a run's input as text: a `str` as it is, and anything else as JSON. Raises InvalidValue."""
+    if isinstance(input, str):
+        return input
+    from dida.functions.encoding import encode  # slow to import, and the adapters encode their own inputs
+
+    return encode(input, "the input")
+
+
+class BlobCalls(LeaderCalls):
+    """The part of a conversation that uses the blob store, whose location the leader knows."""
+
+    def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False) -> Call[T]:
+        """Return the result of a function of the blob store. Raises InvalidValue if there is no store.
+
+        For a `new_value`, there is none until all workers know references.
+        """
+        try:
+            found = (yield from self.ask_leader(FindBlobs())).object
+        except errors.UnknownVerb:
+            found = {}
+        if not found.get("location") or (new_value and found.get("paused")):
+            raise InvalidValue(NO_STORE)
+        return cast(T, (yield UseBlobs(found["location"], work, found.get("gateway", ""))))
+
+    def stored(self, input: object) -> Call[Any]:
+        """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""
+        if isinstance(input, type | FunctionType) or (
+            isinstance(input, list | tuple) and any(map(callable, input[:1]))
+        ):
+            return input  # `request` has the words for that
+        text = input_text(input)
+        work = partial(pack, text, "the input", MAX_ON_LINE)
+        text = work() if len(text) <= MAX_ON_LINE else cast(str, (yield Compute(work)))
+        if not isinstance(text, Packed):
+            return text
+        whole = expanded(text) if (size := sum(each.size for each in text.contents)) < MAX_LINE else None
+        if whole is not None and size_on_line(whole) <= MAX_ON_LINE and not value_reference(whole):
+            return whole
+        try:
+            yield from self.with_blobs(lambda store: store.save(text.contents), new_value=True)
+        except DidaError as problem:
+            if whole is not None and not value_reference(whole):
+                with suppress(errors.LineTooLong):
+                    return plain(whole)[0]
+            if isinstance(problem, InvalidValue):
+                raise errors.LineTooLong(f"the input has {size:,} bytes, but {problem}") from None
+            raise
+        return str.__str__(text)
+
+    def loaded(self, output: str, convert: Callable[[str], Any] = expanded) -> Call[Any]:
+        """Return an output as `convert` reads it. A large one is fetched and converted off the event loop."""
+        if value_reference(output):
+            return (yield from self.with_blobs(lambda store: convert(store.load(output))))
+        if f'"{PREFIX}' in output:
+            with suppress(DidaError):  # so that the driver knows the store when a handle is opened
+                yield from self.with_blobs(lambda store: None)
+        return convert(output)
+
+    def output_of(self, outcome: Outcome, convert: Callable[[str], Any] = expanded) -> Call[Any]:
+        """Do the same for a successful run. An error names the run, so that nobody repeats it for its result."""
+        try:
+            return (yield from self.loaded(outcome.output, convert))
+        except InvalidValue:
+            raise
+        except DidaError as problem:
+            why = " ".join(problem.words)
+            problem.words = (f"run {outcome.id} has succeeded, but its result cannot be fetched: {why}",)
+            problem.object = {**problem.object, "run": outcome.id}
+            raise

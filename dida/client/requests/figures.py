@@ -1,0 +1,46 @@
+"""Asks the leading scheduler for summaries of the history: failures by cause, and the figures of operators."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+
+from dida.client.requests.conversation import Call, Conversation
+from dida.errors import BadRequest, UnknownVerb
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.history import ListFailures, OperatorTimes
+from dida.protocols.wire.messages import Request
+from dida.protocols.wire.operator_times import TimesPage
+from dida.protocols.wire.runs import ListRuns
+
+
+def _ask(talk: Conversation, request: Request) -> Call[dict[str, Any]]:
+    try:
+        reply = yield from talk.ask_leader(request, slow=True)
+    except UnknownVerb:
+        raise BadRequest("the scheduler is too old to summarize its history: upgrade it") from None
+    return {name: value for name, value in reply.object.items() if name != "leader"}
+
+
+def failures(talk: Conversation, selection: ListRuns) -> Call[dict[str, Any]]:
+    """Return the commonest causes among the selected runs as `failures`, and the `total` number of causes."""
+    return _ask(talk, ListFailures(**asdict(selection)))
+
+
+def operators(talk: Conversation, since: float) -> Call[dict[str, Any]]:
+    """Return the figures of the `operators` that have run since a Unix time, the busiest first."""
+    total = TimesPage()
+    request = OperatorTimes(since)
+    while True:
+        page = structure((yield from _ask(talk, request)), TimesPage)
+        total.warning = total.warning or page.warning
+        for name, times in page.operators.items():
+            total.of(name).merge(times)
+        if page.next is None:
+            break
+        request = OperatorTimes(since, page.next)
+    rows: list[dict[str, Any]] = [{"operator": name, **times.report()} for name, times in total.operators.items()]
+    rows.sort(key=lambda row: (-row["runs"], row["operator"]))
+    warning = {"warning": total.warning} if total.warning else {}
+    return {"operators": rows, **warning}

@@ -1,0 +1,100 @@
+"""The keyword filters of a client's `runs`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import date
+from math import inf
+from typing import Any, Literal, TypedDict
+
+from msgspec.structs import asdict
+
+from dida.client.requests.conversation import Conversation, Operator
+from dida.client.results import Phase
+from dida.errors import BadRequest, shown
+from dida.protocols.clock import unix_time
+from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.runs import ListRuns
+from dida.protocols.wire.settings import Duration, build, seconds_of
+
+EARLIEST_TIME = 10**9
+"""A smaller number is not meant as a Unix time, but as an age."""
+AGES = {"since": "age", "until": "min_age"}
+"""The members of a listing that take a time, each with the one that takes an age in its place."""
+
+
+class RunFilters(TypedDict, total=False):
+    """The keyword arguments of `runs`, which describes them."""
+
+    state: Literal["running", "going on", "done", "failed"] | None
+    phase: Phase | None
+    queue: str | None
+    app: str | None
+    application: str | None
+    operator: Operator | None
+    since: Duration | date | None
+    until: Duration | date | None
+    tags: Mapping[str, str] | None
+    key: str | None
+    record: str | None
+    cause: str | None
+    expected: bool | None
+    limit: int | None
+    start: str | None
+
+
+def time_filter(name: str, value: Duration | date, flag: str = "") -> dict[str, float | None]:
+    """Return the members for `since` or `until`, given an age, a date or a Unix time. Raises BadRequest."""
+    if isinstance(value, date) or (isinstance(value, str) and re.match(r"\d{4}-", value)):
+        try:
+            return {name: unix_time(value)}
+        except (ValueError, OverflowError):
+            advice = "write a date as 2026-12-01 or 2026-12-01T09:30"
+            raise BadRequest(f"invalid {flag or name} {shown(str(value))}: {advice}") from None
+    if isinstance(value, str) and re.fullmatch(r"\s*[\d.]+\s*", value):
+        raise BadRequest(f"invalid {flag or name} {shown(value)}: add a unit, as in 30d, or write a date as 2026-12-01")
+    if not isinstance(value, int | float):
+        return {name: None, AGES[name]: seconds_of(value, flag or name)}
+    if value == inf:  # JSON would turn it into no filter
+        raise BadRequest(f"invalid {name} inf: give a Unix time or an age")
+    if 0 < value < EARLIEST_TIME:
+        raise BadRequest(f"invalid {name} {value}: a number is a Unix time; for an age, write '{value:g}s'")
+    return {name: value}
+
+
+def check_period(members: Mapping[str, Any]) -> None:
+    """Raise BadRequest if the members from `time_filter` describe a period that ends before it begins."""
+    for less, more in (("since", "until"), ("min_age", "age")):
+        if members.get(less) is not None and members.get(more) is not None and members[less] > members[more]:
+            raise BadRequest("since is later than until, so no run can match: swap them")
+
+
+def filtered(talk: Conversation, request: ListRuns | None, filters: RunFilters) -> ListRuns:
+    """Return the request with the filters added. Raises TypeError for a wrong name, BadRequest for a wrong value."""
+    if unknown := filters.keys() - RunFilters.__annotations__.keys():
+        raise TypeError(f"there is no filter {min(unknown)}: choose from {', '.join(RunFilters.__annotations__)}")
+    given: dict[str, Any] = {name: value for name, value in filters.items() if value is not None}
+    if not given:
+        return request or ListRuns()
+    if "app" in given:
+        if "application" in given:
+            raise TypeError("app and application are the same filter: give only one")
+        given["application"] = given.pop("app")
+    if callable(given.get("operator")):
+        (given["operator"],) = talk.names([given["operator"]])
+    for name in given.keys() & AGES:
+        given |= time_filter(name, given[name])
+    check_period(given)
+    members = asdict(request or ListRuns()) | given
+    members["from"] = members.pop("start", members.pop("from_"))
+    return build(ListRuns, **members)
+
+
+def deletion(request: ListRuns, all: bool, runs: Sequence[str]) -> DeleteRuns:
+    """Return the request that deletes those `runs`, or all pages of a listing. Raises BadRequest."""
+    if wrong := [type(each).__name__ for each in runs if not isinstance(each, str)]:
+        advice = "write delete_runs(run.id), delete_runs(*ids) or delete_runs(tags=...)"
+        raise BadRequest(f"expected the id of a run, got {wrong[0]}: {advice}")
+    members = {name: value for name, value in asdict(request).items() if name not in ("from_", "limit")}
+    return build(DeleteRuns, **members, all=all, runs=runs)

@@ -1,0 +1,203 @@
+"""A client's calls for runs that are under way: streams, published values, requests and upgrades."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Generic, TypeVar
+
+from msgspec import Struct
+
+from dida.client.outcomes import advice_for, in_doubt
+from dida.client.requests.conversation import ANSWERED, FOREVER, Call, Conversation
+from dida.client.results import UpgradeInfo
+from dida.errors import BadRequest, DidaError, TimedOut, Unavailable, UnknownVerb
+from dida.functions.encoding import codec, encode
+from dida.functions.origin import waiting_for
+from dida.protocols.wire import older_texts
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.live import (
+    HAS_OLDER_SCHEDULER,
+    NEEDS_UPGRADE,
+    PARENT_STAYS,
+    AskFlow,
+    Items,
+    Kind,
+    ListOutdated,
+    ReadPublished,
+    ReadStream,
+    Upgrade,
+)
+from dida.protocols.wire.messages import IN_DOUBT, Ok, Request, verb_of
+from dida.protocols.wire.settings import Duration, build, seconds_of
+
+T = TypeVar("T")
+
+POLL = 2.5
+"""The longest wait in one request, in seconds, so that a silent leader is noticed soon."""
+UPGRADE_TIMEOUT = 120.0
+"""Seconds for the replay of one flow, including the installation of its code."""
+_NO_VALUE: Any = None
+
+
+class StreamItem(Struct, Generic[T], frozen=True):
+    """An item of a run's stream. Unless its `kind` is "item", it is a notice and its `value` is None."""
+
+    offset: int
+    """Its place in the stream, from 1. Pass the last one as `after` to resume."""
+    value: T
+    kind: Kind = "item"
+    """"superseded": a step runs again, and the items in `superseded` no longer count. "gap": items were dropped."""
+    step: str = ""
+    """The id of the run whose step or flow has emitted it."""
+    operator: str = ""
+    superseded: tuple[range, ...] = ()
+    """Ranges of offsets."""
+    missing: int = 0
+    """The number of items that were dropped."""
+
+    def supersedes(self, item: StreamItem[Any]) -> bool:
+        """Return True if this is a notice that the other item no longer counts."""
+        return any(item.offset in offsets for offsets in self.superseded)
+
+
+def members_of(item: StreamItem[Any]) -> dict[str, Any]:
+    """Return an item as commands and the gateway write it. A range is its first and its last offset."""
+    members = {"offset": item.offset, "kind": item.kind, "step": item.step, "operator": item.operator}
+    if item.kind == "superseded":
+        return members | {"superseded": [[each[0], each[-1]] for each in item.superseded]}
+    return members | ({"missing": item.missing} if item.kind == "gap" else {"value": item.value})
+
+
+def _ask(talk: Conversation, request: Request, slow: bool = False) -> Call[Ok]:
+    try:
+        return (yield from talk.ask_leader(request, slow))
+    except UnknownVerb:
+        raise BadRequest(NEEDS_UPGRADE.format(verb_of(type(request))), object={HAS_OLDER_SCHEDULER: True}) from None
+
+
+def _ends(talk: Conversation, timeout: Duration | None) -> float:
+    return talk.now() + (FOREVER if timeout is None else seconds_of(timeout, "timeout"))
+
+
+class StreamReader:
+    """Reads a stream page by page. `timeout` is the longest wait for the next item."""
+
+    def __init__(self, talk: Conversation, run: str, after: int, type: Any, timeout: Duration | None) -> None:
+        self.ended = False
+        self._talk, self._timeout, self._codec = talk, timeout, codec(type)
+        self._run, self._after = run, build(ReadStream, run=run, after=after).after
+
+    def read(self, wait: float) -> Call[list[Items]]:
+        """Return the next page, which is empty if no item comes within `wait` seconds."""
+        reply = yield from _ask(self._talk, ReadStream(self._run, self._after, wait))
+        page, self.ended = structure(reply.object["items"], list[Items]), reply.object["ended"]
+        if page:
+            self._after = page[-1].offset + max(0, len(page[-1].values) - 1)
+        return page
+
+    def poll(self) -> Call[list[Items]]:
+        """Return the next page as soon as there is one. It is empty only at the end. Outages are waited out."""
+        ends = _ends(self._talk, self._timeout)
+        while True:
+            left = max(0.0, ends - self._talk.now())
+            try:
+                with waiting_for([self._run], None if self._timeout is None else left):
+                    page = yield from self.read(min(POLL, left))
+            except (Unavailable, TimedOut) as problem:
+                if not left or "hopeless" in problem.object:
+                    raise
+                continue
+            if page or self.ended:
+                return page
+            if not left:
+                raise TimedOut(f"run {self._run} has emitted nothing more in time: resume with after={self._after}")
+
+    def items(self, page: list[Items]) -> Iterator[StreamItem[Any]]:
+        """Yield the items of a page. Raises InvalidValue for one that does not fit the type."""
+        for it in page:
+            if it.kind != "item":
+                ranges = tuple(range(first, last + 1) for first, last in it.superseded)
+                yield StreamItem(it.offset, _NO_VALUE, it.kind, it.step, it.operator, ranges, it.missing)
+            for offset, text in enumerate(it.values, it.offset):
+                value = self._codec.decode_json(text, f"item {offset} of run {self._run}")
+                yield StreamItem(offset, value, "item", it.step, it.operator)
+
+
+def published_texts(talk: Conversation, run: str, name: str | None = None) -> Call[dict[str, str]]:
+    """Return the JSON of all values that a flow has published, or of the one with that name."""
+    with waiting_for([run], 0):
+        reply = (yield from _ask(talk, build(ReadPublished, run=run, name=name))).object
+    values: dict[str, str] = reply["values"]
+    for omitted in reply.get("omitted", ()):
+        values |= yield from published_texts(talk, run, omitted)
+    return values
+
+
+def published(talk: Conversation, run: str, name: str | None, type: Any, default: Any) -> Call[Any]:
+    """See `Run.published`."""
+    decoder, texts = codec(type), (yield from published_texts(talk, run, name))
+    values = {each: decoder.decode_json(text, f"published value {each!r}") for each, text in texts.items()}
+    return values if name is None else values.get(name, default)
+
+
+def ask_text(
+    talk: Conversation, run: str, name: str, text: str, key: str | None, timeout: Duration | None
+) -> Call[str]:
+    """Send a flow a request with an encoded value, and return the JSON of its reply."""
+    ends, id = _ends(talk, timeout), key or talk.new_id()
+    may_have_arrived = False
+    while True:
+        request = build(AskFlow, run=run, name=name, value=text, id=id, wait=min(POLL, max(0.0, ends - talk.now())))
+        try:
+            with waiting_for([run], None if timeout is None else max(0.0, ends - talk.now())):
+                return (yield from _ask(talk, request)).words[0]
+        except DidaError as problem:
+            may_have_arrived |= IN_DOUBT in problem.object or "delivered" in problem.object
+            if not isinstance(problem, TimedOut | Unavailable) or talk.now() >= ends or "hopeless" in problem.object:
+                problem.object = {**problem.object, "id": id}
+                if may_have_arrived and ANSWERED.isdisjoint(problem.object):
+                    raise in_doubt(problem, "" if key else advice_for(request)) from None
+                raise
+
+
+def ask(
+    talk: Conversation, run: str, name: str, value: Any, type: Any, key: str | None, timeout: Duration | None
+) -> Call[Any]:
+    """See `Run.ask`."""
+    decoder, text = codec(type), encode(value, f"request {name}")
+    return decoder.decode_json((yield from ask_text(talk, run, name, text, key, timeout)), f"reply to {name}")
+
+
+def outdated(talk: Conversation, run: str | None) -> Call[list[str]]:
+    """Return the ids of the open flows that an upgrade would try to move: all, or a run and those under it."""
+    found: list[str] = []
+    start: int | None = 0
+    while start is not None:
+        reply = (yield from _ask(talk, build(ListOutdated, run=run, **{"from": start}))).object
+        found += reply["runs"]
+        start = reply.get("next")
+    return found or ([run] if run else [])
+
+
+def upgrade_one(talk: Conversation, run: str, dry_run: bool, named: bool = True) -> Call[UpgradeInfo]:
+    """Move one flow. Unless it was `named` by the user, it is no error that it has ended meanwhile."""
+    try:
+        reply = yield from _ask(talk, Upgrade(run, dry_run, deadline=UPGRADE_TIMEOUT), slow=True)
+    except BadRequest as problem:
+        if named or HAS_OLDER_SCHEDULER in problem.object or older_texts.needs_upgrade(problem.words[0]):
+            raise
+        return UpgradeInfo(run=run, upgraded=False, reason="it has ended meanwhile")
+    return UpgradeInfo((name, value) for name, value in reply.object.items() if name != "leader")
+
+
+def upgrade(talk: Conversation, run: str | None, dry_run: bool) -> Call[list[UpgradeInfo]]:
+    """See `Client.upgrade`."""
+    results = []
+    for each in (yield from outdated(talk, run)):
+        results.append((yield from upgrade_one(talk, each, dry_run, each == run)))  # noqa: PERF401 - it yields
+    moved: set[str] = set()
+    for it in results:  # parents come first
+        if it.upgraded and "parent" in it and it["parent"] not in moved:
+            it.update(upgraded=False, reason=PARENT_STAYS)
+        moved |= {it.run} if it.upgraded else set()
+    return results

@@ -1,0 +1,107 @@
+"""The deadline of a sender's call. A user's timeout is a bound, and a default begins again while the system restarts.
+
+A new leader says how far it has loaded its ledger. A node that is being replaced cannot speak for itself, so the PCS of
+its machine is asked. Nothing is asked until a request has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import inf
+
+from msgspec import Struct
+
+from dida import errors
+from dida.base.addresses import Address
+from dida.client.effects import Ask, Call, Pause
+from dida.client.requests.discovery import FIND, Discovery, Nodes
+from dida.errors import DidaError, Unavailable
+from dida.functions.origin import sending
+from dida.protocols.clock import monotonic
+from dida.protocols.wire.loading import REPLACING, progress_in
+from dida.protocols.wire.messages import Status
+
+PROBE_TIMEOUT = 0.5
+PROBE_INTERVAL = 0.5
+"""The least seconds between two questions of one call."""
+_TRANSIENT = (errors.UNAVAILABLE, errors.TIMED_OUT, errors.UNKNOWN_OUTCOME)
+RECONNECT_SECONDS = 0.5
+
+
+def pcs_beside(nodes: Nodes, address: Address) -> list[Address]:
+    """Return the known PCSs on a node's machine."""
+    known = [*nodes.servers.pcs, *map(Address.parse, nodes.others.get("pcs", {}).values())]
+    return [each for each in known if each.host == address.host]
+
+
+class Deadline(Struct):
+    """When one call gives up, in seconds on the clock `now`."""
+
+    ends: float
+    began: float
+    now: Callable[[], float] = monotonic
+    is_explicit: bool = False
+    """True if the user has set the timeout."""
+    latest: float = inf
+    """No renewal puts `ends` off beyond this."""
+    excused: float = 0.0
+    """The seconds by which `ends` has been put off."""
+    _asked: float = -inf
+    _progress: int = 0
+
+    @staticmethod
+    def of(talk: Discovery, patience: float) -> Deadline:
+        """Return the deadline of a call that begins now. A default lasts for at least `patience` seconds."""
+        seconds = talk.deadline if talk.has_explicit_deadline else max(talk.deadline, patience)
+        return Deadline(talk.now() + seconds, talk.now(), talk.now, talk.has_explicit_deadline)
+
+    def left(self) -> float:
+        """Return the seconds until the end, which are negative after it."""
+        return self.ends - self.now()
+
+    def renew(self, at: float) -> None:
+        """Let a default begin again at that time, unless it began later."""
+        extra = min(at - self.began - self.excused, self.latest - self.ends)
+        if extra > 0 and not self.is_explicit:
+            self.excused += extra
+            self.ends += extra
+
+    def is_returning(self, problem: DidaError, find_pcs: Callable[[], Iterable[Address]]) -> Call[bool]:
+        """Return True if a request has failed because the system is on its way back.
+
+        A leader counts only when it has got further than before, so one that is stuck or keeps dying holds up nobody.
+        """
+        timeout = min(PROBE_TIMEOUT, self.left()) if self.is_explicit else PROBE_TIMEOUT
+        if timeout <= 0 or problem.code not in _TRANSIENT or problem.object.get("host_is_down"):
+            return False
+        if (progress := progress_in(problem.object)) > self._progress:
+            self._progress = progress
+            return True
+        if self.now() < self._asked + PROBE_INTERVAL or (pcs := next(iter(find_pcs()), None)) is None:
+            return False
+        self._asked = self.now()
+        try:
+            return REPLACING in (yield Ask(pcs, Status(), timeout)).object
+        except DidaError:
+            return False
+
+
+def find_system(talk: Discovery, timeout: float = FIND, retry: bool = False) -> Call[None]:
+    """Find the nodes, asking each for at most `timeout` seconds. Raises Unavailable.
+
+    Without `retry`, it fails at once if no node accepts a connection. If one does but is slow, it tries again with
+    twice the timeout, until the conversation's deadline.
+    """
+    with sending.get()() as patience:
+        deadline = Deadline.of(talk, patience)
+        while True:
+            try:
+                return (yield from talk.find(timeout=timeout))
+            except Unavailable:
+                retry |= talk.slow_nodes > 0
+                left = deadline.left() - RECONNECT_SECONDS
+                if not retry or left <= 0:
+                    raise
+            yield Pause(RECONNECT_SECONDS)
+            silent = talk.slow_nodes + len(talk.nodes.unreachable)
+            timeout = min(2 * timeout, left / max(1, silent))  # they are asked in turn

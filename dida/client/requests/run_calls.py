@@ -1,0 +1,450 @@
+"""Starts runs, each only once, and waits for their ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from copy import copy
+from math import inf
+from types import FunctionType
+from typing import Any, TypeVar
+from warnings import warn
+
+from msgspec.structs import replace
+
+from dida import errors
+from dida.base.adapters import declared_databases
+from dida.base.addresses import Address
+from dida.base.scalars import as_base_type
+from dida.blobs.references import PREFIX, value_reference
+from dida.client.effects import Call, Pause
+from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
+from dida.client.requests.blob_calls import BlobCalls, input_text
+from dida.client.requests.leader_calls import AGAIN, STANDBY_LOOK
+from dida.client.requests.restarts import Deadline, pcs_beside
+from dida.client.results import RunInfo, RunPage
+from dida.errors import BadRequest, DidaError, Unavailable, UserError
+from dida.functions.origin import check_send, current_run, sending, sql_body, waiting_for, with_origin
+from dida.protocols.clock import time_of_day
+from dida.protocols.tracing import current_traceparent
+from dida.protocols.wire.declarations import UNDECLARED_QUEUE
+from dida.protocols.wire.durable import Tree
+from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.options import RunOptions, members_at, merged_options, sent
+from dida.protocols.wire.run_ids import own_run
+from dida.protocols.wire.runs import (
+    DONE,
+    MAX_DEADLINE,
+    CallInfo,
+    Cancel,
+    Changes,
+    ListRuns,
+    Result,
+    Run,
+    is_outbox_run,
+)
+from dida.protocols.wire.settings import Duration, as_seconds, build
+from dida.protocols.wire.texts import plain
+
+_Talk = TypeVar("_Talk", bound="RunCalls")
+
+RELAY_TIMEOUT = 120.0
+"""The seconds for which a wait without a timeout expects an outbox row's run, which may have been rolled back."""
+UNSENT = "its transaction has not committed, or its outbox row has not been sent: see dida outbox"
+HELD = "its outbox row is part of this open transaction: wait for the run after the commit"
+FOREVER = 1e9
+LOOK = 30.0
+"""The longest wait for the end of a run in one request, in seconds."""
+_SENT = {option.member for option in sent(RunOptions).values()}
+Operator = str | Callable[..., Any]
+"""An operator's name, function or class."""
+
+
+def check_options_known(reply: Ok) -> None:
+    """Raise BadRequest if the scheduler has ignored a run option. A deadline or a name alone is no reason to fail."""
+    if ignored := [name for name in reply.object.get("ignored", ()) if name in _SENT - {"application", "run_deadline"}]:
+        raise BadRequest(f"the scheduler is too old for the option {ignored[0]}, and went on without it: upgrade it")
+
+
+def check_outside_sql_step() -> None:
+    """Raise UserError in the body of an SQL step, whose runs must go through the outbox."""
+    if sql_body.get() is not None:
+        raise UserError(
+            "a client cannot start a run in an SQL step, which may roll back or run again:"
+            " use db.submit, or a flow if you need the result"
+        )
+
+
+def with_options(talk: _Talk, options: Mapping[str, Any]) -> _Talk:
+    """Return the same conversation with more run options."""
+    other = copy(talk)
+    other.options = merged_options(talk.options, options)
+    return other
+
+
+def _may_be_unsent(run: str, problem: DidaError) -> bool:
+    return isinstance(problem, errors.NoSuchRun) and len(problem.words) == 1 and is_outbox_run(own_run(run))
+
+
+def _is_flow(operator: Operator) -> bool:
+    definition = getattr(operator, "__dida__", None)
+    return bool(getattr(definition, "is_flow", False))
+
+
+def _call_info(operators: Sequence[Operator], form: str, shape: str) -> CallInfo | None:
+    if not any(map(callable, operators)):
+        return CallInfo(form, shape=shape) if form else None
+    from dida.functions.definition import call_info  # slow to import, and the CLI does without
+
+    return call_info(operators, form, shape)
+
+
+class RunCalls(BlobCalls):
+    """The part of a conversation that concerns runs."""
+
+    def names(self, operators: Sequence[Operator]) -> list[Any]:
+        """Return the names of a chain's operators."""
+        if not any(map(callable, operators := list(operators))):
+            return operators
+        from dida.functions.definition import name_of  # slow to import, and the CLI does without
+
+        return list(map(name_of, operators))
+
+    def request(
+        self,
+        input: object,
+        operators: Sequence[Operator],
+        key: str | None,
+        application: str,
+        wait: float = 0.0,
+        deadline: Duration | None = None,
+        form: str = "",
+        shape: str = "",
+    ) -> Run:
+        """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
+        one. `deadline`: for the whole run, in seconds. `form` and `shape` are those of `CallInfo`."""
+        key = self.options.get("key") if key is None else key
+        options = {name: value for name, value in members_at(self.options, time_of_day()).items() if name in _SENT}
+        if deadline is not None:
+            deadline = as_seconds(deadline, "deadline")
+        given = {"application": application, "run_deadline": deadline}
+        options |= {name: as_base_type(value) for name, value in given.items() if value}
+        if deadline is not None and not (isinstance(deadline, int | float) and 0.001 <= deadline <= MAX_DEADLINE):
+            raise BadRequest(f"a run's deadline must be between 0.001 and {MAX_DEADLINE} seconds: {deadline!r}")
+        first = input[0] if isinstance(input, list | tuple) and input else input
+        if isinstance(first, type | FunctionType) or not (callable(operators) or isinstance(operators, Iterable)):
+            raise BadRequest("the input comes first, then a list of operators: write run(input, [operator, ...])")
+        if isinstance(operators, str):
+            raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
+        if callable(operators):
+            raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
+        text = input_text(input)
+        id = as_base_type(key) if key is not None else self.new_id()
+        texts = plain(text, *self.names(operators := list(operators)))
+        if any(map(_is_flow, operators)):
+            options["durable"] = True  # a scheduler without workers cannot tell that it is a flow
+        return Run(
+            texts[0],
+            tuple(texts[1:]),
+            after=dict(self.seen.after),
+            id=id,
+            retry=key is not None,
+            wait=0.0 if current_run.get() else wait,  # a step must know the id of the run that it waits for
+            traceparent=current_traceparent(),
+            call=with_origin(_call_info(operators, form, shape)),
+            client=self._ids.session if self.seen.after and not self._shared else "",
+            **options,
+        )
+
+    def run(
+        self, input: object, operators: Sequence[Operator], key: str | None, application: str, deadline: Duration | None
+    ) -> Call[Started]:
+        """Start a run; the arguments are those of `request`."""
+        check_outside_sql_step()
+        input = yield from self.stored(input)
+        return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
+
+    def start(
+        self, request: Run, hopeless: Callable[[], bool] = lambda: False, keep_id: bool = False, is_resent: bool = False
+    ) -> Call[Started]:
+        """Start a run, once, however often the request must be sent. It has its outcome if it ends within the request's
+        `wait`. Retries end at the deadline, or once `hopeless` returns True.
+
+        With `keep_id`, a durable run gets the id that `dida.protocols.wire.run_ids.computed` gives its request.
+        Otherwise a request that is sent again counts as having an idempotency key, and its run may get a longer id.
+        `is_resent` says that a scheduler has accepted the request before.
+        """
+        check_send(request, has_key=request.retry)
+        # A wait for the outcome is the caller's own time.
+        with nullcontext(0.0) if request.wait else sending.get()() as patience:
+            return (yield from self._start(request, hopeless, keep_id, is_resent, patience))
+
+    def _start(
+        self, request: Run, hopeless: Callable[[], bool], keep_id: bool, is_resent: bool, patience: float
+    ) -> Call[Started]:
+        has_key = request.retry and not is_resent
+        may_have_arrived = is_resent
+        deadline = Deadline.of(self, patience)
+        pauses = self._backoff(inf)
+        while True:
+            left = max(AGAIN, deadline.left())
+            asked = request if left + AGAIN > request.deadline else replace(request, deadline=left)
+            if len(self.nodes.schedulers) > 1 or request.durable:
+                asked = replace(asked, wait=min(asked.wait, STANDBY_LOOK), deadline=min(left, STANDBY_LOOK))
+            try:
+                reply = yield from self._ask_scheduler(asked, deadline.ends + request.wait)
+            except DidaError as problem:
+                if problem.code == errors.LOST_UPDATE:
+                    self.seen.on_lost(problem.object)
+                lost = may_have_begun(problem)
+                may_have_arrived |= lost
+                if lost and not (request.retry or keep_id):
+                    request = replace(request, retry=True)
+                    deadline.renew(self._now())
+                    if request.wait:  # the time went into waiting for the outcome
+                        deadline = Deadline.of(self, patience)
+                    if deadline.left() > 0:
+                        continue
+                if not deadline.is_explicit and (yield from deadline.is_returning(problem, self._pcs_of_leader)):
+                    deadline.renew(self._now())
+                if not (lost or problem.code == errors.UNAVAILABLE) or deadline.left() <= 0 or hopeless():
+                    if request.retry or may_have_arrived:
+                        problem.object = {**problem.object, "id": request.id}
+                    if may_have_arrived:
+                        raise in_doubt(problem, "" if has_key else advice_for(request)) from None
+                    raise
+                yield Pause(max(0.0, min(next(pauses).seconds, deadline.left())))
+                continue
+            if "run_deadline" in reply.object.get("ignored", ()):
+                warn("the scheduler is too old for run deadlines and ignores them: upgrade it", stacklevel=1)
+            if "durable" in reply.object.get("ignored", ()):
+                raise BadRequest(
+                    "the scheduler is too old for durable runs, and started this as a plain one: upgrade it"
+                )
+            check_options_known(reply)
+            if len(reply.words) > 1:
+                outcome = self._outcome(reply)
+                return Started(outcome.id, request, outcome=outcome)
+            if "lost" in reply.object:
+                self.seen.on_lost(reply.object)
+            again = None if reply.object.get("durable") else request
+            repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
+            return Started(
+                reply.words[0], again, repeated, warning=warning, is_queue_undeclared=UNDECLARED_QUEUE in reply.object
+            )
+
+    def _pcs_of_leader(self) -> list[Address]:
+        return [pcs for leader in self.nodes.schedulers[:1] for pcs in pcs_beside(self.nodes, leader)]
+
+    def result(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
+        """Return the outcome of `ended` with its whole output."""
+        outcome = yield from self.ended(run, timeout)
+        if PREFIX not in outcome.output:
+            return outcome
+        return replace(outcome, output=(yield from self.output_of(outcome)))
+
+    def ended(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
+        """Wait for the end of a run. Raises timed-out if it has not ended after `timeout` seconds, unavailable if no
+        scheduler has replied by then. With None it waits as long as the run takes.
+
+        A scheduler that has lost the run is given it again: the updates that it has made count once.
+        """
+        seconds = None if timeout is None else as_seconds(timeout, "timeout")
+        with waiting_for([run.id], None if seconds == FOREVER else seconds):
+            return (yield from self._ended(run, seconds))
+
+    def _ended(self, run: Started, timeout: float | None) -> Call[Outcome]:
+        ends = self._now() + (FOREVER if timeout is None else timeout)
+        pauses = self._backoff(ends)
+        dropped, tries = False, 0
+        relayed_by = None if timeout is None else ends
+        patience = self._now() + self.deadline if timeout == 0 else ends
+        while run.outcome is None:
+            left = max(0.0, ends - self._now())
+            look = LOOK if len(self.nodes.schedulers) < 2 and run.request else STANDBY_LOOK
+            try:
+                run.outcome = self._outcome(
+                    (yield from self._ask_scheduler(Result(run.id, timeout=min(left, look), detail=True), ends))
+                )
+            except DidaError as problem:
+                if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
+                    if dropped and "deleted" in problem.object:
+                        raise
+                    if dropped:
+                        text = "the run has ended, but its result is no longer kept: ask sooner, or raise --keep-runs"
+                        raise DidaError(errors.NO_SUCH_RUN, run.id, text) from None
+                    again = yield from self.start(replace(run.request, retry=True, wait=0.0, mark=True), is_resent=True)
+                    run.id, dropped = again.id, again.repeated
+                elif problem.code == errors.NO_SUCH_RUN and problem.object.get("joined", run.id) != run.id:
+                    run.id = problem.object["joined"]
+                elif _may_be_unsent(run.id, problem):
+                    if relayed_by is None:
+                        relayed_by = self._now() + RELAY_TIMEOUT
+                    yield from self._await_relay(run.id, relayed_by, timeout)
+                elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
+                    raise
+                elif not self.options.get("wait_parked", True) and (why := (yield from self._parked(problem.object))):
+                    return Outcome(run.id, "failed", "", why, problem.object)
+                elif self._now() >= ends:
+                    if "state" not in problem.object:
+                        if (tries := tries + 1) < len(self.nodes.schedulers):
+                            continue
+                        if problem.from_code and self._now() < patience:  # an election is under way
+                            yield Pause(AGAIN)
+                            continue
+                        raise Unavailable(f"no reply from the scheduler about run {run.id}: try again later") from None
+                    text = f"run {run.id} has not ended after {timeout:g} s: ask for it again, or cancel it"
+                    raise DidaError(errors.TIMED_OUT, text, object=problem.object) from None
+                else:
+                    dropped = False
+                    if "state" not in problem.object:
+                        yield next(pauses)
+        return run.outcome
+
+    def _await_relay(self, run: str, ends: float, timeout: float | None) -> Call[None]:
+        """Pause before asking again for an outbox row's run that the scheduler does not know. Raises at `ends`."""
+        if any(database.holds(own_run(run)) for database in declared_databases()):
+            if timeout:
+                raise errors.TimedOut(f"run {run} has not begun: {HELD}", object={"unsent": True})
+            raise errors.NoSuchRun(run, HELD)
+        left = ends - self._now()
+        if left > 0:
+            yield Pause(min(left, AGAIN))
+        elif timeout:
+            raise errors.TimedOut(f"run {run} has not begun after {timeout:g} s: {UNSENT}", object={"unsent": True})
+        else:
+            raise errors.NoSuchRun(run, f"it is no longer kept, {UNSENT}")
+
+    def _parked(self, status: Mapping[str, Any]) -> Call[str]:
+        """Return why a flow, or one of its children, needs a retry; empty if none does."""
+        if status.get("phase") == "parked":
+            return f"parked: {status['reason']}"
+        if status.get("flow"):
+            with suppress(DidaError):  # the wait goes on, and reports an outage itself
+                reply = yield from self.ask_leader(Tree(status["run"], limit=1, phase="parked"))
+                for child in reply.object["children"]:
+                    why = child.get("reason", "").partition(". ")[0]  # the rest may be cut off
+                    return f"waiting for a flow that is parked ({why}): see dida show {child['run']}"
+        return ""
+
+    def shown(self, outcome: Outcome, fetch: bool = True) -> Call[dict[str, Any]]:
+        """Return an outcome's members. A large output that is not fetched, or cannot be, is named as `output_blob`."""
+        members = outcome.shown
+        if value_reference(outcome.output):
+            members["output_blob"] = members.pop("output")
+            try:
+                if fetch:
+                    members["output"] = yield from self.loaded(outcome.output)
+            except DidaError as problem:
+                members["output_problem"] = errors.plain(problem)
+        return members
+
+    def progress(self, run: str, wait: float, fetch: bool = True) -> Call[Mapping[str, Any]]:
+        """Return the state of a run, with its steps so far and its outcome; wait so long for its end."""
+        try:
+            return (yield from self.shown((yield from self.ended(Started(run), wait)), fetch))
+        except DidaError as problem:
+            if "unsent" in problem.object:
+                raise errors.NoSuchRun(run, UNSENT) from None
+            if problem.code != errors.TIMED_OUT and problem.object.keys().isdisjoint(("archived", "sensitive")):
+                raise
+            members = {name: value for name, value in problem.object.items() if name != "after"}
+            return {"run": run, **members}
+
+    def await_news(self, run: str) -> Call[None]:
+        """Wait a moment before looking at a run again."""
+        yield Pause(0.25)
+
+    def success(self, run: Started, timeout: Duration | None) -> Call[Outcome]:
+        """Do the same; raise RunFailed if the run has failed."""
+        outcome = yield from self.result(run, timeout)
+        if outcome.reason:
+            raise RunFailed(outcome)
+        return outcome
+
+    def outcome(
+        self,
+        input: str,
+        operators: Sequence[Operator],
+        application: str = "",
+        deadline: Duration | None = None,
+        key: str | None = None,
+    ) -> Call[Outcome]:
+        """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
+        check_outside_sql_step()
+        try:
+            input = yield from self.stored(input)
+            run = yield from self.start(self.request(input, operators, key, application, LOOK, deadline))
+        except DidaError as problem:
+            if problem.code != errors.LINE_TOO_LONG:
+                raise
+            return Outcome("", "failed", "", str(problem), {})
+        return (yield from self.result(run, FOREVER))
+
+    def _outcome(self, reply: Ok) -> Outcome:
+        self.seen.on_reply(reply.object)
+        state, text = reply.words[:2]
+        run = reply.object.get("run", "")
+        for warning in reply.object.get("warnings", ()):
+            self.warn_once(warning)
+        if state == DONE:
+            return Outcome(run, "done", text, "", reply.object)
+        return Outcome(run, "failed", "", text, reply.object)
+
+    def cancel(self, run: str) -> Call[bool]:
+        """Cancel a run; return False if it had ended before."""
+        reply = yield from self.ask_leader(Cancel(run))
+        return not reply.words
+
+    def runs(self, request: ListRuns) -> Call[RunPage]:
+        """Return a page of runs, newest first: `runs`, and `next` if there are more. Only the last page is short.
+
+        A scheduler looks at a bounded number of runs for one reply, so a page may take several.
+        """
+        runs: dict[str, RunInfo] = {}
+        part = request
+        while True:
+            found = (yield from self.ask_leader(part)).object
+            if "age" in found.get("ignored", ()):
+                raise BadRequest("the scheduler is too old to filter by age: upgrade it, or give since as a Unix time")
+            if ignored := {"cause", "tags", "until", "min_age", "sent_by"}.intersection(found.get("ignored", ())):
+                raise BadRequest(f"the scheduler is too old to filter by {min(ignored)}: upgrade it")
+            if request.cause and any(
+                not run.get("cause", "").startswith(request.cause) for run in found.get("runs", ())
+            ):
+                raise BadRequest("the gateway is too old to filter by cause: upgrade it")
+            for run in found.get("runs", ()):
+                if request.lists_expected or not run.get("expected"):  # a node of release 0.5 ignores that filter
+                    runs[run["run"]] = RunInfo(run)
+            if "next" not in found or len(runs) >= request.limit:
+                return RunPage(found, runs=list(runs.values()))
+            part = replace(request, from_=found["next"], limit=request.limit - len(runs))
+
+    def delete_runs(self, request: DeleteRuns) -> Call[int]:
+        """Erase the ended runs that match, page by page, and return their number."""
+        deleted = 0
+        while True:
+            try:
+                reply = (yield from self.ask_leader(request, slow=True)).object
+            except errors.UnknownVerb:
+                raise BadRequest("the scheduler is too old to delete runs: upgrade it") from None
+            deleted += int(reply["deleted"])
+            if "next" not in reply:
+                return deleted
+            request = replace(request, from_=reply["next"])
+
+    def with_key(self, key: str) -> Call[Started]:
+        """Return the run that has an idempotency key. Raises no-such-run."""
+        reply = yield from self.ask_leader(build(ListRuns, key=key))
+        if "key" in reply.object.get("ignored", ()):
+            raise BadRequest("the scheduler is too old to find a run by its key: upgrade it")
+        if not reply.object["runs"]:
+            raise DidaError(errors.NO_SUCH_RUN, key, "no run that is still kept has this idempotency key")
+        return Started(reply.object["runs"][0]["run"])
+
+    def run_changes(self, number: int | None, wait: float, limit: int = 500) -> Call[Mapping[str, Any]]:
+        """Return the runs that have changed after a change: `number` of the newest change, `runs`, and whether there is
+        a `gap`. Wait so long for one."""
+        reply = yield from self._ask_scheduler(Changes(number, limit=limit, deadline=wait), self._now() + wait)
+        return reply.object

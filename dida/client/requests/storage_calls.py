@@ -1,0 +1,152 @@
+"""Carries out a client's storage operations, whose rules are in `dida.client.storage.operations`.
+
+Those rules are imported on first use, since they bring in most of `dida.functions` and a sender of tasks needs none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from dida.base.placement import Shards
+from dida.base.records import Change, Page
+from dida.base.timestamps import Timestamp
+from dida.client.effects import Ask, Call, Pause
+from dida.client.requests.blob_calls import BlobCalls
+from dida.client.requests.discovery import FIND
+from dida.client.storage.replicas import SUSPICION
+from dida.errors import (
+    BadRequest,
+    DidaError,
+    Unavailable,
+    UnknownOutcome,
+    Unreachable,
+)
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.messages import (
+    ListRecords,
+    Request,
+    View,
+    Watch,
+    WatchKey,
+    expect_ok,
+)
+from dida.protocols.wire.texts import plain
+
+if TYPE_CHECKING:
+    from dida.client.storage.operations import ClientOperation
+
+T = TypeVar("T")
+
+
+class StorageCalls(BlobCalls):
+    """The part of a conversation that concerns records."""
+
+    def call(self, request: Request) -> Call[Any]:
+        """Execute a storage request; the result is that of its method in `dida.functions.storage`."""
+        from dida.client.storage.operations import operation_of
+        from dida.functions.state import AnyDeleted
+        from dida.functions.transactions import Backoff
+
+        if isinstance(request, Backoff):
+            return self._wait(request.seconds)
+        if isinstance(request, AnyDeleted):
+            return self._any_deleted(request.references)
+        if isinstance(request, ListRecords):
+            return self._list(request.from_, request.limit, request.prefix)
+        return self._storage(lambda ends: operation_of(request, self.nodes.replicas, self.seen, ends, self._ids))
+
+    def _wait(self, seconds: float) -> Call[float]:
+        yield Pause(seconds)
+        return self._now()
+
+    def _any_deleted(self, references: Sequence[str]) -> Call[bool]:
+        try:
+            return (yield from self.with_blobs(lambda store: store.any_deleted(references)))
+        except DidaError:
+            return False
+
+    def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
+        from dida.client.storage.operations import ListOperation, joined
+
+        if self.nodes.replicas.unknown:
+            yield from self.find()
+        yield from self._find_shards()
+        page = Page({}, start)
+        while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
+            request = ListRecords(limit, page.next, prefix, after=self.seen.after)
+            pages = []
+            for group in self.nodes.replicas.apart():
+                operation = ListOperation(group, self.seen, self._now() + self.deadline, request)
+                pages.append((yield from self._carry_out(operation)))
+            page = joined(pages, limit)
+        return page
+
+    def _find_shards(self) -> Call[None]:
+        """Ask a storage node how the keys are sharded, which `system` does not say."""
+        replicas = self.nodes.replicas
+        for member in replicas.order("", self._now()):
+            try:
+                reply = yield Ask(member.address, Watch(), min(FIND, self.deadline))
+                replicas.groups = Shards.told(structure(expect_ok(reply).object, View).groups)
+                return
+            except DidaError:
+                replicas.suspect(member, self._now() + SUSPICION)
+
+    def changes(self, key: str, after: Timestamp | None) -> Call[tuple[list[Change], Timestamp]]:
+        """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there
+        is one, or none after a while; and what the next call is to give as `after`.
+
+        At first, with None, it gets that alone, at once.
+        """
+        from dida.client.storage.operations import WatchOperation
+
+        (key,) = plain(key)
+        changes, seen, gap = yield from self._storage(
+            lambda ends: WatchOperation(self.nodes.replicas, self.seen, ends, WatchKey(key, after=after))
+        )
+        if gap and changes and key.endswith("*"):  # the reply has only the first page of the current records
+            last = changes[-1].key
+            start: str | None = last
+            while start is not None:
+                page = yield from self._list(start, 1000, key[:-1])
+                changes += [Change(name, kept[0][1], kept[0][0]) for name, kept in page.records.items() if name != last]
+                start = page.next
+        return changes, seen
+
+    def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
+        if self._now() >= self.nodes.servers.refresh_at:
+            yield from self._refresh_servers()
+        if self.nodes.replicas.unknown:
+            yield from self.find()
+            if self.nodes.replicas.unknown:
+                raise Unavailable("this system has no storage node: start one, or try dida up")
+        return (yield from self._carry_out(make(self._now() + self.deadline)))
+
+    def _carry_out(self, operation: ClientOperation[T]) -> Call[T]:
+        try:
+            while True:
+                step = operation.next(self._now())
+                if isinstance(step, Pause):
+                    yield step
+                    yield from self._find_again()
+                    continue
+                try:
+                    reply = yield Ask(step.member.address, step.request, step.timeout)
+                except BadRequest:
+                    raise
+                except DidaError as problem:
+                    sent = not isinstance(problem, Unreachable)
+                    operation.on_no_reply(step.member, problem, self._now(), sent)
+                    if not sent:
+                        self.nodes.replicas.suspect(step.member, self._now() + SUSPICION)
+                    continue
+                done = operation.on_reply(step.member, reply)
+                if done is not None:
+                    return done.value
+        except UnknownOutcome as problem:
+            if self._shared and (id := operation.hand_over()):
+                problem.object = {**problem.object, "id": id}
+            raise
+        finally:
+            operation.close()

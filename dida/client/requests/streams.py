@@ -1,0 +1,128 @@
+"""`map` and `watch` without I/O: the series of calls that each of them makes, for any driver."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+from dida.base.records import Change
+from dida.base.timestamps import Timestamp
+from dida.client.outcomes import Outcome
+from dida.client.requests.conversation import Call, Conversation, Operator
+from dida.errors import BadRequest, DidaError, Unavailable, Untrusted
+from dida.functions.encoding import encode
+from dida.protocols.wire.settings import Duration
+
+T = TypeVar("T")
+Mapped = Outcome | DidaError | None
+"""What became of one input; None if it was not submitted."""
+DEFAULT_CONCURRENCY = 50
+
+
+def map_concurrency(concurrency: int | None, at_once: int) -> int:
+    """Return the number of concurrent runs of a `map`, given its two names for that argument."""
+    if concurrency is not None and at_once not in (DEFAULT_CONCURRENCY, concurrency):
+        raise TypeError("concurrency and at_once are the same argument: give only one")
+    if concurrency is not None and (not isinstance(concurrency, int) or concurrency < 1):
+        raise BadRequest(f"invalid concurrency {concurrency!r}: give a whole number of 1 or more")
+    return at_once if concurrency is None else concurrency
+
+
+def check_map_options(options: Mapping[str, object]) -> None:
+    """Raise BadRequest for the run options that would make one run stand for all the inputs of a `map`."""
+    for name in ("unique", "debounce"):
+        if options.get(name):
+            raise BadRequest(
+                f"map cannot use {name}, because all inputs would share one run: submit each with its own unique key"
+            )
+
+
+class Map:
+    """One run per input. After an error nothing more is submitted, and the runs that started are still reported."""
+
+    def __init__(
+        self, talk: Conversation, operators: Sequence[Operator], application: str, deadline: Duration | None
+    ) -> None:
+        check_map_options(talk.options)
+        self._talk = talk
+        self._options = operators, application, deadline
+        self._problem: Exception | None = None
+        self._input_error: Exception | None = None
+        self._held: list[DidaError | None] = []
+        self._ran = False
+
+    def submit(
+        self, inputs: Iterable[object], start: Callable[[Call[Mapped]], T], size: int, waiting: deque[T]
+    ) -> Iterator[T]:
+        """Yield the started calls in input order, keeping up to `size` of them in `waiting`."""
+        if callable(inputs) and not hasattr(inputs, "__iter__"):
+            raise BadRequest("map takes the inputs first, then a list of operators: write map(inputs, [operator])")
+        try:
+            for index, input in enumerate(inputs):
+                waiting.append(start(self._run(input, index)))
+                if len(waiting) >= size:
+                    yield waiting.popleft()
+                if self._problem:
+                    break
+        except Exception as problem:  # noqa: BLE001 - from the caller's iterator; `finish` raises it
+            self._input_error = problem
+        while waiting:
+            yield waiting.popleft()
+
+    def _run(self, input: object, index: int) -> Call[Mapped]:
+        if self._problem:
+            return None
+        try:
+            key = self._talk.options.get("key")
+            text = input if isinstance(input, str) else encode(input, f"input {index}")
+            return (yield from self._talk.outcome(text, *self._options, None if key is None else f"{key}:{index}"))
+        except DidaError as problem:
+            self._problem = self._problem or problem
+            return problem
+
+    def take(self, result: Mapped) -> list[Outcome]:
+        """Return the outcomes to report, given the next call's result. Errors wait until some run has an outcome."""
+        if not isinstance(result, Outcome):
+            self._held.append(result)
+            return []
+        self._ran = True
+        return [*self._failures(), result]
+
+    def finish(self) -> Iterator[Outcome]:
+        """Yield the remaining failures, then raise the first error, if any."""
+        while self._held and self._held[-1] is None:
+            self._held.pop()
+        if self._ran:
+            yield from self._failures()
+        if problem := self._problem or self._input_error:
+            raise problem
+
+    def _failures(self) -> list[Outcome]:
+        held, self._held = self._held, []
+        return [Outcome("", "failed", "", str(each or "not started"), {}) for each in held]
+
+
+class Watch:
+    """Follows a key or a prefix across outages. `on_disconnect` is called once per outage."""
+
+    def __init__(self, talk: Conversation, key: str, on_disconnect: Callable[[DidaError], object] | None) -> None:
+        self._talk = talk
+        self._key = key
+        self._on_disconnect = on_disconnect
+        self._after: Timestamp | None = None
+        self._connected = True
+
+    def poll(self) -> Call[list[Change]]:
+        """Return the next changes, or none after a while. The first call only finds the starting point."""
+        try:
+            changes, self._after = yield from self._talk.changes(self._key, self._after)
+        except Unavailable as problem:
+            if self._after is None or isinstance(problem, Untrusted):
+                raise
+            if self._connected and self._on_disconnect:
+                self._on_disconnect(problem)
+            self._connected = False
+            return []
+        self._connected = True
+        return changes

@@ -1,0 +1,189 @@
+"""What `enqueue` and `find` of tasks and flows do, on the client that the whole process shares.
+
+Sending blocks, so the awaitable methods do it in a thread. Their runs then wait on asyncio's own connections, since a
+wait may be long, and must be cancellable.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from dida.client import calls
+from dida.client.outcomes import Started
+from dida.client.requests.conversation import Call, Conversation, check_outside_sql_step
+from dida.client.sending.open_transactions import warn_if_in_transaction
+from dida.client.sending.shared import TIMEOUT, Destination, follow_system, sender_threads, shared_client, test_client
+from dida.client.sending.task_options import current_options
+from dida.client.sync import Client, Driver, Run
+from dida.errors import BadRequest, DidaError, NoSuchRun, UserError
+from dida.functions.definition import definition_of, encode_call, name_of
+from dida.functions.large import in_thread, may_block
+from dida.functions.origin import on_direct_call
+from dida.functions.warnings import warn
+from dida.protocols.clock import monotonic
+from dida.protocols.wire.options import merged_options
+from dida.protocols.wire.run_ids import LENGTH, is_run_id, is_whole_id
+
+if TYPE_CHECKING:
+    from dida.client import awaited
+
+T = TypeVar("T")
+Function = Callable[..., Any]
+_Options = Sequence[Mapping[str, Any]]
+_Found = tuple[Conversation, Driver, Started]
+
+DESTINATION = Destination((), TIMEOUT, "", "", "that the working directory is in your project")
+
+_asyncio_drives: WeakKeyDictionary[Driver, awaited.Drive] = WeakKeyDictionary()
+
+
+def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
+    """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
+    _check_sender(function)
+    return _blocking_run(*_send(function, options, args, kwargs, monotonic()))
+
+
+async def aenqueue(
+    function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> awaited.Run:
+    """See `Enqueuer.aenqueue`."""
+    _check_sender(function)
+    return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs, monotonic())))
+
+
+def find(function: Function, options: _Options, run: str | None, key: str | None) -> Run:
+    """See `Enqueuer.find`."""
+    _check_finder(function, run, key)
+    return _blocking_run(*_find(function, options, run, key, monotonic()))
+
+
+async def afind(function: Function, options: _Options, run: str | None, key: str | None) -> awaited.Run:
+    """See `Enqueuer.afind`."""
+    _check_finder(function, run, key)
+    return _awaited_run(*await _off_loop(partial(_find, function, options, run, key, monotonic())))
+
+
+def _check_sender(function: Function) -> None:
+    name = function.__name__
+    if on_direct_call.get() is not None:
+        raise UserError(f"a flow would enqueue {name} again at every replay: write await flow.call({name}, ...)")
+    check_outside_sql_step()
+    warn_if_in_transaction(name, f"write transaction.on_commit(lambda: {name}.enqueue(...))")
+
+
+def _check_finder(function: Function, run: str | None, key: str | None) -> None:
+    calls.check_find(run, key)
+    if on_direct_call.get() is not None:
+        raise UserError(
+            f"a flow could get another result from {function.__name__}.find at every replay:"
+            " find the run in a task, and run that with await flow.call(...)"
+        )
+
+
+def _send(
+    function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any], began: float
+) -> _Found:
+    input, result = encode_call(function, args, kwargs)  # wrong arguments are refused even while the system is down
+    members = reduce(merged_options, options, {"durable": True, **current_options()})
+    with _connected(f"enqueue {name_of(function)}", began) as client:
+        talk = calls.with_members(client._talk, members)
+        return talk, client._drive, client._drive(calls.start_encoded(talk, function, input, result))
+
+
+def _find(function: Function, options: _Options, run: str | None, key: str | None, began: float) -> _Found:
+    result = definition_of(function).signature.result
+    with _connected(f"find a run of {name_of(function)}", began) as client:
+        talk, drive = reduce(calls.with_options, options, client._talk), client._drive
+        started = Started(run or "") if key is None else drive(talk.with_key(key))
+        drive(_check_found(talk, started.id, name_of(function)))
+    started.result = result
+    return talk, drive, started
+
+
+def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
+    """Raise NoSuchRun for an id that is not whole, and warn if the run belongs to another task."""
+    is_long = isinstance(id, str) and is_run_id(id) and len(id.partition("-")[2]) >= LENGTH
+    try:
+        status = yield from talk.progress(id, 0.0, fetch=False)
+    except NoSuchRun:
+        if is_run_id(id) and not is_long:  # it may stand for a run a moment later
+            raise NoSuchRun(id) from None
+        return
+    except BadRequest:
+        return  # no run can have that id, as the run's methods will say
+    except DidaError:
+        if is_long:
+            return  # the run's methods wait for the system, or raise the same
+        raise
+    if not is_whole_id(id, status["run"]):
+        raise NoSuchRun(id)
+
+    operators = [step["operator"] for step in status.get("steps", ())] + list(status.get("remaining", ()))
+    if operators and task not in operators:
+        warn(f"{task}.find has found a run of {' '.join(operators)}: use the find of that task, or of a client")
+
+
+def _connected(action: str, began: float) -> AbstractContextManager[Client]:
+    if test_client() is None and _is_under_pytest():
+        text = "dida: warning: this test uses a real system to %s: add the dida_client fixture to run it in the test"
+        logging.getLogger("dida").warning(text, action)
+    return shared_client(DESTINATION, began + TIMEOUT, action)
+
+
+def _is_under_pytest() -> bool:
+    """An application may import pytest, and the processes that a test starts inherit its variables."""
+    return "pytest" in sys.modules and ("PYTEST_CURRENT_TEST" in os.environ or "PYTEST_VERSION" in os.environ)
+
+
+async def _off_loop(work: Callable[[], T]) -> T:
+    if test_client() is not None and "django.db" in sys.modules and _running_loop():
+        # The task runs at once, and needs the thread that has the test's transaction.
+        result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()
+    elif test_client() is not None and may_block.get() and _running_loop():
+        # The sender is a step, whose event loop the task may need.
+        result = await sys.modules["asyncio"].to_thread(work)
+    else:
+        result = await in_thread(work, None if test_client() else sender_threads(DESTINATION))
+    return result
+
+
+def _running_loop() -> Any:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio and asyncio._get_running_loop()
+
+
+def _blocking_run(talk: Conversation, driver: Driver, started: Started) -> Run:
+    return Run(talk, lambda call: driver(follow_system(talk, driver, call)), started)
+
+
+def _awaited_run(talk: Conversation, driver: Driver, started: Started) -> awaited.Run:
+    from dida.client import awaited  # a blocking sender does without
+
+    if test_client() is not None or not _running_loop():  # a test's system has no sockets, and Twisted has no such loop
+        drive: awaited.Drive = partial(_drive_in_thread, driver)
+    else:
+        drive = _drive_on_asyncio(talk, driver)
+    return awaited.Run(talk, lambda call: drive(follow_system(talk, driver, call)), started)
+
+
+def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
+    from dida.client import aio
+
+    if driver not in _asyncio_drives:
+        _asyncio_drives[driver] = aio.drive_beside(driver, talk)
+    return _asyncio_drives[driver]
+
+
+def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
+    """As in `dida.aio`, the call begins before it is awaited."""
+    work = _off_loop(partial(drive, call))
+    loop = _running_loop()
+    begun: Awaitable[T] = loop.create_task(work) if loop else work
+    return begun

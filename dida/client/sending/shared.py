@@ -1,0 +1,380 @@
+"""An adapter's client: it finds the system, is shared by all threads of a process, and keeps to its timeout."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache, partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import msgspec
+
+from dida.base.addresses import Address, is_loopback
+from dida.client.connections.project_system import StopWatcher, following, locate_running
+from dida.client.connections.sockets import SILENT_NODE
+from dida.client.connections.sync_driver import Driver
+from dida.client.effects import Ask, Call
+from dida.client.lowlevel import ask_leader
+from dida.client.outcomes import may_have_begun
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.restarts import RECONNECT_SECONDS, Deadline, find_system, pcs_beside
+from dida.errors import (
+    TIMED_OUT,
+    BadRequest,
+    DidaError,
+    Forbidden,
+    TimedOut,
+    Unavailable,
+    UnconfirmedUnavailable,
+    UnknownOutcome,
+    UserError,
+)
+from dida.functions.warnings import collector
+from dida.machine.project.files import FOLDER
+from dida.machine.project.locate import Location, locate, project_near, recorded_system
+from dida.protocols.clock import monotonic, sleep
+from dida.protocols.security.client import Access
+from dida.protocols.wire.durable import MISSING_QUEUE, ChangeQueue
+from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Status
+from dida.protocols.wire.options import options_of
+from dida.protocols.wire.runs import Run
+from dida.protocols.wire.settings import build
+
+if TYPE_CHECKING:
+    from concurrent.futures import ThreadPoolExecutor
+
+    from dida.client.sync import Client
+
+T = TypeVar("T")
+
+DEFAULT_URL = "localhost:2000"
+MAY_STILL_RUN = "the task may still run, so look at dida runs before you repeat it"
+TIMEOUT = 15.0
+"""The default for the seconds of one call, which outlasts the election of a new leader."""
+TIMEOUT_IN_TASK = 600.0
+"""The default inside a task, where a failure would lose the task's result or its canvas."""
+SENDER_THREADS = 32
+
+
+class Destination(msgspec.Struct, frozen=True):
+    """How to reach a system. Without `url`, it is found as `dida.connect` finds it."""
+
+    url: tuple[str, ...]
+    timeout: float
+    """Seconds for one call, connecting and retries included."""
+    tls: str
+    token: str
+    setting: str
+    """Where the user gives the url, for errors."""
+    directory: str = ""
+    """A place in which to look for the project, besides the current directory."""
+    retry_connecting: bool = False
+    """True if the first connection is retried until the timeout. Otherwise only a slow node is tried again."""
+    is_explicit: bool = False
+    """True if the user has set the timeout, so that nothing extends it."""
+
+
+class _Call(Deadline):
+    """One use of the client, with what its error will say."""
+
+    problem: DidaError | None = None
+    """The latest `unavailable` reply of a node. If there was none, it is the first error of a connection."""
+    uncertain: bool = False
+    """True if a run may have been stored although no reply said so."""
+    is_refused_in_doubt: bool = False
+    """True if a scheduler has said that it may have stored the run before it lost the lead."""
+
+    def limit(self, wanted: float) -> float:
+        if (left := self.left()) <= 0:
+            raise TimeoutError
+        return min(left, wanted)
+
+
+_call: ContextVar[_Call | None] = ContextVar("call")
+_systems: dict[Destination, tuple[Conversation, _TimedDriver]] = {}
+"""Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
+_were_local: set[Destination] = set()
+"""A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
+
+
+def _counted_time() -> float:
+    """The clock of the shared conversations. It leaves out the excused time, which puts off all their deadlines."""
+    call = _call.get(None)
+    return monotonic() - (call.excused if call else 0.0)
+
+
+class _TimedDriver(Driver):
+    """Ends a call at its deadline. A conversation's own deadline is for one attempt, and allows for late replies."""
+
+    find_pcs: Callable[[Address], list[Address]] = staticmethod(lambda address: [])
+    """Returns the PCSs that could be restarting a node."""
+    stop_watcher: StopWatcher | None = None
+    """Set if the system is that of the project's `dida up`."""
+    search: Callable[[], Location] | None = None
+    """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
+    restart_seen_at: float | None = None
+
+    async def _reply(self, step: Ask) -> Reply:
+        call = _call.get(None)
+        if call is None:  # `Blob.open` asks every client of the process for its store
+            return await super()._reply(step)
+        if self.restart_seen_at is not None:  # perhaps by another call, while this one waited for a thread
+            call.renew(self.restart_seen_at)
+        try:
+            reply = await super()._reply(msgspec.structs.replace(step, timeout=call.limit(step.timeout)))
+        except DidaError as problem:
+            call.problem = call.problem or problem
+            await self._on_failure(step, problem, call)
+            raise
+        if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", None)):
+            refusal = DidaError(reply.code, *reply.words, object=reply.object)
+            call.problem = refusal if isinstance(refusal, Unavailable) else call.problem
+            await self._on_failure(step, refusal, call)
+        return reply
+
+    async def _on_failure(self, step: Ask, problem: DidaError, call: _Call) -> None:
+        if isinstance(step.request, Run) and IN_DOUBT in problem.object and isinstance(problem, Unavailable):
+            call.is_refused_in_doubt = True
+        elif isinstance(step.request, Run) and may_have_begun(problem):
+            call.uncertain = True
+        token = _call.set(None)  # the question has its own timeout, and is not the call's failure
+        try:
+            if await self.result(call.is_returning(problem, partial(self.find_pcs, step.address))):
+                self.restart_seen_at = monotonic()
+                call.renew(self.restart_seen_at)
+        finally:
+            _call.reset(token)
+
+    async def pause(self, seconds: float) -> None:
+        call = _call.get(None)
+        await super().pause(seconds if call is None else call.limit(seconds))
+
+
+class _LazyClient:
+    """Stands for a `Client`, which is imported and built only when one of its public members is used.
+
+    `submit` and the functions of `dida.client.lowlevel` use none, so a process that only sends tasks stays small.
+    """
+
+    def __init__(self, talk: Conversation, drive: Driver) -> None:
+        self._talk = talk
+        self._drive = drive
+
+    def __getattr__(self, name: str) -> Any:
+        from dida.client.sync import Client
+
+        return getattr(Client(self._talk, drive=self._drive), name)
+
+
+@atexit.register
+def close_all() -> None:
+    """Close every shared connection of this process. The next call connects again."""
+    while _systems:
+        _, (_, driver) = _systems.popitem()
+        driver.connections.close()
+        driver.blob_access.find = None
+
+
+def test_client() -> Client | None:
+    """Return the client of the `dida_client` fixture while a test uses it."""
+    return next(reversed(getattr(sys.modules.get("dida.testing.client"), "entered", ())), None)
+
+
+@contextmanager
+def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
+    """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
+
+    A default timeout is at least TIMEOUT_IN_TASK inside a task, and a restart renews it, but not beyond `latest`.
+    Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
+    """
+    if (local := test_client()) is not None:
+        yield local
+        return
+    began = min(monotonic(), ends - destination.timeout)
+    if collector.get(None) is not None:
+        timeout = destination.timeout if destination.is_explicit else max(destination.timeout, TIMEOUT_IN_TASK)
+        ends += timeout - destination.timeout
+        destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
+    token = _call.set(call := _Call(ends, began, monotonic, destination.is_explicit, latest))
+    try:
+        talk, drive = _connection_to(destination)
+        # It depends on nothing that a restarted system could have lost.
+        yield cast("Client", _LazyClient(talk.after({}), drive))
+    except (TimeoutError, Unavailable, TimedOut, UnknownOutcome) as problem:
+        _forget(destination)  # it may come back on other ports
+        raise _failure(call, problem, destination, action) from None
+    finally:
+        _call.reset(token)
+
+
+def sender_threads(settings: Hashable) -> ThreadPoolExecutor:
+    """Return the threads for awaited calls with these settings. No call waits behind one with a longer timeout."""
+    return _threads(os.getpid(), settings, collector.get(None) is not None)
+
+
+@cache
+def _threads(pid: int, settings: Hashable, is_in_task: bool) -> ThreadPoolExecutor:
+    from concurrent.futures import ThreadPoolExecutor  # a blocking sender does without
+
+    return ThreadPoolExecutor(SENDER_THREADS, "dida-sender")
+
+
+def follow_system(talk: Conversation, driver: Driver, call: Call[T]) -> Call[T]:
+    """Wrap a call that is made after `shared_client` has ended, so that it finds a system whose ports have changed."""
+    if isinstance(driver, _TimedDriver) and driver.search is not None:
+        return following(call, talk.nodes, driver.search)
+    return call
+
+
+def submit(client: Client, request: Run) -> str:
+    """Store a durable run under the request's id, and return the id of that run or of the one that it has joined.
+
+    Its queue is created if the system lacks it. Raises DidaError.
+    """
+    queue = options_of(request)["queue"]
+    started = None
+    try:
+        started = client._drive(client._talk.start(request, keep_id=True))
+    except BadRequest as problem:
+        from dida.protocols.wire.older_texts import is_missing_queue  # most senders never need it
+
+        if not (MISSING_QUEUE in problem.object or is_missing_queue(" ".join(problem.words), queue)):
+            raise
+    if started is None:  # in a test the task runs at once, and the refusal must not become part of its traceback
+        create_queue(client, queue)
+        started = client._drive(client._talk.start(request, keep_id=True))
+    if not started.warning:
+        return started.id
+    from dida.protocols.wire.older_texts import is_undeclared_queue
+
+    if started.is_queue_undeclared or is_undeclared_queue(started.warning, queue):
+        # An admin's queue need not wait for a worker. The run is stored, so a failure here must not reach the sender.
+        with suppress(DidaError, TimeoutError):
+            _set_queue(client, queue)
+    return started.id
+
+
+def create_queue(client: Client, queue: str) -> None:
+    """Create a queue that a framework's settings name. Raises DidaError."""
+    try:
+        _set_queue(client, queue)
+    except Forbidden:
+        hint = f"add [queues.{queue}] to dida.toml and deploy, or run dida queue set {queue}"
+        raise Forbidden(f"there is no queue {queue}, and only an admin may create one: {hint}") from None
+
+
+def _set_queue(client: Client, queue: str) -> None:
+    ask_leader(client, build(ChangeQueue, action="set", name=queue))
+
+
+def _failure(call: _Call, problem: Exception, destination: Destination, action: str) -> DidaError:
+    cause = call.problem or problem
+    why = " ".join(cause.words) if isinstance(cause, DidaError) else "no reply"
+    if isinstance(cause, TimedOut) and SILENT_NODE in cause.object:
+        why = f"no reply from {cause.object[SILENT_NODE]}"  # its own text gives only the time that the call had left
+    text = f"cannot {action}: DIDA is not available ({why}; the timeout is {destination.timeout:g} s)"
+    if call.uncertain:
+        return UnknownOutcome(f"{text}: {MAY_STILL_RUN}")
+    if call.is_refused_in_doubt:
+        return UnconfirmedUnavailable(f"{text}: {MAY_STILL_RUN}")
+    if isinstance(cause, Unavailable) and cause.from_code:  # a node has replied, and has said what to do
+        return Unavailable(text)
+    return Unavailable(f"{text}: start it with dida up, or check DIDA_URL and {destination.setting}")
+
+
+def _connection_to(destination: Destination) -> tuple[Conversation, _TimedDriver]:
+    known = _systems.get(destination)
+    if known is None:
+        new = _connect(destination)
+    elif known[1].stop_watcher and known[1].stop_watcher.has_stopped():
+        # A sender that was connected waits for its system until the timeout, also after an interrupted send.
+        new = _connect(msgspec.structs.replace(destination, retry_connecting=True))
+        if _systems.get(destination) is known:
+            _forget(destination)
+    else:
+        return known
+
+    first = _systems.setdefault(destination, new)
+    if first is not new:  # another thread has connected meanwhile
+        new[1].connections.close()
+    return first
+
+
+def _forget(destination: Destination) -> None:
+    if forgotten := _systems.pop(destination, None):
+        forgotten[1].connections.close()
+
+
+def _wait_for_start(destination: Destination) -> bool:
+    """Pause before looking for a stopped system again. Return False if the call does not retry, or has no time left."""
+    call = _call.get(None)
+    if call is None or not destination.retry_connecting or call.left() <= RECONNECT_SECONDS:
+        return False
+    sleep(RECONNECT_SECONDS)
+    return True
+
+
+def _connect(destination: Destination) -> tuple[Conversation, _TimedDriver]:
+    project = project_near(destination.directory)
+    search = partial(locate, destination.url, destination.tls, project, own_certificate=True, token=destination.token)
+    found = locate_running(search, partial(_wait_for_start, destination), DEFAULT_URL)
+    if found.is_local:
+        _were_local.add(destination)
+    elif found.source == "profile" and destination in _were_local:
+        raise Unavailable("the system of dida up --local has stopped")
+    urls = found.urls or [DEFAULT_URL]
+    talk = Conversation(urls, os.urandom(8).hex(), _counted_time, destination.timeout)
+    access = Access.given(found.tls, destination.token)
+    if access.files is not None:
+        from dida.client.connections.membership import renewing  # slow to import, and only a certificate can be renewed
+
+        access = renewing(access, talk.nodes.servers)
+    drive = _TimedDriver(talk.nodes.urls, access)
+    drive.find_pcs = lambda address: pcs_beside(talk.nodes, address) or _pcs_of_project(found.root, address)
+    drive.search = search if found.source == "supervisor" else None
+    if found.root and found.source == "supervisor" and not found.is_local:
+        drive.stop_watcher = StopWatcher(found.root)
+    try:
+        _find_nodes(talk, drive, destination.timeout / min(len(urls), 2), destination.retry_connecting)
+        if found.root and found.source in ("supervisor", "nowhere") and talk.nodes.schedulers:
+            _check_owner(drive(talk.ask_leader(Status())).object.get("project"), found.owner or found.root)
+    except BaseException:
+        drive.connections.close()
+        raise
+    drive.offer_blobs(talk.after({}))
+    return talk, drive
+
+
+def _find_nodes(talk: Conversation, drive: _TimedDriver, timeout: float, retry: bool) -> None:
+    try:
+        drive(find_system(talk, timeout, retry))
+    except Unavailable:
+        if retry or drive.restart_seen_at is None:
+            raise
+        drive(find_system(talk, timeout, retry=True))
+
+
+def _pcs_of_project(root: Path | None, address: Address) -> list[Address]:
+    """Return the PCS of the project's `dida up`, if the node is one of its own. No other node knows of that PCS."""
+    try:
+        state = recorded_system(root / FOLDER) if root else None
+    except (OSError, UserError):
+        return []
+    if state is None or not state.pcs:
+        return []
+    is_local = address.host == "localhost" or is_loopback(address.host)
+    is_own = any(each == address or (is_local and each.port == address.port) for each in map(Address.parse, state.urls))
+    return [Address.parse(state.pcs)] if is_own else []
+
+
+def _check_owner(owner: str | None, project: str | Path) -> None:
+    if owner not in (None, str(project)):
+        if call := _call.get():
+            call.problem = None
+        raise Unavailable(f"its ports belong to the system of another project, {owner}")

@@ -1,0 +1,198 @@
+"""`@dida.task` and `@dida.flow`, and the methods with which those functions are sent.
+
+They are real functions, so the methods are attributes that belong to an `Enqueuer`. A worker that only runs them needs
+no client, so `dida.client.sending.enqueuing` is imported when a method is first called.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
+
+from dida.functions.definition import Definition, Options, check_option_names, declare
+from dida.protocols.wire.options import RunOptions, documented, to_members
+
+if TYPE_CHECKING:
+    from dida.client import awaited
+    from dida.client.sync import Run
+    from dida.functions.context import AsyncContext, Context
+    from dida.functions.flows.api import Flow
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+F_co = TypeVar("F_co", covariant=True)
+
+METHODS = ("enqueue", "aenqueue", "find", "afind", "options")
+
+
+class Enqueuer(Generic[F_co]):
+    """Sends a task or a flow, and finds its runs. The decorated function has these methods, and `options` returns more.
+
+    The first call connects to the system that `dida.connect()` would find, or to the `dida_client` of a test.
+    """
+
+    def __init__(self, function: F_co, options: tuple[Mapping[str, Any], ...] = ()) -> None:
+        self._function = function
+        self._options = options
+
+    @documented(RunOptions)
+    def options(self, **options: Unpack[RunOptions]) -> Enqueuer[F_co]:
+        """Return an object whose methods use these options, besides those of `dida.task_options`.
+
+        For example, `send.options(queue="mail", delay="10m").enqueue(user)`.
+        """
+        to_members(options, RunOptions)  # a mistake is reported where it is written
+        return Enqueuer(self._function, (*self._options, options))
+
+    @overload
+    def enqueue(
+        self: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Run[R]: ...
+    @overload
+    def enqueue(
+        self: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Run[R]: ...
+    @overload
+    def enqueue(
+        self: Enqueuer[Callable[Concatenate[Context, P], R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Run[R]: ...
+    @overload
+    def enqueue(self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    @overload
+    def enqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Store a durable run with these arguments, and return it without waiting for its end.
+
+        Raises `InvalidValue` for arguments that do not fit, and `Unavailable` if the system does not answer.
+        """
+        return _client().enqueue(self._function, self._options, args, kwargs)
+
+    @overload
+    async def aenqueue(
+        self: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> awaited.Run[R]: ...
+    @overload
+    async def aenqueue(
+        self: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> awaited.Run[R]: ...
+    @overload
+    async def aenqueue(
+        self: Enqueuer[Callable[Concatenate[Context, P], R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> awaited.Run[R]: ...
+    @overload
+    async def aenqueue(
+        self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> awaited.Run[R]: ...
+    @overload
+    async def aenqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> awaited.Run[R]: ...
+    async def aenqueue(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Like `enqueue`, without blocking the event loop. The methods of the run are awaited too."""
+        return await _client().aenqueue(self._function, self._options, args, kwargs)
+
+    @overload
+    def find(
+        self: Enqueuer[Callable[..., Awaitable[R]]], run: str | None = None, *, key: str | None = None
+    ) -> Run[R]: ...
+    @overload
+    def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> Run[R]: ...
+    def find(self, run: str | None = None, *, key: str | None = None) -> Any:
+        """Return an earlier run by its whole id, or by its idempotency key. Its value has the function's result type.
+
+        An unknown key or a short id raises `NoSuchRun`. With any other unknown id, the methods of the run do.
+        A run of another task gives a warning.
+        """
+        return _client().find(self._function, self._options, run, key)
+
+    @overload
+    async def afind(
+        self: Enqueuer[Callable[..., Awaitable[R]]], run: str | None = None, *, key: str | None = None
+    ) -> awaited.Run[R]: ...
+    @overload
+    async def afind(
+        self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None
+    ) -> awaited.Run[R]: ...
+    async def afind(self, run: str | None = None, *, key: str | None = None) -> Any:
+        """Like `find`, without blocking the event loop. The methods of the run are awaited too."""
+        return await _client().afind(self._function, self._options, run, key)
+
+
+def _client() -> Any:
+    from dida.client.sending import enqueuing
+
+    return enqueuing
+
+
+if TYPE_CHECKING:
+
+    class Task(Enqueuer[Callable[P, R_co]], Generic[P, R_co]):
+        """What a type checker sees of a task or a flow."""
+
+        __name__: str
+        __qualname__: str
+
+        def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+
+    class TaskDecorator(Protocol):
+        """What `task` and `flow` return when they are given options."""
+
+        def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+def _with_methods(function: Callable[..., Any]) -> Any:
+    """Give a decorated function the methods of an `Enqueuer`. Attributes that its author has set are kept."""
+    enqueuer = Enqueuer(function)
+    attributes = vars(function)
+    for name in METHODS:
+        # `functools.wraps` may have copied the methods of another task.
+        if name not in attributes or isinstance(getattr(attributes[name], "__self__", None), Enqueuer):
+            attributes[name] = getattr(enqueuer, name)
+    return function
+
+
+class TaskDefinition(Definition):
+    """A decorated task."""
+
+    decorator = "dida.task"
+    is_task = True
+    has_default_timeout = False
+    is_submitted_durably = True
+
+
+@overload
+def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]: ...
+@overload
+def task(**options: Unpack[Options]) -> TaskDecorator: ...
+def task(function: Any = None, /, **options: Any) -> Any:
+    """Make a function a task, which ``function.enqueue(...)`` sends to the workers. You can still call it directly.
+
+    A task is an `operator`, and takes the same options, but it has two other defaults. It has no time limit unless it
+    or the worker sets one. And ``enqueue`` and `Client.submit` send it as durable, unless given ``durable=False``.
+    The function gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+
+    :raises TypeError: for an unknown option, or for anything but a function.
+    """
+    check_option_names(options, TaskDefinition)
+    if function is None:
+        return lambda function: task(function, **options)
+    return _with_methods(declare(TaskDefinition(function, options)))
+
+
+@overload
+def flow(function: Callable[P, R], /) -> Task[P, R]: ...
+@overload
+def flow(*, name: str = ...) -> TaskDecorator: ...
+def flow(function: Any = None, /, *, name: str = "") -> Any:
+    """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
+
+    Like a `task`, it gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+
+    :param name: the name by which it is started; by default the function's.
+    :raises TypeError: for any other kind of function.
+    """
+    from dida.functions.flows import definition  # slow to import, and an application without flows does without
+
+    def decorate(function: Any) -> Any:
+        return _with_methods(definition.flow(name=name)(function))
+
+    return decorate if function is None else decorate(function)

@@ -1,0 +1,1 @@
+"""The client of the storage: which replica to ask, sessions and retries. Read `operations` first."""

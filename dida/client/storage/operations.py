@@ -1,0 +1,509 @@
+"""The storage's client without connections: which replica to ask, and what its replies mean.
+
+A `ClientOperation` is one read, write or updateif from the first attempt to its end. `next` returns what to do now; the
+outcome of that is passed to `on_reply` or `on_no_reply`, until `on_reply` returns the result or `next` raises. What a
+client keeps from one operation to the next is in `dida.client.storage.sessions`.
+
+`dida.client.storage.replicas` knows the replicas. When one does not reply, or can't serve, the operation asks the next
+one on the ring with the same update id. An attempt gets only a part of the remaining time, so that a paused replica
+does not use it up.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from typing import Any, Generic, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dida import errors
+from dida.base.addresses import StorageAddress
+from dida.base.records import Change, Committed, Page, Record
+from dida.base.timestamps import Timestamp
+from dida.base.versions import Version
+from dida.client.effects import Pause as Pause
+from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
+from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
+from dida.client.storage.verbs import arguments_of
+from dida.errors import DidaError, Unavailable
+from dida.protocols.wire.grammar import MAX_LINE, epoch_in, structure
+from dida.protocols.wire.messages import (
+    Commit,
+    Create,
+    Delete,
+    Epoch,
+    Error,
+    Fence,
+    Fenced,
+    ListRecords,
+    No,
+    Note,
+    Ok,
+    Read,
+    Replace,
+    Reply,
+    Request,
+    Update,
+    UpdateIf,
+    Versions,
+    WatchKey,
+    Write,
+)
+
+_T = TypeVar("_T")
+
+Swap = UpdateIf | Replace | Create | Delete
+"""The requests of updates that depend on the newest version."""
+
+PERMANENT = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.TLS_REQUIRED)
+"""Errors of a connection that every retry would get again."""
+PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
+"""Pauses between rounds through all replicas, in seconds; the last one repeats."""
+
+
+class Try(Struct, frozen=True):
+    """Ask `member`, for at most `timeout` seconds."""
+
+    member: StorageAddress
+    request: Request
+    timeout: float
+
+
+class Done(Struct, Generic[_T], frozen=True):
+    """The result of an operation."""
+
+    value: _T
+
+
+class ClientOperation(ABC, Generic[_T]):
+    """One request, through all its attempts. Subclasses define what an attempt adds to it, and what replies mean."""
+
+    changes = True
+    """False if it may be repeated: then its outcome is never uncertain."""
+    coordinated = False
+    """True if any other member would forward it to the group's coordinator."""
+
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Request) -> None:
+        """`ends`: the deadline, on the clock of `now`."""
+        self.replicas = replicas
+        self.seen = seen
+        self.request = request
+        self.key = route_of(request)
+        self.ends = ends
+        self._plan: list[StorageAddress] = []
+        self._rounds = 0
+        self._untrusted: DidaError | None = None
+        self._resting = self._arrived = self._uncertain = False
+        self._problem = "no storage node is known"
+
+    def next(self, now: float) -> Try | Pause:
+        """Return what to do now. Raises unavailable or unknown-outcome when the deadline has passed."""
+        left = self.ends - now
+        if left <= 0:
+            if self._uncertain:
+                raise DidaError(errors.UNKNOWN_OUTCOME, self._problem)
+            raise self._untrusted if self._untrusted and not self._arrived else Unavailable(self._problem)
+        while True:
+            while self._plan:
+                member = self._plan.pop(0)
+                if member in self.replicas and self._may_ask(member):
+                    timeout = left if len(self.replicas) == 1 else min(left, self._patience(left))
+                    # The replica's deadline is a little earlier, so that its own error reply arrives.
+                    return Try(member, self._request(round(timeout * 0.9, 3)), timeout)
+            if self._rounds and not self._resting:
+                self._on_round()
+                self._resting = True
+                return Pause(min(left, PAUSES[min(self._rounds, len(PAUSES)) - 1]))
+            self._resting = False
+            self._rounds += 1
+            self._plan = self.replicas.order(self.key, now, self.coordinated)
+
+    def on_reply(self, member: StorageAddress, reply: Reply) -> Done[_T] | None:
+        """Return the result, or None to go on with `next`. Raises the DidaError with which the operation ends."""
+        self.replicas.trust(member)
+        self._arrived = True
+        self.seen.on_reply(reply.object)
+        if not isinstance(reply, Error):
+            try:
+                return Done(self._result(reply))
+            except (ValueError, IndexError):
+                raise DidaError(errors.INTERNAL, f"{member.id} sent a reply that can't be parsed") from None
+        problem = DidaError(reply.code, *reply.words, object=reply.object)
+        self._problem = f"{member.id} replied {problem}"
+        if reply.code == errors.NOT_HERE:
+            named = list(self.replicas.named(reply.object.get("replicas") or ()))
+            self._plan = [each for each in named if each != member] + [each for each in self._plan if each not in named]
+        elif reply.code in (errors.UNAVAILABLE, errors.FENCED):
+            pass
+        elif reply.code == errors.UNKNOWN_OUTCOME:
+            self._uncertain = True
+        else:
+            if reply.code == errors.LOST_UPDATE and self.seen.on_lost(reply.object):
+                return None
+            return self._on_error(member, problem)
+        return None
+
+    def hand_over(self) -> str | None:
+        """Return the id of an update whose outcome is unknown, and keep it valid for somebody else's retry."""
+        return None
+
+    def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
+        """Note that the connection broke or the attempt timed out; or that nothing was `sent`, without a connection.
+
+        Raises the problem if no retry can succeed.
+        """
+        if problem.code in PERMANENT and not self._uncertain:
+            raise problem
+        self._problem = f"{member.id}: {' '.join(problem.words)}"
+        if isinstance(problem, errors.Untrusted):
+            self._untrusted = problem
+        if sent:
+            self._arrived = True
+            self._uncertain = self._uncertain or self.changes
+        if problem.code == errors.TIMED_OUT:
+            self.replicas.suspect(member, now + SUSPICION)
+
+    def close(self) -> None:
+        """Release what the operation holds: nobody waits for its result any more."""
+
+    def _patience(self, left: float) -> float:
+        """Return the time-out for one attempt when there are other replicas to ask, in seconds."""
+        return 2.0
+
+    def _may_ask(self, member: StorageAddress) -> bool:
+        return True
+
+    def _request(self, deadline: float) -> Request:
+        """Return the request of one attempt."""
+        return replace(self.request, deadline=deadline)
+
+    @abstractmethod
+    def _result(self, reply: Ok | No) -> _T:
+        """Return the result that a reply means."""
+
+    def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[_T] | None:
+        """Handle an error reply that another replica would repeat."""
+        raise problem
+
+    def _on_round(self) -> None:
+        """Note that all living replicas were asked."""
+
+
+class ReadOperation(ClientOperation[Record]):
+    """`read KEY [VERSION]`. A fixed version counts as discarded only when all replicas lack it."""
+
+    changes = False
+
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Read) -> None:
+        super().__init__(replicas, seen, ends, request)
+        self.version = seen.wanted(self.key) if request.version is None else request.version
+        self.pinned = request.version is None and self.version is not None
+        self._lacking: dict[StorageAddress, DidaError] = {}
+
+    def _request(self, deadline: float) -> Request:
+        return Read(self.key, self.version, after=self.seen.after, deadline=deadline)
+
+    def _result(self, reply: Ok | No) -> Record:
+        record = Record(self.key, reply.words[0], Version.parse(reply.words[1]))
+        self.seen.on_version("read", self.key, record.version)
+        return record
+
+    def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[Record] | None:
+        missing = problem.code == errors.NO_SUCH_VERSION or (self.pinned and problem.code == errors.NO_SUCH_RECORD)
+        if self.version is None or not missing or "deleted" in problem.object:
+            raise problem
+        self._lacking[member] = problem
+        self._on_round()
+        return None
+
+    def _on_round(self) -> None:
+        if not self._lacking or any(each not in self._lacking for each in self.replicas.living):
+            return
+        if self.pinned:
+            why = "this run has seen that version, but it was discarded everywhere: only the newest ones are kept"
+            raise DidaError(errors.NO_SUCH_VERSION, self.key, str(self.version), why)
+        raise next(iter(self._lacking.values()))
+
+
+class NoOther(Unavailable):
+    """There is no other living replica."""
+
+
+class SecureOperation(ClientOperation[None]):
+    """A read of a record at another replica than the one that wrote it; that replica then has all that was seen."""
+
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, key: str, ends: float, by: int) -> None:
+        """`by`: the number of the replica that wrote it."""
+        super().__init__(replicas, seen, ends, Read(key))
+        self.by = by
+
+    def next(self, now: float) -> Try | Pause:
+        if all(member.replica == self.by for member in self.replicas.living):
+            raise NoOther("no other replica is alive")
+        return ClientOperation.next(self, now)
+
+    def _may_ask(self, member: StorageAddress) -> bool:
+        return member.replica != self.by
+
+    def _request(self, deadline: float) -> Request:
+        return Read(self.key, after=self.seen.after, deadline=deadline)
+
+    def _result(self, reply: Ok | No) -> None:
+        return None
+
+    def on_reply(self, member: StorageAddress, reply: Reply) -> Done[None] | None:
+        if isinstance(reply, Error) and reply.code == errors.NOT_HERE:
+            holders = self.replicas.named(reply.object.get("replicas") or ())
+            if all(each.replica == self.by for each in holders):
+                return Done(None)  # its group is the one replica
+        return ClientOperation.on_reply(self, member, reply)
+
+
+class _Update(ClientOperation[_T]):
+    """An operation with an update id."""
+
+    def __init__(
+        self,
+        replicas: ReplicaDirectory,
+        seen: CausalContext,
+        ends: float,
+        request: Update | Note,
+        ids: RequestIds | RunUpdate,
+    ) -> None:
+        super().__init__(replicas, seen, ends, request)
+        self.given_id = request.id
+        """The caller's own id, in place of one from the session."""
+        self.ids = ids
+        self._renewed = False
+        self._take_id()
+
+    def _take_id(self) -> None:
+        self._session = self.ids.session
+        self._number = self.ids.take()
+        self._arrived = False
+
+    def hand_over(self) -> str | None:
+        if self.given_id is None and self._session == self.ids.session:
+            self.ids.renew()  # the session's next update would let the storage forget this one
+        return self.given_id or f"{self._session}:{self._number}"
+
+    def _request(self, deadline: float) -> Request:
+        return replace(self.request, after=self.seen.after, deadline=deadline, **(self._id() if self.changes else {}))
+
+    def _id(self) -> dict[str, Any]:
+        if self.given_id is not None:
+            return {"id": self.given_id, "retry": True}
+        lowest = self.ids.lowest if self._session == self.ids.session else 0
+        journal = self.ids.journal if isinstance(self.ids, RunUpdate) else None
+        return {"id": f"{self._session}:{self._number}", "retry": self._arrived, "lowest": lowest, "journal": journal}
+
+    def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[_T] | None:
+        if problem.code == errors.STORAGE_FULL and self._uncertain:
+            raise DidaError(errors.UNKNOWN_OUTCOME, f"{member.id} replied {problem}")  # it may have been executed
+        if problem.code != errors.SESSION_EXPIRED or self._uncertain or self._renewed or self.given_id:
+            raise problem
+        # No replica can have executed it: it becomes a new update of a new session.
+        self._renewed = True
+        if self._session == self.ids.session:
+            self.ids.renew()
+        self._take_id()
+        self._plan.insert(0, member)
+        return None
+
+    def close(self) -> None:
+        self.ids.close(self._number)
+
+
+class WriteOperation(_Update[Version]):
+    """`write KEY VALUE`"""
+
+    request: Write
+
+    def _patience(self, left: float) -> float:
+        # it may have to wait for an updateif of the same key, or for the removal of a silent member
+        return 3.0 if self.request.concern == 1 else max(3.0, left / 2)
+
+    def _request(self, deadline: float) -> Request:
+        early = isinstance(self.ids, RunUpdate) and self.ids.last
+        return replace(self.request, after=self.seen.after, deadline=deadline, early=early, **self._id())
+
+    def _result(self, reply: Ok | No) -> Version:
+        version = Version.parse(reply.words[0])
+        self.seen.on_version("written", self.key, version)
+        return version
+
+
+class SwapOperation(_Update["Version | None"]):
+    """An update that depends on the newest version: a `Swap`.
+
+    A gossip delay may hold back its first message to the other replicas.
+    """
+
+    def __init__(
+        self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, request: Swap, ids: RequestIds | RunUpdate
+    ) -> None:
+        super().__init__(replicas, seen, ends, request, ids)
+        self.coordinated = replicas.has_coordinator(self.key)
+
+    def _patience(self, left: float) -> float:
+        return max(3.0, left / 2)
+
+    def _result(self, reply: Ok | No) -> Version | None:
+        if isinstance(reply, No) and not reply.words:
+            return None
+        version = Version.parse(reply.words[0])
+        if isinstance(reply, No):
+            self.seen.on_found(Record(self.key, reply.words[1], version))
+            return None
+        self.seen.on_version("deleted" if type(self.request) is Delete else "updated", self.key, version)
+        return version
+
+
+class CommitOperation(_Update[Committed]):
+    """`commit`. One without writes only validates, so it has no id and is simply repeated."""
+
+    coordinated = True
+
+    def __init__(
+        self, replicas: ReplicaDirectory, seen: CausalContext, ends: float, commit: Commit, ids: RequestIds | RunUpdate
+    ) -> None:
+        super().__init__(replicas, seen, ends, commit, ids)
+        self.changes = bool(commit.writes)
+
+    def _patience(self, left: float) -> float:
+        return max(3.0, left / 2)
+
+    def _on_error(self, member: StorageAddress, problem: DidaError) -> Done[Committed] | None:
+        if problem.code == errors.UNKNOWN_VERB:
+            raise errors.BadRequest(f"commit needs transaction support on every storage node: upgrade {member.id}")
+        return super()._on_error(member, problem)
+
+    def _result(self, reply: Ok | No) -> Committed:
+        result = structure(reply.object, Committed)
+        if isinstance(reply, No) and result:
+            raise ValueError("a refusal without stale keys")
+        return result
+
+
+def route_of(request: Request) -> str:
+    """Return the key by which to find the group of a request, and the node to ask first."""
+    if isinstance(request, Commit):
+        return next(iter(request.writes or request.checks), "")
+    if isinstance(request, ListRecords):
+        return request.from_
+    return request.run if isinstance(request, Fence) else getattr(request, "key", "")
+
+
+class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
+    """`watch-key KEY`: the changes after `after`, the timestamp for the next request, and whether there was a gap."""
+
+    changes = False
+
+    request: WatchKey
+
+    def _patience(self, left: float) -> float:
+        return left
+
+    def _request(self, deadline: float) -> Request:
+        return replace(self.request, deadline=deadline if self.request.after is not None else 0.0)
+
+    def _result(self, reply: Ok | No) -> tuple[list[Change], Timestamp, bool]:
+        changes = [Change(key, value, Version.parse(version)) for key, version, value in reply.object["changes"]]
+        return changes, reply.object["after"], reply.object.get("gap", False)
+
+
+class NoteOperation(_Update[None]):
+    """`note KEY`. It is sent with a new id each time: a part of a journal may be there twice."""
+
+    def _request(self, deadline: float) -> Request:
+        if self._arrived:
+            self._number = self.ids.take()
+            self._arrived = False
+        return replace(self.request, id=f"{self._session}:{self._number}", after=self.seen.after, deadline=deadline)
+
+    def _result(self, reply: Ok | No) -> None:
+        return None
+
+
+class FenceOperation(ClientOperation[Fenced]):
+    """`fence RUN`: one part of the reply."""
+
+    changes = False
+
+    def _result(self, reply: Ok | No) -> Fenced:
+        return structure(reply.object, Fenced)
+
+
+def joined(pages: Sequence[Page], limit: int) -> Page:
+    """Join the pages of several groups, which begin at the same key, into one page."""
+    following = [page.next for page in pages if page.next is not None]
+    keys = sorted(key for page in pages for key in page.records)
+    ends = min([*following, *keys[limit : limit + 1]], default=None)
+    records = {key: versions for page in pages for key, versions in page.records.items()}
+    return Page({key: records[key] for key in keys if ends is None or key < ends}, ends)
+
+
+class ListOperation(ClientOperation[Page]):
+    """`list`: one page."""
+
+    changes = False
+
+    def _result(self, reply: Ok | No) -> Page:
+        records = {key: _versions(pairs) for key, pairs in reply.object.get("records", {}).items()}
+        return Page(records, reply.object.get("next"))
+
+
+class VersionsOperation(ClientOperation["list[tuple[Version, str]]"]):
+    """`versions KEY`: the kept versions, newest first."""
+
+    changes = False
+
+    def _result(self, reply: Ok | No) -> list[tuple[Version, str]]:
+        return _versions(reply.object.get("versions", ()))
+
+
+def _versions(pairs: Iterable[Sequence[str]]) -> list[tuple[Version, str]]:
+    return [(Version.parse(version), value) for version, value in pairs]
+
+
+def operation_of(
+    request: Request,
+    replicas: ReplicaDirectory,
+    seen: CausalContext,
+    ends: float,
+    ids: RequestIds | RunUpdate,
+    max_line: int = MAX_LINE,
+) -> ClientOperation[Any]:
+    """Return the operation that executes a request. Raises at once if no storage node would accept it."""
+    kind: Any = type(request)
+    if type(request) is Versions:
+        return VersionsOperation(replicas, seen, ends, Versions(request.key))
+    words = arguments_of(request, max_line)
+    if isinstance(request, Commit):
+        return CommitOperation(replicas, seen, ends, Commit(*words[:2], id=request.id), ids)
+    if kind is Read:
+        return ReadOperation(replicas, seen, ends, Read(*words))
+    update = kind(*words, id=getattr(request, "id", None))
+    return (WriteOperation if kind is Write else SwapOperation)(replicas, seen, ends, update, ids)
+
+
+def epoch_of(problem: DidaError) -> Epoch:
+    """Return the epoch that a `superseded` error names."""
+    return epoch_in(problem.object)
+
+
+class LedgerOperation(ClientOperation[Ok | No]):
+    """A request that is safe to repeat, whose result is the reply as it is. It asks the coordinator first."""
+
+    def __init__(self, replicas: ReplicaDirectory, ends: float, request: Request) -> None:
+        super().__init__(replicas, CausalContext(), ends, request)
+        self.key = ""  # the other members are asked in one order, whatever the request
+        self._plan = sorted(replicas.living, key=lambda member: member.replica)[:1]
+
+    def _patience(self, left: float) -> float:
+        return max(super()._patience(left), self.request.deadline / 5)
+
+    def _result(self, reply: Ok | No) -> Ok | No:
+        return reply

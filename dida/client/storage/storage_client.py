@@ -1,0 +1,472 @@
+"""The storage's client, for workers, for scripts, and for all other code with a reactor.
+
+`StorageClient` runs the operations of `dida.client.storage.operations` over connections to the storage nodes, and
+watches which of them are alive (`watch`). Its calls return Deferreds; `dida.client.storage.blocking.BlockingStorage` is
+the same for code in another thread.
+
+    storage = StorageClient(reactor, [StorageAddress.parse("1=s1@localhost:5001")])
+    record = await storage.read("13")
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, TypeVar, cast
+
+from msgspec.structs import replace
+from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from dida import errors
+from dida.base.addresses import Address, StorageAddress
+from dida.base.records import Committed, Page, Record
+from dida.base.timestamps import Timestamp, merged
+from dida.base.versions import Version
+from dida.client.storage.operations import (
+    ClientOperation,
+    FenceOperation,
+    LedgerOperation,
+    ListOperation,
+    NoOther,
+    NoteOperation,
+    Pause,
+    SecureOperation,
+    Swap,
+    Try,
+    WatchOperation,
+    joined,
+    operation_of,
+)
+from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
+from dida.errors import BadRequest, DidaError, Unreachable, UserError
+from dida.functions.state import AnyDeleted
+from dida.functions.storage import AsyncListableStorage
+from dida.functions.transactions import Backoff
+from dida.interfaces import IStorage
+from dida.protocols.clock import steady
+from dida.protocols.links import LinkListener, ReconnectingClient
+from dida.protocols.shortage import Lacking, lack_of_descriptors
+from dida.protocols.wire import grammar
+from dida.protocols.wire.cluster import ClusterSettings
+from dida.protocols.wire.messages import (
+    DEFAULT_DEADLINE,
+    Commit,
+    Concern,
+    Epoch,
+    Error,
+    Fence,
+    Fenced,
+    ListRecords,
+    Member,
+    No,
+    Note,
+    Ok,
+    Read,
+    Reply,
+    Request,
+    View,
+    Watch,
+    WatchKey,
+    Write,
+)
+
+WATCH_SECONDS = 5.0
+"""Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
+
+_log = Logger()
+_T = TypeVar("_T")
+
+
+@implementer(IStorage)
+class StorageClient(AsyncListableStorage):
+    """The storage as one client sees it. `deadline`: timeout for one operation, in seconds.
+
+    It connects on first use. `start` also begins to watch the nodes, `stop` closes all connections. From then on the
+    reactor uses a steady clock (`dida.protocols.clock.steady`): a change of the time of day moves no deadline.
+    """
+
+    def __init__(
+        self,
+        reactor: Any,
+        storage: Iterable[StorageAddress] = (),
+        deadline: float = DEFAULT_DEADLINE,
+        session: str = "",
+        max_line: int = grammar.MAX_LINE,
+        on_change: Callable[[], None] = lambda: None,
+        on_gone: Callable[[Timestamp], None] = lambda lost: None,
+    ) -> None:
+        """`on_change` is called when the living nodes change, `on_gone` with streams that this client has seen and
+        that are lost."""
+        self.reactor = steady(reactor)
+        self.deadline = deadline
+        self.max_line = max_line
+        self.replicas = ReplicaDirectory(storage)
+        self.seen = CausalContext(on_gone=on_gone)
+        self.ids = RequestIds(session or uuid.uuid4().hex[:16])
+        self._on_change = on_change
+        self._stopped = False
+        self._pauses: set[Deferred[Any]] = set()
+        self._learnt: tuple[int, tuple[str, ...]] | None = None
+        self._links: dict[StorageAddress, ReconnectingClient] = {}
+        self._watching: dict[int, Deferred[None]] = {}
+        self._open_watches: dict[StorageAddress, Callable[[Reply | DidaError], None]] = {}
+        """For each node that has been asked for the next view, the function that takes its reply."""
+        """Group to the watch of its view."""
+
+    # --- operations -----------------------------------------------------------------------------
+
+    def call(self, request: Request) -> Deferred[Any]:
+        if isinstance(request, ListRecords):
+            return self.records(request.from_, request.limit, prefix=request.prefix)
+        return maybeDeferred(self.call_as, self.seen, request, self.deadline)
+
+    def records(  # type: ignore[override] # `at` was released as the third argument
+        self, start: str = "", limit: int = 1000, at: StorageAddress | None = None, prefix: str = ""
+    ) -> Deferred[Page]:
+        """Return records from the key `start` on, as one replica has them: any (of each group), or the one at `at`.
+
+        All have keys that begin with `prefix`.
+        """
+        return Deferred.fromCoroutine(self._records(start, limit, at, prefix))
+
+    async def _records(self, start: str, limit: int, at: StorageAddress | None, prefix: str) -> Page:
+        groups = [ReplicaDirectory([at])] if at is not None else self.replicas.apart()
+        page = Page({}, start)
+        while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
+            ends, request = self._ends(self.deadline), ListRecords(limit, page.next, prefix)
+            pages = [await self._carry_out(ListOperation(each, self.seen, ends, request)) for each in groups]
+            page = joined(pages, limit)
+        return page
+
+    def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
+        """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""
+        return self._carry_out(LedgerOperation(self.replicas.apart()[0], self._ends(request.deadline), request))
+
+    async def confirm(self, after: Timestamp, seconds: float) -> None:
+        """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
+        for each in self.replicas.apart():
+            seen = CausalContext(after)
+            await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
+
+    async def changed_keys(
+        self, group: int, prefix: str, after: Timestamp | None, seconds: float
+    ) -> tuple[set[str], Timestamp, bool]:
+        """Wait for changes in one group. Return their keys, the next `after`, and whether some may be missing."""
+        watch = WatchKey(f"{prefix}*", after=after)
+        operation = WatchOperation(self.replicas.apart()[group], CausalContext(), self._ends(seconds), watch)
+        changes, following, gap = await self._carry_out(operation)
+        return {change.key for change in changes}, following, gap
+
+    async def latest_version(self, key: str) -> Version | None:
+        """Return the newest version of a record that any node has; None if it is absent."""
+        commit = Commit({key: None})
+        found: Committed = await self.call_as(CausalContext(), commit, self.deadline)
+        return found.stale.get(key)
+
+    def drop_lost(self, seconds: float) -> Deferred[None]:
+        """Drop from `after` what each group reports as lost, so that no operation fails of it any more.
+
+        Raises unavailable if a group does not reply within so many seconds.
+        """
+        return Deferred.fromCoroutine(self._drop_lost(self._ends(seconds)))
+
+    async def _drop_lost(self, ends: float) -> None:
+        for each in self.replicas.apart():
+            try:
+                await self._carry_out(ListOperation(each, self.seen, ends, ListRecords(1, after=self.seen.after)))
+            except DidaError as problem:
+                if problem.code != errors.LOST_UPDATE:
+                    raise
+
+    @property
+    def after(self) -> Timestamp:
+        """The timestamp of what this client has seen; a run that gets it sees that, too."""
+        return self.seen.after
+
+    def call_as(
+        self, seen: CausalContext, request: Request, seconds: float, ids: RunUpdate | None = None
+    ) -> Deferred[Any]:
+        """Execute a request for a client that has seen `seen`; raise at once if no storage node would accept it."""
+        if type(request) is Backoff:
+            return deferLater(self.reactor, request.seconds, self.reactor.seconds)
+        if type(request) is AnyDeleted:
+            return succeed(False)  # it knows no blob store
+        ends = self._ends(seconds)
+        return self._carry_out(operation_of(request, self.replicas, seen, ends, ids or self.ids, self.max_line))
+
+    # `read_as`, `write_as` and `swap_as` are released spellings of `call_as`.
+
+    def read_as(self, seen: CausalContext, key: str, version: Version | None, seconds: float) -> Deferred[Record]:
+        known = seen.known(key, version)
+        if known is not None:
+            seen.on_known(known)
+            return succeed(known)
+        return self.call_as(seen, Read(key, version), seconds)
+
+    def write_as(
+        self,
+        seen: CausalContext,
+        key: str,
+        value: str,
+        seconds: float,
+        ids: RunUpdate | None = None,
+        concern: Concern = 1,
+    ) -> Deferred[Version]:
+        return self.call_as(seen, Write(key, value, concern), seconds, ids)
+
+    def swap_as(
+        self, seen: CausalContext, seconds: float, kind: type[Swap], key: str, *words: Any, ids: RunUpdate | None = None
+    ) -> Deferred[Version | None]:
+        return self.call_as(seen, kind(key, *words), seconds, ids)
+
+    async def note_as(self, seen: CausalContext, key: str, seconds: float, ids: RunUpdate) -> None:
+        """Send a part of a run's journal to the shard that holds `key`."""
+        note = Note(key, id="", journal=ids.journal)
+        await self._carry_out(NoteOperation(self.replicas, seen, self._ends(seconds), note, ids))
+
+    async def fence(self, run: str, epoch: Epoch, seconds: float) -> list[Fenced]:
+        """Let all storage nodes refuse updates of the run in lower epochs. Return what each shard knows of the run.
+
+        Raises superseded if the run is fenced to a higher epoch, session-expired if its updates are forgotten.
+        """
+        ends = self._ends(seconds)
+        return [await self._fence(each, run, epoch, ends) for each in self.replicas.apart()]
+
+    async def _fence(self, replicas: ReplicaDirectory, run: str, epoch: Epoch, ends: float) -> Fenced:
+        seen = CausalContext()
+        found = await self._carry_out(FenceOperation(replicas, seen, ends, Fence(run, epoch=epoch)))
+        while found.next is not None:
+            more = await self._carry_out(
+                FenceOperation(replicas, seen, ends, Fence(run, epoch=epoch, from_=found.next))
+            )
+            highest, after = max(found.highest, more.highest), merged(found.after, more.after)
+            found = replace(more, updates=(*found.updates, *more.updates), highest=highest, after=after)
+        return found
+
+    async def secure(self, seen: CausalContext, key: str, by: int, seconds: float) -> None:
+        """Copy what was seen at the replica `by`, which wrote `key`, to a second replica, if there is one."""
+        with suppress(NoOther):
+            await self._carry_out(SecureOperation(self.replicas, seen, key, self._ends(seconds), by))
+
+    def _ends(self, seconds: float) -> float:
+        return cast(float, self.reactor.seconds()) + seconds
+
+    def _carry_out(self, operation: ClientOperation[_T]) -> Deferred[_T]:
+        """Carry out an operation. Nearly all end with the first reply: that takes no coroutine."""
+        try:
+            step = operation.next(self.reactor.seconds())
+        except DidaError as problem:
+            operation.close()
+            return fail(problem)
+        if isinstance(step, Pause):
+            return Deferred.fromCoroutine(self._go_on(operation, step, None))
+        member, rest = step.member, None
+
+        def cancel(answer: Deferred[_T]) -> None:
+            if rest is not None:
+                rest.cancel()
+            else:
+                operation.close()
+
+        def take(came: Reply | DidaError) -> None:
+            nonlocal rest
+            if answer.called:
+                return  # cancelled
+            try:
+                done = operation.on_reply(member, came) if not isinstance(came, DidaError) else None
+            except Exception:  # noqa: BLE001 - whatever it raises is the result
+                operation.close()
+                answer.errback()
+                return
+            if done is None:
+                rest = Deferred.fromCoroutine(self._go_on(operation, step, came))
+                rest.chainDeferred(answer)
+            else:
+                operation.close()
+                answer.callback(done.value)
+
+        answer: Deferred[_T] = Deferred(cancel)
+        self.link(member).send(step.request, step.timeout, take)
+        return answer
+
+    async def _go_on(self, operation: ClientOperation[_T], step: Try | Pause, came: Reply | DidaError | None) -> _T:
+        """Carry on with an operation from `step` on. `came`: the outcome of that, which has not ended the operation."""
+        try:
+            while True:
+                if isinstance(step, Pause):
+                    await self._pause(step.seconds)
+                else:
+                    if came is None:
+                        asked: Deferred[Reply | DidaError] = Deferred()
+                        self.link(step.member).send(step.request, step.timeout, asked.callback)
+                        came = await asked
+                        done = operation.on_reply(step.member, came) if not isinstance(came, DidaError) else None
+                        if done is not None:
+                            return done.value
+                    if isinstance(came, BadRequest):
+                        raise came
+                    if isinstance(came, DidaError):
+                        sent = not isinstance(came, Unreachable)
+                        if not sent and (lack := lack_of_descriptors()):
+                            raise Lacking(lack)
+                        operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
+                        if came.code == errors.TIMED_OUT and step.member in self._open_watches:
+                            self._open_watches[step.member](came)  # a silent node cannot report its own removal
+                if (keeps_trying := operation.seen.keeps_trying) is not None and keeps_trying():
+                    operation.ends = self._ends(self.deadline)
+                step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None
+        finally:
+            operation.close()
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait between two rounds of an operation, but not beyond `stop`."""
+        if self._stopped:
+            return
+        pause: Deferred[None] = deferLater(self.reactor, seconds)
+        self._pauses.add(pause)
+        try:
+            await pause
+        except CancelledError:
+            if not self._stopped:
+                raise
+        finally:
+            self._pauses.remove(pause)
+
+    # --- the storage nodes ----------------------------------------------------------------------
+
+    def add(self, member: StorageAddress) -> None:
+        """Add a storage node."""
+        self._changed(lambda: self.replicas.add(member))
+
+    def follow_servers(self, settings: ClusterSettings) -> None:
+        """Forget a cluster's former servers. The listed ones are added only if no view can name them."""
+        servers = settings.server_list
+        for name in servers.former:
+            self.replicas.dead.pop(f"s{servers.number_of(name)}", None)
+        self._changed(lambda: self.replicas.forget(servers.former))
+        if not self.replicas.unknown and not (self.replicas.living and any(self.replicas.views.values())):
+            for id, address in settings.on_servers("storage"):
+                self.add(StorageAddress(servers.number_of(address.host), id, address))
+
+    def learn(self, number: int, storage: tuple[str, ...]) -> None:
+        """Take note of what the meta record of a run says of the storage nodes."""
+        if self._learnt == (number, storage):
+            return
+        self._learnt = (number, storage)
+        members = [StorageAddress.parse(each) for each in storage]
+        self._changed(lambda: self.replicas.on_hearsay(number, members, self.reactor.seconds()))
+
+    def link(self, member: StorageAddress) -> ReconnectingClient:
+        """Return the connection to a storage node."""
+        link = self._links.get(member)
+        if link is None:
+            listener = _ReplicaListener(self.replicas, member)
+            link = ReconnectingClient(self.reactor, member.address.host, member.address.port, listener)
+            self._links[member] = link
+        return link
+
+    def start(self) -> None:
+        """Begin to watch the view of every known group."""
+        self._stopped = False
+        for group in range(len(self.replicas.groups)):
+            if group not in self._watching:
+                self._watching[group] = Deferred.fromCoroutine(self._watch(group))
+                self._watching[group].addErrback(_watch_ended)
+
+    def stop(self) -> None:
+        """Close all connections; operations in flight are not retried."""
+        self._stopped = True
+        for pause in list(self._pauses):
+            pause.cancel()
+        for watching in self._watching.values():
+            watching.cancel()
+        self._watching.clear()
+        for link in list(self._links.values()):
+            link.stop()
+
+    def _changed(self, change: Callable[[], None]) -> None:
+        """Make a change to the replicas and close the links to those that are gone: their operations go elsewhere."""
+        before = self.replicas.living
+        change()
+        if self.replicas.living != before:
+            for member in [each for each in self._links if each not in self.replicas]:
+                self._links.pop(member).stop()
+            self._on_change()
+
+    async def _watch(self, group: int) -> None:
+        """Ask one of the group's living nodes for the view, then for the next one. When it does not reply, ask
+        another one, at last those that are known by a hint."""
+        failed: set[StorageAddress] = set()
+        while True:
+            order = self.replicas.order(self.ids.session, self.reactor.seconds())
+            order += [each for each in self.replicas.hearsay if each not in self.replicas]
+            order = [each for each in order if self.replicas.groups.of_replica(each.replica) == group]
+            member = next((each for each in order if each not in failed), None)
+            if member is None:
+                failed.clear()
+                await deferLater(self.reactor, 0.5 if order else 0.2)
+            elif await self._look(member, group):
+                failed.clear()
+                self.start()
+            else:
+                failed.add(member)
+                if member not in self.replicas and member in self._links:
+                    self._links.pop(member).stop()
+
+    async def _look(self, member: StorageAddress, group: int) -> bool:
+        """Send one `watch`; return True if it returned a view."""
+        known = self.replicas.views.get(group) if member in self.replicas else None
+        request = Watch(known, deadline=WATCH_SECONDS)
+        asked: Deferred[Reply | DidaError] = Deferred()
+
+        def take(came: Reply | DidaError) -> None:
+            if not asked.called:
+                asked.callback(came)
+
+        self._open_watches[member] = take
+        try:
+            self.link(member).send(request, WATCH_SECONDS + 1, take)
+            reply = await asked
+            if isinstance(reply, Error | DidaError):
+                return False
+            view = grammar.structure(reply.object, View)
+            members, elsewhere = map(_addresses, (view.members, view.elsewhere))
+        except (DidaError, UserError):
+            return False
+        finally:
+            self._open_watches.pop(member, None)
+        self._changed(
+            lambda: self.replicas.on_view(
+                view.view, view.number, members, view.dead, view.groups, elsewhere, view.coordinator
+            )
+        )
+        return True
+
+
+class _ReplicaListener(LinkListener):
+    """Suspects a storage node while there is no connection to it."""
+
+    def __init__(self, replicas: ReplicaDirectory, member: StorageAddress) -> None:
+        self._replicas = replicas
+        self._member = member
+
+    def on_up(self, link: ReconnectingClient) -> None:
+        self._replicas.trust(self._member)
+
+    def on_down(self, link: ReconnectingClient, broken: bool) -> None:
+        self._replicas.suspect(self._member, float("inf"))
+
+
+def _addresses(members: Iterable[Member]) -> list[StorageAddress]:
+    return [StorageAddress(each.replica, each.id, Address.parse(each.url)) for each in members]
+
+
+def _watch_ended(failure: Failure) -> None:
+    if not failure.check(CancelledError):
+        _log.failure("watching the storage nodes ended in a bug", failure)

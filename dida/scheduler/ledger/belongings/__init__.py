@@ -1,0 +1,1 @@
+"""What a run has besides its row: relatives, a stream, answers and a sensitive mark. Read `families` first."""

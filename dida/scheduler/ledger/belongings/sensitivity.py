@@ -1,0 +1,71 @@
+"""Tells which durable runs are sensitive, and stores that with them.
+
+A run may arrive before any worker has listed its operator. So its mark is renewed when it is queued, when a step
+begins and when it ends, and whatever shows a run asks again. A mark is never taken away.
+
+A run that comes from another one gets its mark from `pass_on`, since that other run may be forgotten first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from dida.protocols.wire.flows import Event
+from dida.protocols.wire.hidden_errors import hide_reason, quotes_any
+from dida.protocols.wire.sensitive import as_sensitive
+from dida.scheduler.ledger.store.rows import Job, PendingCompensation
+from dida.scheduler.runs.catalog import Catalog
+
+
+class Sensitivity:
+    """The calls, compensations and epilogues of a sensitive run are sensitive too."""
+
+    def __init__(self, get: Callable[[str], Job | None], catalog: Catalog) -> None:
+        self._get = get
+        self._catalog = catalog
+
+    def covers(self, job: Job) -> bool:
+        """Return True if a run is sensitive, whether or not it has the mark yet."""
+        if self._catalog.is_sensitive(job.operators, job.call):
+            return True
+        if job.undo and self._catalog.is_sensitive(job.undo[:1], job.undo_call):  # it gets the same arguments
+            return True
+        return bool(job.parent) and (parent := self._get(job.parent)) is not None and self.covers(parent)
+
+    def covers_call(self, flow: Job, name: str, run: str) -> bool:
+        """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""
+        child = self._get(run)
+        return self._catalog.is_sensitive(name.split()) or self.covers(child or flow)
+
+    def hides_error(self, job: Job) -> bool:
+        """Return True if only a runner may read the message of a run's error."""
+        return (job.failure is not None and job.failure.sensitive) or self.covers(job)
+
+    def shown_reason(self, job: Job) -> str:
+        """Return why a run has failed or is parked, as anybody may read it."""
+        reason = job.failure.reason if job.failure else ""
+        return hide_reason(reason) if self.hides_error(job) else reason
+
+    def is_hidden_error(self, event: Event) -> bool:
+        """Return True if an event gives a flow an error whose message is hidden, or whose run is gone."""
+        if event.kind != "error":
+            return False
+        call = self._get(event.id)
+        return bool(self._catalog.sensitive) if call is None else self.hides_error(call)
+
+    def quotes_error(self, text: str, events: Iterable[Event]) -> bool:
+        """Return True if a text has the hidden message of one of the errors that a flow has received."""
+        messages = [it.value for it in events if it.value and self.is_hidden_error(it)]
+        return quotes_any(text, messages)
+
+    def pass_on(self, source: Job, derived: Job | PendingCompensation) -> None:
+        """Mark a run that comes from a sensitive one."""
+        if self.covers(source):
+            derived.call = as_sensitive(derived.call)
+
+    def mark(self, job: Job) -> bool:
+        """Give a sensitive run its mark. Return True if that changes it."""
+        if (job.call is not None and job.call.sensitive) or not self.covers(job):
+            return False
+        job.call = as_sensitive(job.call)
+        return True

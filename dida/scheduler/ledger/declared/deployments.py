@@ -1,0 +1,141 @@
+"""Deployed code in the ledger: the bundles, which of them is current, and when one is dropped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import takewhile
+from typing import Any
+
+from dida.errors import BadRequest, Unavailable
+from dida.protocols.wire.bundles import version_of
+from dida.protocols.wire.deployments import MAX_PARTS, Deploy, Manifest
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.effects import Deployed
+from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Rollout
+
+MAX_HISTORY = 10
+"""The current deployment and those that rollbacks can reach."""
+MAX_UPLOADS = 8
+UPLOAD_TIMEOUT = 300.0
+"""Seconds for which parts are kept that nobody deploys."""
+MAX_IDS = 100
+
+
+class Deployments:
+    """The bundles of one ledger. It keeps `Jobs.code` and the catalog up to date."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs, self._table, self._environment = jobs, jobs.table, jobs.environment
+        self.bundles = self._table[Bundle]
+        self.rollout = self._table[Rollout].get("current") or Rollout("current")
+        uploaded = {id.partition("/")[0] for id in self._table[BundlePart]}
+        self._uploads = dict.fromkeys(uploaded - self.bundles.keys(), self._environment.now())
+        """Versions that are not deployed yet, with the time of their last part."""
+        self._unused: set[str] = set()
+        for bundle in self.bundles.values():
+            self._environment.catalog.on_bundle(bundle.id, bundle.manifest)
+        jobs.code = self.current
+        self._environment.catalog.on_deployed(self.current, self.rollout.changed)
+
+    @property
+    def current(self) -> str:
+        """The version that new runs get; empty: the workers' own folders."""
+        return self.rollout.history[-1] if self.rollout.history else ""
+
+    def upload(self, version: str, index: int, data: bytes) -> None:
+        """Store a part, unless the bundle is stored already. Raises Unavailable."""
+        self._unused.discard(version)
+        if version in self.bundles:
+            return
+        if self._jobs.crowded:
+            raise Unavailable("the storage is nearly full, so it takes no new code: raise --max-memory")
+        if version not in self._uploads and len(self._uploads) >= MAX_UPLOADS:
+            self.discard(min(self._uploads, key=self._uploads.__getitem__))
+        self._uploads[version] = self._environment.now()
+        self._table.put(BundlePart(f"{version}/{index}", data))
+
+    def keep(self, version: str) -> None:
+        """Note that a version is still about to be deployed."""
+        self._unused.discard(version)
+        if version in self._uploads:
+            self._uploads[version] = self._environment.now()
+
+    def parts(self, version: str) -> list[bytes]:
+        """Return the parts of a version, up to the first one that is missing."""
+        return [row.data for row in takewhile(bool, self._rows(version)) if row]
+
+    def _rows(self, version: str) -> list[BundlePart | None]:
+        return [self._table[BundlePart].get(f"{version}/{index}") for index in range(MAX_PARTS)]
+
+    def verify(self, version: str) -> int:
+        """Return the size of a bundle; raise BadRequest unless it is complete."""
+        if version_of(bundle := b"".join(self.parts(version))) != version:
+            raise BadRequest(f"bundle {version} is missing or does not match its hash: upload it again")
+        return len(bundle)
+
+    def discard(self, version: str) -> None:
+        """Remove the parts of a version that is not deployed."""
+        if version not in self.bundles:
+            self._uploads.pop(version, None)
+            for row in filter(None, self._rows(version)):
+                self._table.remove(row)
+
+    def would_deploy(self, request: Deploy) -> bool:
+        """Return True if `change` would make a bundle current."""
+        if request.id in self.rollout.requests:
+            return False
+        return any(self.rollout.history[-2:-1]) if request.action == "rollback" else request.action == "set"
+
+    def change(self, request: Deploy, manifest: Manifest | None = None) -> None:
+        """Deploy a checked bundle, roll back, or clear. Raises BadRequest."""
+        rollout, now = self.rollout, round(self._environment.wall(), 3)
+        if request.id in rollout.requests:
+            return
+        version = request.version or ""
+        if request.action == "set":
+            manifest = manifest or Manifest()
+            self._table.put(Bundle(version, self.verify(version), now, manifest))
+            self._uploads.pop(version, None)
+            self._environment.catalog.on_bundle(version, manifest)
+        if request.action == "rollback":
+            if len(rollout.history) < 2:
+                raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")
+            rollout.undone, rollout.history = self.current, rollout.history[:-1]
+        elif version != self.current:
+            rollout.history = (*rollout.history, version)[-MAX_HISTORY:]
+        if request.id:
+            rollout.requests = (*rollout.requests, request.id)[-MAX_IDS:]
+        rollout.changed, self._jobs.code = now, self.current
+        self._table.put(rollout)
+        # Plain runs do not wait for a commit, so they must not see the version before it is stored.
+        self._table.effects.append(Deployed(self.current, now))
+
+    def collect(self, in_use: Iterable[str]) -> None:
+        """Drop abandoned uploads, and bundles that were not needed at this call or the last. `in_use`: outside jobs."""
+        unused = self.bundles.keys() - {*self.rollout.history, self.rollout.undone}
+        if unused:
+            unused.difference_update(in_use, (job.code for job in self._jobs.all.values() if job.phase not in ENDED))
+        for version in unused & self._unused:
+            self._table.remove(self.bundles[version])
+            self._environment.catalog.on_bundle(version, None)
+            self.discard(version)
+        self._unused = unused
+        for version, time in list(self._uploads.items()):
+            if self._environment.now() > time + UPLOAD_TIMEOUT:
+                self.discard(version)
+
+    def describe(self, version: str) -> dict[str, Any]:
+        """Return a version as clients see it."""
+        if (bundle := self.bundles.get(version)) is None:
+            return {"version": None}
+        return {
+            "version": version,
+            "current": version == self.current,
+            "deployed": bundle.deployed,
+            "files": bundle.manifest.files,
+            "bytes": bundle.size,
+        }
+
+    def listing(self) -> list[dict[str, Any]]:
+        """Return the stored versions, newest first."""
+        return sorted(map(self.describe, self.bundles), key=lambda each: -each["deployed"])

@@ -1,0 +1,127 @@
+"""What the leader knows about the SQL outboxes: their names from the ledger, and the rest from relays' reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec import to_builtins
+
+from dida.errors import BadRequest
+from dida.protocols.wire.outbox import Backlog, ReportOutbox
+from dida.scheduler.ledger.declared import identity
+from dida.scheduler.ledger.store.rows import KnownOutbox
+from dida.scheduler.ledger.store.table import Table
+
+STUCK_AFTER = 60.0
+"""The seconds after which an unsent row degrades the status."""
+SILENT_AFTER = 30.0
+"""The seconds without a report after which an outbox has no relay."""
+REPORT_LIFETIME = 10.0
+"""The seconds after which a relay's report gives way to those of other relays."""
+FORGET_AFTER = 3600.0
+"""The seconds for which workers must run without relaying an outbox before it counts as removed from the code."""
+MAX_OUTBOXES = 20
+MAX_REPORTS = 100
+"""The maximum number of reports that are kept for one outbox."""
+
+
+class Outboxes:
+    """The outboxes during one term, which began at `now`."""
+
+    def __init__(self, table: Table, now: float) -> None:
+        self._table = table
+        self._heard = dict.fromkeys(table[KnownOutbox], now)
+        self._reports: dict[str, dict[str, tuple[float, ReportOutbox]]] = {}
+        """The time and content of each relay's last report, by database and relay. The newest is last."""
+        self._has_workers_since = now
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the databases."""
+        return sorted(self._heard)
+
+    def on_report(self, report: ReportOutbox, now: float) -> str:
+        """Take note of a report, and return its outbox's name. Raises BadRequest if there are too many outboxes."""
+        system = identity.name_of(self._table)
+        for row in list(self._table[KnownOutbox].values()):
+            if row.system != system:  # The databases of a recovered or copied system may have other names.
+                self._forget(row.id)
+        name = self._name_for(report)
+        if name not in self._heard and len(self._heard) >= MAX_OUTBOXES:
+            raise BadRequest(f"a system can have at most {MAX_OUTBOXES} outboxes: use fewer databases")
+        known = self._table[KnownOutbox].get(name)
+        if system and (known is None or report.token not in ("", known.token)):
+            self._table.put(KnownOutbox(name, system, report.token, report.location))
+        self._heard[name] = now
+        others = [
+            (relay, (time, other))
+            for relay, (time, other) in self._reports.get(name, {}).items()
+            if relay != report.relay and now - time < REPORT_LIFETIME
+        ]
+        self._reports[name] = dict(others[1 - MAX_REPORTS :]) | {report.relay: (now, report)}
+        return name
+
+    def _name_for(self, report: ReportOutbox) -> str:
+        """Number the databases that share a name. A moved one keeps its token, and a recreated one its location."""
+        known = self._table[KnownOutbox]
+        names = [report.database, *(f"{report.database}-{number + 2}" for number in range(MAX_OUTBOXES))]
+        rows = [known[name] for name in names if name in known]
+        same = [row for row in rows if report.token and row.token == report.token]
+        same += [row for row in rows if row.location == report.location]
+        same += [row for row in rows if row.id == report.database and not (row.token and report.token)]
+        return same[0].id if same else next(name for name in names if name not in known)
+
+    def tick(self, now: float, has_workers: bool) -> None:
+        """Forget the outboxes that the application no longer has."""
+        if not has_workers:
+            self._has_workers_since = now
+        for name, heard in list(self._heard.items()):
+            if now - max(heard, self._has_workers_since) >= FORGET_AFTER:
+                self._forget(name)
+
+    def _forget(self, name: str) -> None:
+        del self._heard[name]
+        self._reports.pop(name, None)
+        if row := self._table[KnownOutbox].get(name):
+            self._table.remove(row)
+
+    def problems(self, now: float) -> list[str]:
+        """Return one line for each reason why tasks are not being sent."""
+        return [problem for name in self.names for problem in self._problems_of(name, now)]
+
+    def listing(self, now: float) -> dict[str, Any]:
+        """Return the object of the reply to `outboxes`. A backlog that is not known is left out."""
+        outboxes = []
+        for name in self.names:
+            backlogs = self._backlogs(name, now)
+            members = to_builtins(backlogs[-1]) if backlogs else {}
+            outboxes.append({"database": name, **members, "problems": list(self._problems_of(name, now))})
+        return {"system": identity.name_of(self._table), "outboxes": outboxes}
+
+    def failure(self, name: str, now: float) -> str:
+        """Return the error of a relay that is failing, if there is one."""
+        return next((report.problem for report in self._current(name, now) if report.problem), "")
+
+    def _current(self, name: str, now: float) -> list[ReportOutbox]:
+        return [report for time, report in self._reports.get(name, {}).values() if now - time < SILENT_AFTER]
+
+    def _backlogs(self, name: str, now: float) -> list[Backlog]:
+        return [report.backlog for report in self._current(name, now) if report.backlog is not None]
+
+    def _problems_of(self, name: str, now: float) -> Iterator[str]:
+        silence = now - self._heard[name]
+        if silence >= SILENT_AFTER:
+            yield f"no worker is relaying the outbox {name}: start one, or check the database and the workers' logs"
+        if failure := self.failure(name, now):
+            yield f"a relay of the outbox {name} is failing: {failure}"
+        backlogs = self._backlogs(name, now)
+        if not backlogs:
+            return
+        backlog, system = backlogs[-1], identity.name_of(self._table)
+        if not system:
+            yield f"the outbox {name} sends nothing until all schedulers and workers are upgraded"
+        elif backlog.owner not in ("", system):
+            yield identity.foreign_owner(name, system, backlog.owner)
+        elif backlog.unsent and backlog.oldest_wait + silence >= STUCK_AFTER:
+            yield f"a row of the outbox {name} has been unsent for over a minute: see dida outbox"

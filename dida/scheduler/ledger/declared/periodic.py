@@ -1,0 +1,189 @@
+"""Keeps the schedules for the periodic tasks of applications equal to what their current code declares.
+
+Code that `dida up` runs or that is deployed applies at once. The images of `dida worker` must agree for a while,
+because two of them run during a rollout. Nothing is resumed, and a schedule that somebody else has set is left alone.
+
+Workers need not agree on an entry's times, which it may draw at random when it is imported. The stored times stay
+while some worker declares them, and otherwise those of one worker are taken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from dida.errors import BadRequest, plain
+from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.live import NEEDS_UPGRADE
+from dida.protocols.wire.periodic import PERIODIC_FORMAT, Periodic, application_of, is_from_image, split_input
+from dida.scheduler.ledger.declared.agreement import Agreement
+from dida.scheduler.ledger.declared.schedules import stored_settings
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.rows import DONE, Schedule
+
+_SAME_CODE = "give all workers the same beat_schedule"
+_NAME_IT = ", and give a name to each entry whose times are random"
+"""Two unnamed entries of one task that draw the same time on different workers look like one that has moved."""
+
+
+class _Source(NamedTuple):
+    periodic: Periodic
+    is_image: bool
+
+
+class _Wanted(NamedTuple):
+    request: ChangeSchedule
+    is_stored: bool
+    is_everywhere: bool
+    """True if all workers of the application have the entry. Any of them may be asked to send the task."""
+    is_unanimous: bool
+    """True if all that have it give it the same times."""
+
+
+def _times(spec: ChangeSchedule) -> tuple[str, str, float]:
+    return spec.cron, spec.timezone, spec.every or 0.0
+
+
+class PeriodicTasks:
+    """The leader's decisions about them. `change` applies a request, or raises BadRequest."""
+
+    def __init__(self, jobs: Jobs, change: Callable[[ChangeSchedule], None]) -> None:
+        self.problems: list[str] = []
+        self.notes: list[str] = []
+        self._environment = jobs.environment
+        self._schedules = jobs.table[Schedule]
+        self._runs = jobs.all
+        self._change = change
+        self._sources: list[_Source] = []
+        self._stored: list[tuple[ChangeSchedule, str]] = []
+        """What `_wanted` was computed from, besides the sources."""
+        self._wanted: dict[str, _Wanted] = {}
+        self._agreement = Agreement[tuple[bool, bool]](self._environment.now())
+
+    def review(self, now: float) -> None:
+        """Create, change and delete the schedules that are due for it."""
+        self.problems, self.notes = [], []
+        self._collect(now)
+        if self._environment.scheduler_format < PERIODIC_FORMAT:
+            if self._wanted and self._environment.scheduler_format:
+                self.problems.append(f"no periodic task runs, since {NEEDS_UPGRADE.format('beat = true')}")
+            return
+        for schedule in list(self._schedules.values()):
+            if application_of(schedule.declared_by) and schedule.id not in self._wanted:
+                self._review_undeclared(schedule, now)
+        for name, wanted in self._wanted.items():
+            try:
+                self._review_declared(name, wanted, now)
+            except BadRequest as refusal:
+                self.problems.append(f"the periodic task {name} cannot be scheduled: {plain(refusal)}")
+
+    def _current_sources(self) -> list[_Source]:
+        catalog = self._environment.catalog
+        if catalog.current:
+            bundle = catalog.bundles.get(catalog.current)
+            return [_Source(bundle.manifest.periodic or Periodic(), False)] if bundle and bundle.manifest else []
+        sources: list[_Source] = []
+        workers = self._environment.workers()
+        for worker, periodic in catalog.periodic.items():
+            source = _Source(periodic, worker in catalog.declarations)
+            if worker in workers and source not in sources:
+                sources.append(source)
+        return sources
+
+    def _collect(self, now: float) -> None:
+        sources = self._current_sources()
+        stored = [
+            (each.spec, each.declared_by) for each in self._schedules.values() if application_of(each.declared_by)
+        ]
+        if (sources, stored) == (self._sources, self._stored):
+            return
+        self._sources, self._stored = sources, stored
+        declared: dict[str, list[tuple[_Source, ChangeSchedule]]] = {}
+        names = self._names_by_position()
+        for source in sources:
+            own_names = {spec.name for spec in source.periodic.schedules}
+            for spec in source.periodic.schedules:
+                name = names.get(split_input(spec.input)[1], spec.name)
+                if spec.name in self._schedules or name in own_names:  # the entry has only changed its position
+                    name = spec.name
+                declared.setdefault(name, []).append((source, replace(spec, name=name)))
+        self._wanted = {name: self._choose(name, versions) for name, versions in sorted(declared.items())}
+        self._agreement.update(((name, (it.is_stored, it.is_everywhere)) for name, it in self._wanted.items()), now)
+
+    def _names_by_position(self) -> dict[str, str]:
+        """Return the name of the schedule for each unnamed entry. One that exists is kept."""
+        declared = [spec for source in self._sources for spec in source.periodic.schedules]
+        declared.sort(key=lambda spec: (spec.name not in self._schedules, spec.name))
+        names: dict[str, str] = {}
+        for spec in [*(spec for spec, _ in self._stored), *declared]:
+            if position := split_input(spec.input)[1]:
+                names.setdefault(position, spec.name)
+        return names
+
+    def _choose(self, name: str, versions: list[tuple[_Source, ChangeSchedule]]) -> _Wanted:
+        periodic = versions[0][0].periodic
+        senders = [it for it, _ in self._sources if it.application == periodic.application and it.is_enabled]
+        declarer = periodic.declarer(all(source.is_image for source, _ in versions))
+        schedule = self._schedules.get(name)
+        specs = [spec for _, spec in versions]
+        kept = [spec for spec in specs if schedule and _times(spec) == _times(schedule.spec)]
+        # A worker of release 0.6.0 knows no positions, so an input without one comes first.
+        spec = min(kept or specs, key=lambda spec: (split_input(spec.input)[1], _times(spec)))
+        request = replace(spec, action="set", declared=True, declared_by=declarer)
+        return _Wanted(
+            request,
+            is_stored=schedule is not None
+            and (schedule.spec, schedule.declared_by) == (stored_settings(request), declarer),
+            is_everywhere=len(versions) == len(senders),
+            is_unanimous=len(set(map(_times, specs))) == 1,
+        )
+
+    def _review_declared(self, name: str, wanted: _Wanted, now: float) -> None:
+        is_stable = self._agreement.is_stable(name, now)
+        if not is_stable and (is_from_image(wanted.request.declared_by) or not wanted.is_everywhere):
+            return
+        schedule = self._schedules.get(name)
+        if schedule is not None and not application_of(schedule.declared_by):
+            self.notes.append(
+                f"the schedule {name} was set elsewhere, and takes the place of a periodic task:"
+                f" to follow beat_schedule again, run dida schedule delete {name}"
+            )
+        elif schedule is None and not wanted.is_everywhere:
+            advice = _SAME_CODE + _NAME_IT * bool(split_input(wanted.request.input)[1])
+            self.problems.append(f"the periodic task {name} is not sent, because some workers lack it: {advice}")
+        elif not wanted.is_stored:
+            self._change(wanted.request)
+        elif not wanted.is_everywhere:
+            self.notes.append(f"some workers lack the periodic task {name}, so it may be sent late: {_SAME_CODE}")
+        elif is_stable and not wanted.is_unanimous:
+            self.notes.append(
+                f"the workers have different times for the periodic task {name}, and it follows one of them:"
+                " dida schedule list shows which"
+            )
+
+    def _review_undeclared(self, schedule: Schedule, now: float) -> None:
+        """Delete a schedule that its application no longer has. Scaling to zero or a failed import deletes nothing."""
+        application = application_of(schedule.declared_by)
+        own = [source for source in self._sources if source.periodic.application == application]
+        is_stable = self._agreement.is_stable(schedule.id, now)
+        if own:
+            has_ended = is_stable or not any(source.is_image for source in own)
+        else:  # the project has become another application, or none of Celery's
+            has_successor = any(not source.is_image for source in self._sources)
+            has_ended = is_stable and has_successor and not is_from_image(schedule.declared_by)
+        if has_ended:
+            self._change(ChangeSchedule("delete", schedule.id))
+        elif is_stable and self._environment.workers():
+            advice = f"if it is not needed, run dida schedule delete {schedule.id}"
+            reason = f"no worker has the application {application}"
+            if self._has_unsent_time(schedule):
+                self.problems.append(f"the periodic task {schedule.id} is not sent, because {reason}: {advice}")
+            else:
+                self.notes.append(f"the periodic task {schedule.id} goes on, although {reason}: {advice}")
+
+    def _has_unsent_time(self, schedule: Schedule) -> bool:
+        """Return True if the run that should send an active schedule's latest task is waiting, or has failed."""
+        last = self._runs.get(schedule.last_run)
+        return schedule.next is not None and last is not None and bool(last.schedule) and last.phase != DONE

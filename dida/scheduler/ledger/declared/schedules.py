@@ -1,0 +1,245 @@
+"""Schedules. The run for a nominal time and the move of the cursor share a batch, so each time is run at most once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dida.base import decoding
+from dida.base.records import is_operator_name
+from dida.errors import BadRequest, Unavailable
+from dida.protocols.wire import calendar
+from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.live import NEEDS_UPGRADE
+from dida.protocols.wire.options import ScheduleOptions, options_of, sent
+from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_of
+from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.sensitive import HIDDEN
+from dida.scheduler.ledger.declared.conditions import etag
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
+from dida.scheduler.ledger.queueing.queues import NEVER
+from dida.scheduler.ledger.store.rows import (
+    DEFAULT_QUEUE,
+    DONE,
+    ENDED,
+    FAILED,
+    DeclaredSchedule,
+    Job,
+    LastOutcome,
+    Schedule,
+)
+
+MAX_SCHEDULES = 1000
+AT_ONCE = 100
+"""The most missed times of one schedule that are caught up on in one batch."""
+MISSED_AFTER = 10.0
+"""Seconds after which a time counts as missed; a failover takes less."""
+MAX_SETBACK = 2 * 3600.0
+"""Seconds by which the clock may go back before a schedule that waits for it counts as blocked."""
+_OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
+
+
+class Schedules:
+    """The schedules of a ledger."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs = jobs
+        self._table = jobs.table
+        self._all = jobs.table[Schedule]
+        self._problems: dict[str, str] = {}
+        self._due = 0.0
+        jobs.on_scheduled_end = self._record_outcome
+        jobs.on_sent = self._follow_task
+        for schedule in self._all.values():  # leaders of older releases record none
+            if (last := jobs.all.get(schedule.last_run)) and last.phase in ENDED:
+                self._record_outcome(last)
+
+    def _follow_task(self, job: Job) -> None:
+        """Let a new periodic task take the place of the run that has sent it."""
+        sender = self._jobs.get(_sender_of(job)) if job.client_id.startswith(TASK_KEY) else None
+        schedule = self._all.get(sender.schedule) if sender else None
+        if sender is None or schedule is None:
+            return
+        job.application = schedule.id
+        if schedule.last_run == sender.id:
+            schedule.last_run = job.id
+            self._table.put(schedule)
+
+    def _record_outcome(self, job: Job) -> None:
+        is_task = job.client_id.startswith(TASK_KEY) and bool(_sender_of(job))
+        schedule = self._all.get(job.application if is_task else job.schedule)
+        if schedule is None:
+            return
+        outcome = LastOutcome(job.id, job.phase, job.start if is_task else job.not_before, job.start, job.ended)
+        if schedule.outcome != outcome and self._replaces_outcome(schedule, job, outcome.time):
+            schedule.outcome = outcome
+            self._table.put(schedule)
+
+    def _replaces_outcome(self, schedule: Schedule, job: Job, time: float) -> bool:
+        """Return True if the end of a run, which stands for that time, becomes its schedule's last outcome."""
+        old = schedule.outcome
+        is_of_task = old is not None and not old.run.startswith(_run_id(schedule.id, old.time))
+        if job.phase == DONE and sends_periodic_task(job):
+            # It counts only if it had nothing to send, and even then it says nothing about the task.
+            return schedule.last_run == job.id and not is_of_task
+        if old is None or old.run == job.id:
+            return True
+        other = self._jobs.get(old.run)
+        if other is not None and _sender_of(job) and _sender_of(other) == _sender_of(job):
+            return other.phase != FAILED  # of the runs for one time, a failure counts
+        return time >= old.time or (not job.schedule and not is_of_task and old.phase == DONE)
+
+    def change(self, request: ChangeSchedule) -> None:
+        """Apply a request. Raises BadRequest, and then nothing has changed."""
+        schedule, now = self._all.get(request.name), self._jobs.environment.wall()
+        self._due = 0.0
+        if request.action == "set":
+            schedule = self._set(schedule, request, now)
+            schedule.declared_by = request.declared_by if request.declared else ""
+            if request.declared and (by_workers := self._table[DeclaredSchedule].get(request.name)):
+                self._table.remove(by_workers)
+        elif schedule is None:
+            raise BadRequest(f"there is no schedule {request.name}: see dida schedule list")
+        elif request.action == "resume":
+            schedule.next = schedule.next or calendar.following(schedule.spec, now)
+        else:
+            schedule.next = None
+        self._problems.pop(schedule.id, None)
+        (self._table.remove if request.action == "delete" else self._table.put)(schedule)
+
+    def _set(self, old: Schedule | None, request: ChangeSchedule, now: float) -> Schedule:
+        spec = stored_settings(request)
+        if bool(spec.cron) == bool(spec.every) or not spec.operators:
+            raise BadRequest("a schedule needs operators, and either cron or every")
+        for name in spec.operators:
+            if not is_operator_name(name):
+                raise BadRequest(f"{name!r} is not the name of an operator: see dida tasks")
+        if old is None and len(self._all) >= MAX_SCHEDULES:
+            raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
+        if spec.cron.startswith(calendar.CELERY) and self._jobs.environment.scheduler_format < PERIODIC_FORMAT:
+            raise BadRequest(NEEDS_UPGRADE.format("a crontab of Celery"))
+        self._jobs.backlog(options_of(spec)["queue"] or DEFAULT_QUEUE)
+        calendar.zone(spec.timezone)
+        first = calendar.following(spec, now)
+        if old is None:
+            starts_paused = request.declared and self._jobs.environment.is_local
+            return Schedule(spec.name, spec, None if starts_paused else first, manual=not request.declared)
+        if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
+            is_periodic = request.declared and application_of(request.declared_by)
+            old.next = max(now, self._last_time(old, now) + spec.every) if is_periodic and spec.every else first
+        old.spec, old.manual = spec, old.manual and not request.declared
+        return old
+
+    def _last_time(self, schedule: Schedule, now: float) -> float:
+        """Return the time from which a periodic task's new interval counts. As in Celery, that is its last run."""
+        if schedule.next and schedule.spec.every:
+            return schedule.next - schedule.spec.every
+        last = self._jobs.get(schedule.last_run) or schedule.outcome
+        return last.start if last else now
+
+    def tick(self, now: float) -> float:
+        """Start the runs that are due. Return the seconds until more may be."""
+        if not now < self._due <= now + 1:  # the clock may have been set back
+            soon = [schedule for schedule in self._all.values() if (schedule.next or NEVER) < now + 1]
+            self._due = min([now + 1, *(self._advance(schedule, now) for schedule in soon)])
+        return self._due - now
+
+    def _advance(self, schedule: Schedule, now: float) -> float:
+        spec = schedule.spec
+        for _ in range(AT_ONCE):
+            if schedule.next is None or schedule.next > now:
+                break
+            try:
+                time = schedule.next if spec.catch_up == "all" else calendar.latest(spec, schedule.next, now)
+                following = calendar.following(spec, time)
+                missed = spec.catch_up == "none" and (now - time > MISSED_AFTER or time > schedule.next)
+                if missed or (spec.overlap == "skip" and self._jobs.scheduled[schedule.id]):
+                    schedule.skipped += 1
+                else:
+                    schedule.last_run = self._start(spec, time)
+            except (BadRequest, Unavailable) as problem:  # the backlog is full, or this machine lacks the time zone
+                self._problems[schedule.id] = problem.words[0]
+                return NEVER
+            self._problems.pop(schedule.id, None)
+            schedule.next = following
+            self._table.put(schedule)
+        return schedule.next or NEVER
+
+    def _start(self, spec: ChangeSchedule, time: float) -> str:
+        id = _run_id(spec.name, time) + self._jobs.environment.id_suffix
+        if self._jobs.get(id) is None:
+            self._jobs.check_room()
+            job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
+            job.set_options(spec)
+            job.serial = spec.overlap == "queue"
+            self._jobs.add(job)
+        return id
+
+    def listing(self, name: str = "") -> list[dict[str, Any]]:
+        """Return the schedules as `schedules` lists them, or only the one of that name, with its whole input."""
+        if name:
+            return [self._shown(one) | {"input": one.spec.input}] if (one := self._all.get(name)) else []
+        return [self._shown(schedule) for _, schedule in sorted(self._all.items())]
+
+    def is_sensitive(self, name: str) -> bool:
+        """Return True if there is a schedule of that name, and its input is that of sensitive runs."""
+        return name in self._all and self._jobs.environment.catalog.is_sensitive(self._all[name].spec.operators)
+
+    def blocked(self) -> list[str]:
+        """Return a sentence for each of the first schedules that cannot start their runs."""
+        active = (each for each in self._jobs.table[Schedule].values() if each.next is not None)
+        problems = ((each.id, self._problems.get(each.id) or self._setback(each)) for each in active)
+        return [f"the schedule {name} is blocked: {problem}" for name, problem in problems if problem][:10]
+
+    def _setback(self, schedule: Schedule) -> str | None:
+        """Say so if the cursor is far ahead of the clock. Moving it back could repeat runs, so a person must do it."""
+        soon = self._jobs.environment.wall() + MAX_SETBACK
+        if schedule.next is None or schedule.next <= soon or schedule.next <= calendar.following(schedule.spec, soon):
+            return None
+        time = calendar.shown(schedule.next, schedule.spec.timezone)
+        return f"the clock was set back, so its next time is {time}: if the clock is right now, pause and resume it"
+
+    def _shown(self, schedule: Schedule) -> dict[str, Any]:
+        spec, problem = schedule.spec, self._problems.get(schedule.id) or self._setback(schedule)
+        times = [schedule.next] if schedule.next and not problem else []
+        while 0 < len(times) < 3:
+            times.append(calendar.following(spec, times[-1]))
+        outcome, kept = schedule.outcome, self._jobs.get(schedule.last_run)
+        last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
+        names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
+        return {name: getattr(spec, name) for name in names} | {
+            "input": HIDDEN if self.is_sensitive(schedule.id) else spec.input[:200],
+            "priority": options_of(spec)["priority"] or 0,
+            "paused": schedule.next is None,
+            "manual": schedule.manual,
+            **({"declared_by": schedule.declared_by} if schedule.declared_by else {}),
+            "etag": etag(schedule),
+            "next": [calendar.shown(time, spec.timezone) for time in times],
+            "last_run": schedule.last_run or None,
+            "last_phase": last.phase if last else None,
+            "last_start": last.start if last else None,
+            "last_kept": kept is not None,
+            "last_outcome": outcome.phase if outcome else None,
+            "last_outcome_run": outcome.run if outcome else None,
+            "last_end": round(outcome.ended, 3) if outcome else None,
+            "skipped": schedule.skipped,
+            "problem": problem,
+        }
+
+
+def _run_id(schedule: str, time: float) -> str:
+    return computed(f"{schedule} {time} ", "", (), "")
+
+
+def _sender_of(job: Job) -> str:
+    """Return the id of the run that has sent a job. The sender of a periodic task stands for itself."""
+    if sends_periodic_task(job):
+        return job.id
+    return job.call.sent_by if job.call else ""
+
+
+def stored_settings(request: ChangeSchedule) -> ChangeSchedule:
+    """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
+    members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
+    del members["deadline"], members["declared"], members["declared_by"]
+    return decoding.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)

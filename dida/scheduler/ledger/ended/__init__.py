@@ -1,0 +1,1 @@
+"""How long ended runs and their results are kept, and their packed form. Read `retention` first."""

@@ -1,0 +1,213 @@
+"""The successful runs that are in packs (`dida.scheduler.ledger.life.packing` puts them there).
+
+Each item is one run with its history, stream and answers. A call is an item of its own, so the calls of a large `map`
+fill many small packs. Whatever is returned from here is a copy, which is only for reading.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator
+from heapq import heapify, heappop, heappush
+from itertools import islice
+from math import inf
+
+from msgspec import Struct
+
+from dida.protocols.wire.records import short_id
+from dida.protocols.wire.runs import TASK_ID
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.packs import Packs
+from dida.scheduler.ledger.store.rows import Chunk, HeldSignal, Job, Pack, Published, RequestReply, Segment
+from dida.scheduler.ledger.store.table import Table
+
+CACHED = 8
+"""The runs that are kept decoded, since one request looks for the same run and its flows several times."""
+MAX_OPENED = 30
+"""The most packs that are read for one page of a list."""
+MAX_NAMESAKES = 100
+"""The most packed runs with one number or task id that a request looks at. Many runs have the number `r0`."""
+
+Cursor = Callable[[int, float], bool]
+"""Tells from a run's number and start whether it is at or after the place where a list continues."""
+
+
+class PackedRun(Struct, omit_defaults=True, gc=False):
+    """A run and the rows that belong to it. This is a stored format, like the rows themselves."""
+
+    job: Job
+    segments: tuple[Segment, ...] = ()
+    signals: tuple[HeldSignal, ...] = ()
+    chunks: tuple[Chunk, ...] = ()
+    published: tuple[Published, ...] = ()
+    replies: tuple[RequestReply, ...] = ()
+
+    @property
+    def rows(self) -> tuple[Job | Segment | HeldSignal | Chunk | Published | RequestReply, ...]:
+        """All of its rows."""
+        return self.job, *self.segments, *self.signals, *self.chunks, *self.published, *self.replies
+
+    def table(self) -> Table:
+        """Return a table with only these rows, for the classes that read them."""
+        table = Table({})
+        for row in self.rows:
+            table.put(row)
+        return table
+
+
+def _names_of_run(run: PackedRun) -> list[str]:
+    job = run.job
+    names = [short_id(job.id), job.id.partition("-")[0]]
+    if job.client_id:
+        names.append(f"key {job.client_id}")
+    if task := job.options.get("tags", {}).get(TASK_ID):
+        names.append(f"task {task}")
+    return names
+
+
+def _names_of_call(run: PackedRun) -> list[str]:
+    return [short_id(run.job.id), f"parent {run.job.parent}"]
+
+
+class PackedRuns:
+    """`runs` has the outermost runs, and `calls` their calls and compensations, so that these displace no others."""
+
+    def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
+        def packs(kind: str, names: Callable[[PackedRun], list[str]]) -> Packs[PackedRun]:
+            return Packs(table, environment, kind, PackedRun, names, lambda it: it.job.ended, lambda it: it.job.number)
+
+        self.runs = packs("Run", _names_of_run)
+        self.calls = packs("Call", _names_of_call)
+        self.expired_until = -inf
+        """Runs that had ended by this time are hidden, although their packs may stay a little longer."""
+        self.erasing: dict[str, Packs[PackedRun]] = {}
+        """The runs that are hidden, and wait for a batch that may rewrite their packs."""
+        self._recent: dict[str, PackedRun] = {}
+        self._order: dict[Pack, tuple[array[int], array[float]]] = {}
+        """The numbers and starts of the runs in each pack that a list has read, highest number first."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored packs."""
+        yield from self.runs.load()
+        yield from self.calls.load()
+
+    def _is_visible(self, job: Job) -> bool:
+        return job.id not in self.erasing and (job.ended > self.expired_until or bool(job.parent))
+
+    def _find(self, packs: Packs[PackedRun], name: str) -> Iterator[Job]:
+        return (run.job for run in packs.find(name) if self._is_visible(run.job))
+
+    def get(self, id: str) -> PackedRun | None:
+        """Return the run with that whole id."""
+        if (run := self._recent.pop(id, None)) is None:
+            found = (run for packs in (self.runs, self.calls) for run in packs.find(short_id(id)) if run.job.id == id)
+            run = next(found, None)
+        if run is None or not self._is_visible(run.job):
+            return None
+        self._recent[id] = run
+        if len(self._recent) > CACHED:
+            del self._recent[next(iter(self._recent))]
+        return run
+
+    def with_key(self, client_id: str) -> Job | None:
+        """Return the run that was started under a client's id."""
+        name = f"key {client_id}"
+        return next(self._find(self.runs, name), None) if self.runs.may_have(name) else None
+
+    def with_task_id(self, task: str) -> Iterator[Job]:
+        """Yield the runs of a framework's task, beginning with the one that was packed last."""
+        return self._find(self.runs, f"task {task}")
+
+    def named(self, name: str) -> Iterator[Job]:
+        """Yield the runs with a short id, or the outermost runs with a number such as `r7`, in the same order."""
+        if " " not in name:
+            yield from self._find(self.runs, name)
+            yield from self._find(self.calls, name)
+
+    def calls_of(self, flow: str) -> Iterator[Job]:
+        """Yield the calls and compensations of a flow."""
+        return self._find(self.calls, f"parent {flow}")
+
+    def packs(self) -> list[Pack]:
+        """Return all packs, newest first."""
+        return sorted([*self.runs, *self.calls], key=lambda pack: pack.time, reverse=True)
+
+    def _holder_of(self, pack: Pack) -> Packs[PackedRun]:
+        return self.runs if pack.kind == "Run" else self.calls
+
+    def jobs_in(self, pack: Pack) -> list[Job]:
+        """Return the runs of a pack. One that has been dropped has none."""
+        return [run.job for run in self._holder_of(pack).items(pack) if self._is_visible(run.job)]
+
+    def seek(self, may_be_newer: Callable[[Pack], bool], calls: bool) -> bool:
+        """Learn the order of the runs in the packs that a list skips. Return False if that takes another call."""
+        unknown = (pack for pack in self._listed(calls) if pack not in self._order and may_be_newer(pack))
+        for pack in list(islice(unknown, MAX_OPENED)):
+            self._open(pack)
+        return next(unknown, None) is None
+
+    def _listed(self, calls: bool) -> list[Pack]:
+        return [*self.runs, *(self.calls if calls else ())]
+
+    def _open(self, pack: Pack) -> list[Job]:
+        jobs = sorted(self.jobs_in(pack), key=lambda job: -job.number)
+        self._order[pack] = array("q", (job.number for job in jobs)), array("d", (job.start for job in jobs))
+        return jobs
+
+    def newest_first(self, is_due: Cursor, calls: bool) -> Iterator[tuple[Job, bool]]:
+        """Yield the runs from a cursor on, highest number first, each with whether the page should end before it."""
+        heap: list[tuple[int, int, Pack | Job]] = []
+        for pack in self._listed(calls):
+            highest: int | None = pack.last
+            if pack in self._order:
+                highest = next((it[0] for it in zip(*self._order[pack], strict=True) if is_due(*it)), None)
+            if highest is not None:
+                heap.append((-highest, len(heap), pack))
+        heapify(heap)
+        opened, pushed, has_begun = 0, len(heap), False
+        while heap:
+            item = heappop(heap)[2]
+            if isinstance(item, Job):
+                yield item, has_begun and opened > MAX_OPENED
+                has_begun = True
+                continue
+            opened += 1
+            for job in self._open(item):
+                if is_due(job.number, job.start):
+                    pushed += 1
+                    heappush(heap, (-job.number, pushed, job))
+
+    def erase(self, job: Job) -> None:
+        """Delete a run. If this batch may rewrite no more packs, that is left to `go_on_erasing`."""
+        packs = self.erasing[job.id] = self.calls if job.parent else self.runs
+        self._recent.pop(job.id, None)
+        if not packs.is_busy:
+            self._rewrite(job.id, packs)
+
+    def go_on_erasing(self) -> None:
+        """Rewrite as many packs as this batch may."""
+        while self.erasing:
+            id, packs = next(iter(self.erasing.items()))
+            if packs.is_busy:
+                break
+            self._rewrite(id, packs)
+
+    def _rewrite(self, id: str, packs: Packs[PackedRun]) -> None:
+        erased = [id]
+
+        def is_meant(run: PackedRun) -> bool:
+            if run.job.id in self.erasing:
+                erased.append(run.job.id)
+            return run.job.id in self.erasing
+
+        for pack in packs.holding(short_id(id)):
+            self._order.pop(pack, None)
+            packs.remove_from(pack, is_meant)
+        for each in erased:
+            self.erasing.pop(each, None)
+
+    def drop(self, pack: Pack) -> None:
+        """Delete a pack with all its runs."""
+        self._holder_of(pack).drop(pack)
+        self._order.pop(pack, None)
+        self._recent.clear()

@@ -1,0 +1,360 @@
+"""Results that a framework keeps under its own keys. They expire, and have a budget of their own.
+
+A result may belong to a group, which adds up their weights, so that its writers can tell when it is complete. An open
+group's results are never dropped for room, and expire together with the last of them. Storing a result under the
+group's own name closes it. That deletes its parts, whose keys are GROUP/…, and releases its other results.
+
+Finished results outside open groups are packed (`dida.scheduler.ledger.store.packs`), except for the newest. A key is
+either loose or in one pack, never both. A pack goes when its last result expires; until then the others are hidden.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from math import inf
+from typing import Any
+
+from attrs import Factory, define
+from sortedcontainers import SortedList
+
+from dida.blobs.references import PREFIX, size_on_line
+from dida.errors import StorageFull
+from dida.protocols.wire.results import SMALL_VALUE, GetResults, PutResult
+from dida.scheduler.ledger.store.effects import Acknowledge, LedgerEffect, LedgerEnvironment
+from dida.scheduler.ledger.store.packs import MAX_BYTES, Packs
+from dida.scheduler.ledger.store.rows import StoredResult
+from dida.scheduler.ledger.store.slices import for_each, in_order
+from dida.scheduler.ledger.store.table import Table
+
+BUDGET = 128 * 2**20
+ROW_BYTES = 400
+"""What each loose result counts towards the budget, besides its value."""
+RESERVE = 0.25
+"""The share by which open groups may exceed the budget with small values, such as references to blobs."""
+ALWAYS_KEPT = 1 / 64
+"""The share of the budget that the newest results keep, even beside large open groups or in a full storage."""
+REPORTED_FOR = 600.0
+"""The seconds for which the status reports a dropped result, and between two warnings in the log."""
+PAGE_BYTES = 400_000
+MAX_EXPIRED = 1000
+"""The most results that expire in one batch."""
+MAX_PACKED = 8192
+"""The most characters of a value that is packed."""
+MAX_CHORES = 4
+"""How many packs of one kind are made, expire or lose their expired results in one batch."""
+LINGER = 3600.0
+"""The seconds after its expiry for which a result may stay, hidden, in a pack with results that expire later."""
+NEVER = 1e18
+"""The time in a pack of a result that does not expire."""
+
+
+@define
+class _Group:
+    keys: set[str] = Factory(set)
+    weight: int = 0
+    until: float = 0.0
+
+
+def _size(value: str) -> int:
+    return ROW_BYTES + len(value)
+
+
+def _until(row: StoredResult) -> float:
+    return row.until or NEVER
+
+
+def _can_be_packed(row: StoredResult) -> bool:
+    """The sweep of blobs reads only loose rows, and an empty key is no name by which a pack could be searched."""
+    return bool(row.id) and len(row.value) <= MAX_PACKED and PREFIX not in row.value
+
+
+class _Shelf:
+    """The results outside open groups that have one finality, other than interim."""
+
+    def __init__(self, table: Table, environment: LedgerEnvironment, kind: str) -> None:
+        self.loose: OrderedDict[str, StoredResult] = OrderedDict()
+        self.packable: OrderedDict[str, StoredResult] = OrderedDict()
+        """Both have the oldest first."""
+        self.loose_bytes = 0
+        self.packs = Packs(table, environment, kind, StoredResult, lambda row: (row.id,), _until, lambda r: r.revision)
+
+    def add(self, row: StoredResult) -> None:
+        self.loose[row.id] = row
+        self.loose_bytes += _size(row.value)
+        if _can_be_packed(row):
+            self.packable[row.id] = row
+
+    def remove(self, row: StoredResult) -> None:
+        del self.loose[row.id]
+        self.loose_bytes -= _size(row.value)
+        self.packable.pop(row.id, None)
+
+    def oldest(self) -> tuple[float, float]:
+        """Return the revisions of the oldest loose result and of the oldest pack."""
+        row, pack = next(iter(self.loose.values()), None), self.packs.oldest()
+        return row.revision if row else inf, pack.last if pack else inf
+
+
+class Results:
+    """The results of one ledger, once `load` has run. Times are seconds since 1970."""
+
+    def __init__(self, table: Table, environment: LedgerEnvironment) -> None:
+        self.dropped = 0
+        """The number of results that this leader has dropped before they expired."""
+        self._environment = environment
+        self._drop_warning = ""
+        self._dropped_at = -inf
+        self._warned_at = -inf
+        self._table = table
+        self._rows = table[StoredResult]
+        self._groups: dict[str, _Group] = {}
+        self._sealed = _Shelf(table, environment, "SealedResult")
+        """Celery seals its successes, so these can go first when the storage is full."""
+        self._finished = _Shelf(table, environment, "Result")
+        self._shelves = self._sealed, self._finished
+        self._interim: OrderedDict[str, None] = OrderedDict()
+        """The keys of the other results outside open groups, oldest first."""
+        self._expiry = SortedList()
+        self._loose_bytes = 0
+        self._grouped_bytes = 0
+        self._ceiling = BUDGET
+        """The bytes that all results may take. It is lower while the storage is crowded."""
+        self._tidied: list[LedgerEffect] | None = None
+        """Identifies the last batch that has had its chores, since the table begins a new list with each one."""
+        self.revision = 0
+        self.saved = 0
+        """The revision up to which all results are known to be committed."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored results, with pauses."""
+        yield from for_each((yield from in_order(self._rows.values(), lambda row: row.revision)), self._index)
+        for shelf in self._shelves:
+            yield from shelf.packs.load()
+        self.revision = self.saved = max(self.revision, *(shelf.packs.last for shelf in self._shelves))
+
+    @property
+    def _bytes(self) -> int:
+        return self._loose_bytes + self._sealed.packs.bytes + self._finished.packs.bytes
+
+    def _now(self) -> float:
+        return self._environment.clock_jumps.trusted(self._environment.now(), self._environment.wall())
+
+    def _stored(self, key: str) -> StoredResult | None:
+        """Return a loose result, or a copy of a packed one. It may have expired."""
+        if row := self._rows.get(key):
+            return row
+        return next(self._sealed.packs.find(key), None) or next(self._finished.packs.find(key), None)
+
+    def _has_expired(self, row: StoredResult) -> bool:
+        return not row.group and 0 < row.until <= self._now()
+
+    def get(self, key: str) -> StoredResult | None:
+        """Return a result, unless it has expired. It is only for reading."""
+        row = self._stored(key)
+        return None if row is None or self._has_expired(row) else row
+
+    def must_wait(self, request: PutResult) -> bool:
+        """Return True if a request could rewrite a pack, and this batch has rewritten all that it may."""
+        sealed, finished, key = self._sealed.packs, self._finished.packs, request.key
+        return (sealed.is_busy and sealed.may_have(key)) or (finished.is_busy and finished.may_have(key))
+
+    def put(self, request: PutResult, now: float, is_crowded: bool) -> int:
+        """Return the weight of the result's group. In a crowded storage it displaces others. Callers heed `must_wait`.
+
+        Raises StorageFull, but only for a result in an open group.
+        """
+        key, value = request.key, request.value
+        old = self._stored(key)
+        group = "" if request.group and self.get(request.group) else request.group
+        is_late = request.group != group and key.startswith(f"{request.group}/")
+        if value is None:
+            if old is not None:
+                self._delete(old)
+        elif not is_late and (old is None or old.finality != "sealed" or self._has_expired(old)):
+            if group:
+                self._check_room_in_groups(value, old)
+            self._set_ceiling(is_crowded)
+            if old is not None:
+                self._delete(old)
+            self._close(key)
+            self._make_room(_size(value))
+            until = round(now + request.ttl, 3) if request.ttl else 0.0
+            row = StoredResult(key, value, self.revision + 1, until, request.finality, group, request.weight)
+            row.sensitive = request.sensitive
+            self._add(row)
+        return self._groups[group].weight if group in self._groups else 0
+
+    def _check_room_in_groups(self, value: str, old: StoredResult | None) -> None:
+        growth = _size(value) - (_size(old.value) if old and old.group else 0)
+        limit = BUDGET * (1 + RESERVE) if len(value) <= SMALL_VALUE else BUDGET
+        if growth > 0 and self._grouped_bytes + growth > limit:
+            raise StorageFull(
+                f"the results of open groups exceed the limit of {BUDGET >> 20} MiB: run fewer or smaller ones at once"
+            )
+
+    def _set_ceiling(self, is_crowded: bool) -> None:
+        """Let the results grow no further in a crowded storage. The room of a dropped pack serves several new ones."""
+        if not is_crowded:
+            self._ceiling = BUDGET
+        else:
+            self._ceiling = min(self._ceiling, self._bytes + (MAX_BYTES if self._ceiling < BUDGET else 0))
+
+    def _make_room(self, size: int) -> None:
+        limit = max(self._ceiling, self._grouped_bytes + ALWAYS_KEPT * BUDGET)
+        while self._bytes + size > limit:
+            shelf = self._first_to_go()
+            loose, packed = shelf.oldest()
+            if packed < loose and (pack := shelf.packs.oldest()):
+                count = sum(not self._has_expired(row) for row in shelf.packs.items(pack))
+                shelf.packs.drop(pack)
+            elif shelf.loose or self._interim:
+                count = 1
+                self._remove(self._rows[next(iter(shelf.loose or self._interim))])
+            else:
+                return
+            if count:
+                self._report_drop(count)
+
+    def _first_to_go(self) -> _Shelf:
+        """In a crowded storage, successes go before failures, except for the newest, which may not have been read."""
+        if self._ceiling < BUDGET and self._sealed.loose_bytes + self._sealed.packs.bytes > ALWAYS_KEPT * BUDGET:
+            return self._sealed
+        return min(self._shelves, key=lambda shelf: min(shelf.oldest()))
+
+    def _report_drop(self, count: int) -> None:
+        if self._ceiling < BUDGET:
+            cause = "the storage is at its memory limit: raise --max-memory"
+        else:
+            advice = "return smaller values, or set ignore_result where nobody reads them"
+            cause = f"all results together may take {BUDGET >> 20} MiB after compression: {advice}"
+        self.dropped += count
+        self._drop_warning = f"task results were dropped before they expired, because {cause}"
+        self._dropped_at = self._environment.now()
+        if self._dropped_at >= self._warned_at + REPORTED_FOR:
+            self._warned_at = self._dropped_at
+            self._environment.warn(self._drop_warning)
+
+    def problems(self) -> list[str]:
+        """Return a warning for the status if results were dropped recently."""
+        return [self._drop_warning] if self._environment.now() < self._dropped_at + REPORTED_FOR else []
+
+    def page(self, request: GetResults) -> dict[str, Any]:
+        """Return the revision and the value of the wanted results. `next` is the first key that did not fit."""
+        if request.group:
+            members = self._groups.get(request.group, _Group()).keys
+            keys = sorted(key for key in members if key.startswith(f"{request.group}/") and key >= request.from_)
+            rows = (self._rows[key] for key in keys)
+        else:
+            rows = (row for key, known in request.known.items() if (row := self.get(key)) and row.revision != known)
+        found: dict[str, tuple[int, str]] = {}
+        page: dict[str, Any] = {"results": found}
+        size = 0
+        for row in rows:
+            key = row.id
+            size += 30 + size_on_line(key) + size_on_line(row.value)
+            if found and size > PAGE_BYTES:
+                return page | {"next": key}
+            found[key] = row.revision, row.value
+            if row.sensitive:
+                page["sensitive"] = True
+        return page
+
+    def tick(self) -> None:
+        """Once for each batch, delete some of the results whose time is over, and pack some of the older ones."""
+        if self._tidied is self._table.effects or not self._bytes:
+            return
+        self._tidied = self._table.effects
+        self._expire(now := self._now())
+        for shelf in self._shelves:
+            for _ in range(MAX_CHORES):
+                if not self._do_chore(shelf, now):
+                    break
+            else:
+                self._table.effects.append(Acknowledge())  # there may be more, so commit at once
+
+    def _do_chore(self, shelf: _Shelf, now: float) -> bool:
+        """Drop, rewrite or make one pack. Return False if nothing was due."""
+        packs = shelf.packs
+        if pack := packs.due(now):
+            packs.drop(pack)
+        elif packs.is_due(len(shelf.packable)):
+            self._pack(shelf)
+        elif (pack := packs.partly_due(now - LINGER)) and not packs.is_busy:
+            packs.remove_from(pack, lambda row: _until(row) <= now)
+        else:
+            return False
+        return True
+
+    def _pack(self, shelf: _Shelf) -> None:
+        rows: list[StoredResult] = []
+        size = 0
+        while len(rows) < self._environment.pack_rows and size < MAX_BYTES:
+            rows.append(row := next(iter(shelf.packable.values())))
+            size += len(row.id) + len(row.value)
+            self._remove(row)
+        shelf.packs.add(rows)
+
+    def _expire(self, now: float) -> None:
+        for _ in range(MAX_EXPIRED):
+            if not self._expiry or self._expiry[0][0] > now:
+                return
+            row = self._rows[self._expiry[0][1]]
+            until = self._groups[row.group].until if row.group else 0.0
+            self._remove(row)
+            if until > now:
+                row.until = until
+                self._add(row)
+
+    def _close(self, name: str) -> None:
+        for key in sorted(self._groups[name].keys) if name in self._groups else ():
+            row = self._rows[key]
+            self._remove(row)
+            if not key.startswith(f"{name}/"):
+                row.group = ""
+                self._add(row)
+
+    def _add(self, row: StoredResult) -> None:
+        self._table.put(row)
+        self._index(row)
+
+    def _index(self, row: StoredResult) -> None:
+        self.revision = max(self.revision, row.revision)
+        self._loose_bytes += _size(row.value)
+        if row.until:
+            self._expiry.add((row.until, row.id))
+        if row.group:
+            group = self._groups.setdefault(row.group, _Group())
+            group.keys.add(row.id)
+            group.weight += row.weight
+            group.until = max(group.until, row.until)
+            self._grouped_bytes += _size(row.value)
+        elif row.finality == "interim":
+            self._interim[row.id] = None
+        else:
+            self._shelf_of(row).add(row)
+
+    def _delete(self, row: StoredResult) -> None:
+        if row.id in self._rows:
+            self._remove(row)
+        else:
+            self._shelf_of(row).packs.remove(row.id)
+
+    def _remove(self, row: StoredResult) -> None:
+        self._table.remove(row)
+        self._loose_bytes -= _size(row.value)
+        self._expiry.discard((row.until, row.id))
+        if row.group:
+            group = self._groups[row.group]
+            group.keys.remove(row.id)
+            group.weight -= row.weight
+            self._grouped_bytes -= _size(row.value)
+            if not group.keys:
+                del self._groups[row.group]
+        elif row.finality == "interim":
+            del self._interim[row.id]
+        else:
+            self._shelf_of(row).remove(row)
+
+    def _shelf_of(self, row: StoredResult) -> _Shelf:
+        return self._sealed if row.finality == "sealed" else self._finished

@@ -1,0 +1,379 @@
+"""How long outcomes and idempotency keys are kept.
+
+Rows and packs have separate limits. Only successes are packed, so they leave the room for rows to the failures.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from heapq import heappop, heappush
+from math import inf
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+from sortedcontainers import SortedList
+
+from dida.base.interning import MAX_INTERNED, interned
+from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
+from dida.scheduler.ledger.ended.packed_runs import PackedRuns
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.packs import Packs
+from dida.scheduler.ledger.store.rows import DONE, ENDED, Job, Key, Pack
+from dida.scheduler.ledger.store.slices import for_each, in_order
+from dida.scheduler.ledger.store.table import Table
+from dida.scheduler.runs.ended_runs import EndedRuns
+
+T = TypeVar("T")
+
+MAX_BYTES = 2**27
+"""Of the ended runs that are rows, and also of those in packs."""
+MAX_AGE = 7 * 86_400.0
+KEY_AGE = 86_400.0
+"""Seconds after the end of its run for which an idempotency key holds, at least."""
+RESEND_AGE = 120.0
+"""The same for the id of a submission that has joined another run, and that only its client may send again."""
+JOINED_TASK = "dida-task-5c1e9a7f/"
+"""The prefix of the key under which a task's id leads to the run that the task has joined."""
+MAX_JOINED_TASKS = 50_000
+"""Beyond that number of such keys, the oldest are forgotten early."""
+UNPAID_AGE = 30 * 86_400.0
+"""For a failed compensation and its flows, since they are the only record of what is owed."""
+CROWDED_AGE = 60.0
+"""Seconds for which an outcome is kept even while the storage is nearly full."""
+AT_ONCE = 1000
+EXPIRY_INTERVAL = 0.05
+"""Seconds between two looks for what has expired. A busy leader ticks several times for each run."""
+PACK_SPAN = 3600.0
+"""The most seconds between the expiries of one pack's items, since the pack is deleted only after the last."""
+
+
+def by_span(items: Iterable[T], time: Callable[[T], float]) -> Iterator[list[T]]:
+    """Divide items, oldest first, into groups that may share a pack."""
+    group: list[T] = []
+    for item in items:
+        if group and abs(time(item) - time(group[0])) > PACK_SPAN:
+            yield group
+            group = []
+        group.append(item)
+    if group:
+        yield group
+
+
+@lru_cache(MAX_INTERNED)
+def _shared_dict(*items: tuple[str, object]) -> dict[str, Any]:
+    return dict(items)
+
+
+def _share_values(job: Job) -> None:
+    """Let an ended job use the same objects as others for equal values. None of these is ever changed in place."""
+    job.operators = interned(job.operators)
+    job.queue = interned(job.queue)
+    job.application = interned(job.application)
+    job.awaited = job.awaited or _shared_dict()
+    if job.call is not None:
+        job.call = replace(job.call, files=_shared_dict(*job.call.files.items()), epilogue=interned(job.call.epilogue))
+
+
+class Retention:
+    """The ended jobs, and the run of each client id."""
+
+    def __init__(self, table: Table, environment: LedgerEnvironment, packed: PackedRuns) -> None:
+        self.runs: dict[str, str] = {}
+        """The run of each client id that is in a row. `run_of` also knows those in packs."""
+        self.calls_of: dict[str, dict[Job, None]] = {}
+        """The ended calls of each flow that are rows."""
+        self.packable: OrderedDict[Job, float] = OrderedDict()
+        """The runs that wait to be packed, oldest first, each with the end of its outermost run."""
+        self._packable_runs = 0
+        """How many of those are outermost runs."""
+        self._table = table
+        self._environment = environment
+        self._keep = environment.keep
+        self._packed = packed
+        self._now = -inf
+        self._ended: EndedRuns[Job] = EndedRuns()
+        self._held: OrderedDict[Job, None] = OrderedDict()
+        self._calls: OrderedDict[Job, None] = OrderedDict()
+        """Those that are successful calls of flows. They go first, so that a large `map` displaces nothing else."""
+        self._keys: list[tuple[float, str]] = []
+        """A heap with the expiry and the id of each key that may still change."""
+        self._final_keys = SortedList()
+        """The same for the keys that can be packed."""
+        self._packed_keys = Packs(table, environment, "Key", Key, lambda key: (key.id,), lambda key: key.until)
+        self._last_packed_key: Key | None = None
+        self._joined_rows: dict[str, str] = {}
+        """The run that an outbox row has joined, by the id that its own run would have had."""
+        self._joined_tasks: OrderedDict[str, Key] = OrderedDict()
+        """The keys that begin with JOINED_TASK, in the order in which they were last stored."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored keys."""
+        yield from for_each((yield from in_order(self._table[Key].values(), lambda key: key.until)), self._index)
+        yield from self._packed_keys.load()
+
+    def newest_packed(self) -> float:
+        """Return the latest end among the runs that packs have or had."""
+        ends = [pack.time for pack in self._packed.packs()]
+        return max([-inf, *ends, *(pack.time - KEY_AGE for pack in self._packed_keys)])
+
+    def run_of(self, client_id: str | None) -> str | None:
+        """Return the id of the run that a client's id has started or joined."""
+        if not client_id:
+            return None
+        if run := self.runs.get(client_id):
+            return run
+        if job := self._packed.with_key(client_id):
+            return job.id
+        return key.run if (key := self._packed_key(client_id)) else None
+
+    def request_of(self, client_id: str) -> str:
+        """Return the id that a client's own run would have had, if it has joined another run; else an empty string."""
+        key = self._table[Key].get(client_id) if client_id in self.runs else self._packed_key(client_id)
+        return key.request if key else ""
+
+    def _packed_key(self, client_id: str) -> Key | None:
+        if not self._packed_keys.may_have(client_id):
+            return None
+        return next((key for key in self._packed_keys.find(client_id) if key.until > self._now), None)
+
+    def _index(self, key: Key) -> None:
+        if key.id.startswith(JOINED_TASK):
+            self._joined_tasks[key.id] = key
+            self._joined_tasks.move_to_end(key.id)
+            return
+        self.runs[key.id] = key.run
+        if key.request and key.id.startswith(OUTBOX_KEY):
+            self._joined_rows[key.request] = key.run
+        elif key.start is None:
+            self._final_keys.add((key.until, key.id))
+            return
+        heappush(self._keys, (key.until, key.id))
+
+    def add_key(self, key: Key) -> None:
+        """Remember the run of a client's id for a while."""
+        self._index(key)
+        self._table.put(key)
+
+    def add_joined_task(self, task: str, run: str, now: float) -> None:
+        """Remember the run that a framework's task has joined."""
+        self.add_key(Key(JOINED_TASK + task, run, now + KEY_AGE))
+        if len(self._joined_tasks) > MAX_JOINED_TASKS:
+            self._table.remove(self._joined_tasks.popitem(last=False)[1])
+
+    def joined_by_task(self, task: str) -> str:
+        """Return the id of the run that the task with this id has joined, or an empty string."""
+        key = self._joined_tasks.get(JOINED_TASK + task)
+        return key.run if key else ""
+
+    def joined_by_row(self, own_run: str) -> str:
+        """Return the id of the run that an outbox row has joined instead of starting `own_run`, or an empty string."""
+        return self._joined_rows.get(own_run, "")
+
+    def hold(self, job: Job) -> None:
+        """Keep an ended job for UNPAID_AGE, whatever the other limits."""
+        self.remove(job)
+        self._held[job] = None
+
+    def add(self, job: Job, more: int = 0) -> None:
+        """Note that a job has ended; `more` are the bytes of other rows that go with it."""
+        if job.phase != DONE or not self._packed.runs:  # else it will soon be packed too
+            _share_values(job)
+        self._ended.add(job, self.size_of(job) + more, failed=job.phase != DONE)
+        if job.parent and not (job.undoing and job.failure):
+            self.calls_of.setdefault(job.parent, {})[job] = None
+        if job.parent and not (more or job.failure):
+            self._calls[job] = None
+
+    @staticmethod
+    def size_of(job: Job) -> int:
+        """Return about the bytes of a run's own row."""
+        size = 400 + len(job.input) + len(str(job.failure))
+        for step in job.steps:
+            size += 200 + len(step.output) + len(step.printed) + 100 * len(step.records)
+        return size
+
+    def remove(self, job: Job) -> None:
+        """Note that a job is open again."""
+        self._ended.discard(job)
+        self._held.pop(job, None)
+        self.unqueue(job)
+        if job.parent and job in (calls := self.calls_of.get(job.parent, {})):
+            self._calls.pop(job, None)
+            del calls[job]
+            if not calls:
+                del self.calls_of[job.parent]
+
+    def queue_for_packing(self, job: Job, time: float) -> None:
+        """Add a run to `packable`."""
+        self._packable_runs += not job.parent and job not in self.packable
+        self.packable[job] = time
+
+    def unqueue(self, job: Job) -> None:
+        """Remove a run from `packable`, if it is there."""
+        if self.packable.pop(job, None) is not None and not job.parent:
+            self._packable_runs -= 1
+
+    def may_expire(self, now: float) -> bool:
+        """Return False if `expire` can wait, since it has just run and the rows are within their limits."""
+        return (
+            not 0 < now - self._now < EXPIRY_INTERVAL
+            or len(self._ended) > self._keep
+            or self._ended.bytes > MAX_BYTES
+            or len(self._calls) > self._keep // 10
+        )
+
+    def expire(self, now: float) -> Iterator[Job]:
+        """Delete some of what is past the limits, and yield the jobs that were rows."""
+        self._now, self._packed.expired_until = now, now - MAX_AGE
+        self._expire_packs(now)
+        if self._final_keys or self._packed_keys:
+            self._expire_final_keys(now)
+        for _ in range(AT_ONCE):
+            if not self._keys or self._keys[0][0] > now:
+                break
+            self._expire_key(self._table[Key][heappop(self._keys)[1]], now)
+        for _ in range(min(AT_ONCE, len(self._joined_tasks))):
+            oldest = next(iter(self._joined_tasks.values()))
+            if oldest.until > now:
+                break
+            if not self._prolong(oldest, now):
+                self._table.remove(self._joined_tasks.pop(oldest.id))
+        while self._held and now >= next(iter(self._held)).ended + UNPAID_AGE:
+            self.add(self._held.popitem(last=False)[0])
+        for _ in range(min(AT_ONCE, len(self._ended))):
+            job = min(filter(None, map(self._ended.oldest, (False, True))), key=lambda each: each.ended)
+            young = now < job.ended + MAX_AGE
+            too_large = self._ended.bytes > MAX_BYTES
+            full = len(self._ended) > self._keep or too_large
+            call = next(iter(self._calls), None)
+            if call and (full or len(self._calls) > self._keep // 10):
+                job = call
+            elif young and not full:
+                break
+            elif young:
+                job = self._ended.next_to_drop(too_large)
+            self.drop(job, now)
+            yield job
+
+    def _expire_packs(self, now: float) -> None:
+        dropped = 0
+        while dropped < AT_ONCE and (pack := self._surplus_pack(now)):
+            dropped += pack.count
+            self._drop_pack(pack, now)
+
+    def _surplus_pack(self, now: float) -> Pack | None:
+        """Return a pack of runs that is past the limits."""
+        runs, calls = self._packed.runs, self._packed.calls
+        if not (runs or calls):
+            return None
+        if runs.bytes + calls.bytes > MAX_BYTES:
+            return calls.oldest() or runs.oldest()
+        keep = self._keep if self._environment.keep_packed is None else self._environment.keep_packed
+        for packs, loose in ((runs, self._packable_runs), (calls, 0)):
+            if (oldest := packs.oldest()) and packs.count + loose - oldest.count >= keep:
+                return oldest
+        return runs.due(now - MAX_AGE) or calls.due(now - MAX_AGE)
+
+    def _drop_pack(self, pack: Pack, now: float) -> None:
+        """Delete a pack of runs. Their idempotency keys hold on."""
+        if now < pack.time + KEY_AGE:
+            self._packed_keys.add(filter(None, (self._key_of(job, now) for job in self._packed.jobs_in(pack))))
+        self._packed.drop(pack)
+
+    def _expire_final_keys(self, now: float) -> None:
+        """Delete the keys that have expired, and pack the oldest of the others."""
+        keys, packs = self._final_keys, self._packed_keys
+        for _ in range(AT_ONCE):
+            if not keys or keys[0][0] > now:
+                break
+            self._take_final_key()
+        dropped = 0
+        while dropped < AT_ONCE and (pack := packs.due(now)):
+            dropped += pack.count
+            packs.drop(pack)
+        if not packs.is_due(len(keys)) or (self._last_packed_key and self._table.is_dirty(self._last_packed_key)):
+            return
+        for _ in range(max(1, AT_ONCE // self._environment.pack_rows)):
+            if packs.is_due(len(keys)):
+                taken = [self._take_final_key() for _ in range(self._environment.pack_rows)]
+                self._last_packed_key = taken[-1]
+                for group in by_span(taken, lambda key: key.until):
+                    packs.add(group)
+
+    def _take_final_key(self) -> Key:
+        key = self._table[Key][self._final_keys.pop(0)[1]]
+        self._table.remove(key)
+        self.runs.pop(key.id, None)
+        return key
+
+    def drop_successes(self, now: float) -> tuple[int, list[Job]]:
+        """Delete some of the oldest successes for a full storage. Return their number, and the jobs that were rows."""
+        count, jobs = 0, []
+        for packs in (self._packed.calls, self._packed.runs):
+            while count < AT_ONCE and (pack := packs.due(now - CROWDED_AGE)):
+                count += pack.count
+                self._drop_pack(pack, now)
+        while count < AT_ONCE and (job := self._ended.oldest(failed=False)) and now >= job.ended + CROWDED_AGE:
+            count += 1
+            jobs.append(job)
+            self.drop(job, now)
+        return count, jobs
+
+    def drop_failures(self, now: float, most: int, kept: int, kept_bytes: float) -> list[Job]:
+        """Delete up to `most` of the oldest failures, as long as there are more than `kept` and `kept_bytes`."""
+        jobs: list[Job] = []
+        while len(jobs) < most and self._ended.failures > kept and self._ended.failure_bytes > kept_bytes:
+            if (job := self._ended.oldest(failed=True)) is None or now < job.ended + CROWDED_AGE:
+                break
+            jobs.append(job)
+            self.drop(job, now)
+        return jobs
+
+    def _expire_key(self, key: Key, now: float) -> None:
+        if key.request and key.id.startswith(OUTBOX_KEY) and self._prolong(key, now):
+            return
+        self._table.remove(key)
+        del self.runs[key.id]
+        self._joined_rows.pop(key.request, None)
+
+    def _prolong(self, key: Key, now: float) -> bool:
+        """Let a key outlast its run, since a task that has joined finds that only by the key. False if it has."""
+        packed = None if key.run in self._table[Job] else self._packed.get(key.run)
+        joined = packed.job if packed else self._table[Job].get(key.run)
+        if joined is None:
+            return False
+        key.until = (joined.ended if joined.phase in ENDED else now) + KEY_AGE
+        if key.until > now:
+            self.add_key(key)
+        return key.until > now
+
+    def drop(self, job: Job, now: float) -> None:
+        """Delete an ended job, which may be packed. Its idempotency key holds on."""
+        if job.id in self._table[Job]:
+            self.delete_row(job)
+        else:
+            self._packed.erase(job)
+        if key := self._key_of(job, now):
+            if (old := self._table[Key].get(key.id)) is not None:  # an erasure was cut short by a failover
+                self._final_keys.discard((old.until, old.id))
+            self.add_key(key)
+
+    def delete_row(self, job: Job) -> None:
+        """Delete the row of an ended job."""
+        self.remove(job)
+        self._table.remove(job)
+        self.runs.pop(job.client_id, None)
+
+    def _key_of(self, job: Job, now: float) -> Key | None:
+        """Return what must remain of a run that is deleted."""
+        if job.keyed and now < job.ended + KEY_AGE and self._may_be_sent_again(job.client_id):
+            return Key(job.client_id, job.id, job.ended + KEY_AGE)
+        return None
+
+    def _may_be_sent_again(self, key: str) -> bool:
+        if not key.startswith(SENT_BY):
+            return True
+        sender = self._table[Job].get(key.split("/")[1])
+        return sender is not None and sender.phase not in ENDED

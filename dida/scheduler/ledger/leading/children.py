@@ -1,0 +1,408 @@
+"""Each step of a durable run is executed as a one-step run in the scheduler's table, its child.
+
+So it has all that a plain run has: the choice of workers, re-execution, adoption by the next leader, and a journal.
+A child that fails is fenced before that is recorded: it may still be running, or may have committed after all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from dida.base.conflicts import is_conflict
+from dida.base.failure_kinds import FailureKind
+from dida.errors import DidaError
+from dida.protocols.wire.chains import Parent, Postponement
+from dida.protocols.wire.flows import Turned
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.journal import outcome_of
+from dida.protocols.wire.live import DECISIONS_FORMAT, NEEDS_UPGRADE
+from dida.protocols.wire.messages import DURABLE_TTL, FIRST, Epoch, Fenced
+from dida.protocols.wire.reasons import WaitKind
+from dida.protocols.wire.records import Assignment, Step
+from dida.protocols.wire.runs import GOING_ON, CallInfo
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.queue_load import is_waiting
+from dida.scheduler.ledger.steps.step_times import StepTimes
+from dida.scheduler.ledger.store.effects import Acknowledge, Launch
+from dida.scheduler.ledger.store.rows import DONE, RUNNING, Failure, Job, Postponed
+from dida.scheduler.runs import endings, placement
+from dida.scheduler.runs.catalog import Places
+from dida.scheduler.runs.reservations import users_labels
+from dida.scheduler.runs.run_record import FOREVER, RunRecord
+from dida.scheduler.runs.runs import Runs
+
+UNKNOWN_CALL = 3.0
+"""Seconds after which a flow's call fails if no worker has ever listed its operator."""
+WITH_ITS_FLOW = "it has the flow"
+FRESH_HINT = ": dida retry --fresh runs the step from the start, and repeats its changes"
+JOURNAL_EXPIRES = ", but a step that has changed records cannot wait for seven days or more: use flow.sleep"
+
+
+class Children:
+    """Connects the ledger of one term with the table of runs."""
+
+    def __init__(self, ledger: Ledger, runs: Runs) -> None:
+        self._ledger = ledger
+        self._runs = runs
+        self._builds = ledger.jobs.flows.builds
+        self.times = StepTimes()
+        self.lender_of: Callable[[str], RunRecord | None] = lambda id: None
+        """Returns the waiting step whose slot a run has borrowed."""
+        self._has_paced = False
+        """True once a step has had the rate of a key or an operator."""
+
+    def launch(self, launch: Launch, workers: Places) -> RunRecord:
+        """Create a child. Unless it is `unassigned` for lack of a worker or of their reports, it must be sent now."""
+        job, ledger, now = launch.job, self._ledger, self._ledger.environment.now()
+        deadline = None if job.settling else job.deadline
+        left = FOREVER if deadline is None else job.began + deadline - ledger.environment.wall()
+        label = ledger.jobs.labels.of_queue(job)
+        workers = self._runs.catalog.with_label(label, workers)
+        holder = self._worker_of_flow(job, workers) if job.parent and not launch.inherited else ""
+        lender = self.lender_of(job.id)
+        wait = ledger.jobs.postponed.latest(job)
+        first_epoch = job.epoch + 1 if job.epoch else FIRST.number
+        input, previous, call = job.input, job.steps[-1].output if job.steps else "", job.call
+        if wait and wait.input is not None:
+            input, previous = (input, wait.input) if job.steps else (wait.input, "")
+            call = call and replace(call, form="", shape="")
+        if job.settling:
+            call = replace(call or CallInfo(), ending=job.settling)
+        backlog = ledger.jobs.backlogs[job.queue]
+        is_paced = bool(backlog.own_rates(job))
+        self._has_paced |= is_paced
+        run = RunRecord(
+            id=launch.child,
+            input=input,
+            chain=[Assignment(job.operator, 0, "", "", 0)],
+            started=now,
+            ends=now + left,
+            limit=deadline or 0.0,
+            flexible=deadline is None,
+            since=dict(ledger.after),
+            after={},
+            traceparent=job.traceparent,
+            start=job.start,
+            incarnation=self._runs.incarnation,
+            unassigned=True,
+            code=job.code or "",
+            label=label,
+            build=self._builds.preferred(job),
+            call=call,
+            defaults={0: job.defaults} if job.defaults else {},
+            last_retry=(0, job.attempts[0], wait.error if wait else "") if job.attempts[0] else None,
+            failures=job.attempts[1],
+            epoch=Epoch(job.epoch) if job.epoch else FIRST,
+            sealed=not (launch.inherited or job.epoch),
+            parent=Parent(
+                run=job.id,
+                position=len(job.steps),
+                previous=previous,
+                term=ledger.term,
+                root=ledger.jobs.families.root(job) if job.parent else "",
+                began=job.began,
+                limited=is_paced or bool(backlog.settings.rate),
+                updates=job.updates,
+                scheduled=ledger.jobs.families.scheduled_at(job),
+                turn=ledger.turns.following(job) if holder else None,
+                live=True,
+                caller=job.parent,
+                admitted=first_epoch if wait and not launch.inherited else None,
+                runners_lost=wait.runners_lost if wait else 0,
+                decides=ledger.environment.supports(DECISIONS_FORMAT) or ledger.jobs.attempts.has_decided(job),
+                queue=job.queue,
+                paced=is_paced,
+                lines=ledger.environment.upgraded,
+                held_keys=ledger.jobs.lines.held_keys(job),
+                reserved_keys=ledger.jobs.lines.reserved_keys(),
+                turn_seconds=ledger.jobs.lines.turn_seconds(job) if job in ledger.jobs.lines.woken else 0.0,
+                lender=lender.id if lender else "",
+            ),
+        )
+        self._runs.add_waiting(run)
+        if self._runs.catalog.is_flow(job.operator, run.code):  # a worker has said so since the launch; see `resume`
+            return run
+        if not holder and self._builds.may_be_late(run.build, workers):
+            return run
+        workers = {holder: workers[holder]} if holder else workers
+        if lender is not None:
+            workers = self._beside(lender, run, workers)
+        if not (launch.inherited or job.cancelling) and (holder or placement.can_begin(self._runs, run, workers)):
+            placement.begin_again(self._runs, run, workers, now)
+            if holder:
+                run.why[0] = WITH_ITS_FLOW
+        return run
+
+    def _beside(self, lender: RunRecord, run: RunRecord, workers: Places) -> Places:
+        """Return only the lender's worker if that can execute the step, since the idle thread is there."""
+        own = {id: place for id, place in workers.items() if id == lender.active_worker}
+        return own if run.build is None and placement.can_begin(self._runs, run, own) else workers
+
+    def _worker_of_flow(self, job: Job, workers: Places) -> str:
+        """Return the worker of the job's flow if the step should run there, with the flow's next turn attached."""
+        operator = job.operator
+        if job.deadline is not None or not self.times.is_short(operator):
+            return ""
+        worker = self._ledger.turns.holder(job)
+        catalog = self._runs.catalog
+        if worker not in workers or worker in catalog.outdated_workers:
+            return ""
+        jobs = self._ledger.jobs
+        if worker not in catalog.with_label(jobs.labels.of_queue(jobs.all[job.parent]), workers):
+            return ""
+        has_thread = self._runs.policy.loads[worker].executing < catalog.threads.get(worker, 0)
+        code = catalog.of(job.code or "")
+        is_able = code.all_found((operator,), {worker: workers[worker]}) and not code.is_pooled(operator)
+        return worker if has_thread and is_able else ""
+
+    def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
+        """Fail a child whose job is cancelled, and return it to be fenced. `gently`: not if a worker may have it."""
+        run = self._runs.children.get(child)
+        if run is None or (gently and not (run.unassigned and run.sealed)):
+            return None
+        run.cancelled = True
+        return endings.on_failed(self._runs, child, "cancelled", self._ledger.environment.now())
+
+    def resume(self, reachable: Places, last_resorts: Mapping[Job, Places] | None = None) -> Iterator[RunRecord]:
+        """Yield waiting children that must be sent now, or have failed. Call it once all workers have reported."""
+        runs, now = self._runs, self._ledger.environment.now()
+        for run in [run for run in runs.children.values() if run.unassigned or run.redispatch_reason]:
+            job = self.job_of(run)
+            if job:
+                self._follow_changes(run, job)
+            name = run.chain[0].operator
+            workers = runs.catalog.with_label(run.label, reachable)
+            if job and run.parent and last_resorts and job in last_resorts and (lender := self.lender_of(job.id)):
+                workers = last_resorts[job]
+                run.parent = replace(run.parent, lender=lender.id)
+            if job and self._awaits_worker(run, job, workers):
+                run.started = now
+                continue
+            if not run.unassigned:
+                continue
+            if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
+                runs.abandon(run, now)
+                self._ledger.jobs.launch(job)
+            elif placement.can_begin(runs, run, workers):
+                if job:
+                    self._require_permit(run, job)
+                placement.begin_again(runs, run, workers, now)
+                yield run
+            elif not runs.catalog.of(run.code).missing([name], workers) or (
+                not run.code and runs.catalog.loading & workers.keys()
+            ):
+                run.started = now
+            elif now >= run.started + (
+                UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
+            ):
+                labelled = f" with the label {label}" if (label := users_labels(run.label)) else ""
+                hint = runs.catalog.of(run.code).hint(name, workers)
+                why = f"no worker{labelled} has the operator {name}: {hint}"
+                endings.on_failed(runs, run.id, why, now, kind=FailureKind.NO_WORKER)
+                yield run
+        self._review_turns()
+
+    def _review_turns(self) -> None:
+        """Pass on the turns of steps that lack a worker or a thread, until they have got one, and end overdue turns."""
+        lines, now = self._ledger.jobs.lines, self._ledger.environment.now()
+        for job in list(lines.woken):
+            run = self._runs.children.get(job.child)
+            if run is None:
+                continue
+            # On workers that are always busy, a step that passed every turn on might never commit.
+            keeps_turn = run.queued is not None and job in lines.lost_turns
+            if is_waiting(run) and not keeps_turn:
+                lines.pass_turn(job)
+            else:
+                lines.on_launch(job)
+        lines.expire_turns(now)
+        self._ledger.jobs.waiters.expire_turns(now)
+
+    def _require_permit(self, run: RunRecord, job: Job) -> None:
+        """Have a step ask for its rates again after it has waited for a worker. Several may have piled up meanwhile."""
+        if run.parent and self._ledger.jobs.backlogs[job.queue].own_rates(job):
+            run.parent = replace(run.parent, limited=True, paced=True, admitted=None)
+            run.sealed = False  # a worker asks before any execution but the first
+            self._has_paced = True
+
+    def on_waiting(self, runs: Iterable[RunRecord], until: float) -> None:
+        """Note that launched steps do not execute before that time. The rates of keys and operators count from then."""
+        for run in runs if self._has_paced else ():
+            if run.parent and run.parent.paced and (job := self.job_of(run)):
+                for rate in self._ledger.jobs.backlogs[job.queue].own_rates(job):
+                    rate.count_from(until)
+
+    def _follow_changes(self, run: RunRecord, job: Job) -> None:
+        """Give a waiting child its queue's label and its flow's build, and the code that it has waited for."""
+        labels = self._ledger.jobs.labels
+        run.label = labels.of_queue(job)
+        if run.unassigned and labels.pin(job):
+            run.code = job.code or ""
+            run.chain[0] = replace(run.chain[0], operator=job.operator)
+            self._ledger.table.put(job)
+        run.build = self._builds.preferred(job)
+
+    def _awaits_worker(self, run: RunRecord, job: Job, workers: Places) -> bool:
+        """Return True while a child must wait. It has no slot while no worker has its label or operator."""
+        backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
+        labels = self._ledger.jobs.labels
+        label = catalog.of(run.code).label_of(job.operator)
+        is_patient = bool(labels.operators_to_await(job))
+        is_patient |= self._builds.is_missing(run.build, workers)  # the operator may return with its build
+        lacks_operator = is_patient and not catalog.has_operator(job.operator, run.code, workers)
+        if lacks_operator or ((label or run.label) and not catalog.with_label(label, workers)):
+            if lacks_operator:
+                labels.on_end(job)
+            placement.withdraw(self._runs, run)
+            backlog.release(job)
+        elif run.unassigned and labels.stranded(job):
+            labels.on_launch(job)
+            backlog.release(job)
+            return False
+        elif run.unassigned and not backlog.regain(job):
+            backlog.add_resuming(job)
+        elif run.unassigned:
+            may_have_changed = is_patient or run.build is not None or labels.was_stranded(job)
+            if may_have_changed or not labels.is_counted(job):
+                labels.on_launch(job)
+        return job not in backlog.running and run.unassigned
+
+    def close(self) -> None:
+        """Leave all children to the next leader."""
+        for run in list(self._runs.children.values()):
+            self._runs.abandon(run, self._ledger.environment.now())
+
+    def job_of(self, run: RunRecord) -> Job | None:
+        """Return the job that is waiting for this child, if one is."""
+        job = self._ledger.jobs.all.get(run.parent.run) if run.parent else None
+        return job if job is not None and job.phase == RUNNING and job.child == run.id else None
+
+    def remember(self, run: RunRecord) -> None:
+        """Record what a child's worker has reported and a later execution needs: its attempts and defaults."""
+        known = run.defaults.get(0, ""), run.retry_at(0)
+        if (job := self.job_of(run)) and (job.defaults, job.attempts) != known:
+            job.defaults, job.attempts = known
+            self._ledger.table.put(job)
+
+    def on_worker_left(self, worker: str) -> None:
+        """Count the attempts that a worker was executing when it ended, and say so on their runs."""
+        for run in self._runs.children.values():
+            step = run.current
+            if run.state != GOING_ON or step is None or step.worker != worker:
+                continue
+            if run.queued is step or run.redispatch_reason or (job := self.job_of(run)) is None:
+                continue
+            attempt, failures = run.retry_at(0)
+            attempt = max(attempt, step.attempt)
+            why = f"was interrupted when {worker} stopped"
+            run.last_retry, run.failures = (0, attempt + 1, why), failures
+            self.remember(run)
+            self._ledger.jobs.warn(job, [f"attempt {attempt} of {step.operator} {why}"])
+            self._ledger.table.effects.append(Acknowledge())  # so that the batch is written now
+
+    def has_succeeded(self, run: RunRecord) -> bool:
+        """Return True if an ended child's success counts. If its items are superseded, the step must run again."""
+        if run.state != DONE or (job := self.job_of(run)) is None or job.cancelling:
+            return run.state == DONE
+        return not self._ledger.jobs.attempts.is_overtaken(job, run.ended_in, run.steps[0].attempt)
+
+    def is_held_back(self, run: RunRecord) -> bool:
+        """Return True while an ended child must wait in memory, since another scheduler may not understand its row."""
+        environment = self._ledger.environment
+        if run.postponement is None or environment.may_postpone:
+            return False
+        job = self.job_of(run)
+        return job is not None and not job.cancelling and environment.now() < run.next_attempt_at
+
+    def on_done(self, run: RunRecord) -> None:
+        """Record a child's success."""
+        if job := self.job_of(run):
+            (step,) = run.steps
+            self._ledger.depend(run.after)
+            self._ledger.jobs.attempts.on_success(job, run.ended_in, step.attempt)
+            if run.result is not None:
+                self._ledger.put_result(run.result)
+            if job.parent:
+                self.times.add(step.operator, step.ms)
+            if run.parent and run.parent.turn:
+                self._ledger.turns.on_step(job, step, run.stopped, run.updated, run.parent.turn, _turned(run))
+            else:
+                self._ledger.jobs.on_step(job, step, run.stopped, run.updated)
+
+    def on_fenced(self, run: RunRecord, epoch: Epoch, shards: Sequence[Fenced] | None) -> None:
+        """Record the end of any other child, which is now fenced to `epoch`. No `shards`: its journal has expired."""
+        ledger, job, at = self._ledger, self.job_of(run), run.chain[0]
+        if job is None:
+            return
+        for shard in shards or ():
+            ledger.depend(shard.after)
+        updates = [update for shard in shards or () for update in shard.updates if update.journal.verb != "n"]
+        outlasts_journal = bool(updates and run.postponement and run.postponement.seconds >= DURABLE_TTL)
+        if committed := next(filter(None, map(outcome_of, updates)), None):
+            ledger.jobs.on_step(job, Step(at.operator, at.worker, committed[0], run.ms), committed[1], True)
+        elif run.state == DONE and (job.cancelling or shards is None):  # it cannot run again
+            self.on_done(run)
+        elif run.state == DONE or (run.lost_updates and not job.cancelling):  # lost in another group
+            ledger.lost.update(run.lost_updates)
+            for stream in run.lost_updates:
+                ledger.after.pop(stream, None)
+            job.epoch = epoch.number
+            ledger.table.put(job)
+            ledger.table.effects.append(Launch(job, job.child))
+        elif run.awaited and not (job.cancelling or updates) and ledger.environment.upgraded:
+            self._wait(job, run)
+        elif run.postponement and shards is not None and not (job.cancelling or outlasts_journal):
+            self._postpone(job, run, run.postponement, epoch, len(updates))
+        else:
+            reason = run.reason + (FRESH_HINT if job.updates and run.unresumable else "")
+            reason += (
+                f": {NEEDS_UPGRADE.format('dida.Wait')}" if run.awaited and not ledger.environment.upgraded else ""
+            )
+            reason += JOURNAL_EXPIRES if outlasts_journal else ""
+            failure = Failure(
+                reason,
+                at.worker,
+                run.printed.get(0, ""),
+                run.traceback,
+                run.error,
+                run.failed_attempt,
+                run.failure_kind,
+                run.expected,
+                reason_parts=run.reason_parts,
+            )
+            ledger.jobs.on_failure(job, failure, epoch.number, 1 if shards is None else len(updates))
+
+    def _wait(self, job: Job, run: RunRecord) -> None:
+        if not is_conflict(run.awaited):
+            self._ledger.jobs.on_wait(job, run.awaited)
+            return
+        failures = run.postponement.failures if run.postponement else 0
+        attempts = (run.failed_attempt, failures) if run.failed_attempt > 1 else (0, 0)
+        self._ledger.jobs.on_conflict(job, run.awaited, attempts, run.ms / 1000)
+
+    def _postpone(self, job: Job, run: RunRecord, asked: Postponement, epoch: Epoch, updates: int) -> None:
+        ledger = self._ledger
+        since = ledger.environment.wall()
+        until = since + (run.next_attempt_at - ledger.environment.now())
+        has_begun = asked.kind != WaitKind.IMPORT
+        attempt = run.failed_attempt + 1 if has_begun else run.failed_attempt
+        job.attempts = attempt, asked.failures
+        ledger.depend(run.after)
+        wait = Postponed(job.id, until, asked.error, asked.runners_lost, since, kind=asked.kind)
+        earlier = ledger.jobs.postponed.latest(job)
+        wait.input = earlier.input if earlier else None
+        if asked.continuation and ledger.environment.may_postpone:
+            wait.input = asked.continuation.input
+            ledger.jobs.attempts.forget(job)
+            ledger.jobs.postponed.move(job, asked.continuation)
+        ledger.jobs.on_postponed(job, wait, epoch.number, updates)
+
+
+def _turned(run: RunRecord) -> Turned | None:
+    """Return the commands that came with a step's result. If they are invalid, the next turn will say so."""
+    try:
+        return None if run.flow_commands is None else structure(run.flow_commands, Turned)
+    except DidaError:
+        return None

@@ -1,0 +1,448 @@
+"""Electing the leader, and writing its batches.
+
+Every commit replaces the leader row by version, which is both fence and heartbeat: a refused commit means that another
+scheduler leads. Clocks decide when a standby tries, never who is right. Commits carry no ids: a repeated one is
+refused, and the leader row then shows whose commit got through.
+
+A batch may also have atomic steps, with their checks and writes of users' keys. If it is refused because of
+those keys, it is sent again without the steps that use them. Each attempt writes a different leader row, because a late
+copy of a refused attempt may still be committed.
+
+A batch that is too large for one line is still atomic. It is first stored whole in staging records; the leader row that
+names them is its commit point, and whoever leads then applies it piece by piece.
+
+A new leader decodes the records page by page and indexes them in slices, with heartbeats in between. So it keeps its
+place for as long as it makes progress, however large the ledger and however slow the machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dida import errors
+from dida.base import decoding
+from dida.base.timestamps import Timestamp, merge_into
+from dida.base.versions import Version
+from dida.errors import DidaError
+from dida.protocols.wire.messages import LedgerCommit, LedgerList, LedgerRead, No, Ok, Request
+from dida.scheduler.ledger.leading.succession import HEARTBEAT as HEARTBEAT
+from dida.scheduler.ledger.leading.succession import TAKEOVER as TAKEOVER
+from dida.scheduler.ledger.leading.succession import Leader as Leader
+from dida.scheduler.ledger.leading.succession import Succession
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.replay.atomic import Proposal, Proposals
+from dida.scheduler.ledger.store.effects import Acknowledge, Changed, LedgerEffect, LedgerEnvironment
+from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes, parts
+
+SLOW_DEADLINE = 60.0
+"""The seconds for a request to a storage that has been too slow for the usual deadline."""
+MAX_BUSY = 60.0
+"""The most seconds by which slow commits extend the time that standbys wait."""
+COMMIT_DELAY = 0.005
+"""The most seconds for which changes gather while nobody is waiting for them."""
+POLL = 0.2
+"""Seconds between a standby's reads of the leader row, and between attempts while the storage is unavailable."""
+RESOLUTION = 0.001
+"""The shortest sleep, in seconds."""
+LINGER = 0.003
+"""Seconds that a batch waits for a flow's turn, whose commands would otherwise need a commit of their own."""
+SLOW_COMMIT = 0.05
+"""Seconds of a commit beyond which rate-limited queues wait, since its starts would run into the next ones."""
+MAX_BYTES, MAX_KEYS = 450_000, 4000
+"""The limits of one commit."""
+MAX_PAUSELESS = 0.05
+"""The seconds after which a leader that is indexing its rows lets other work in."""
+MAX_URLS = 20
+MAX_ATTEMPTS = 3
+"""For one batch. The last attempt has no atomic steps, so users' keys cannot hold up the heartbeat."""
+TRANSIENT = (errors.UNAVAILABLE, errors.UNKNOWN_OUTCOME, errors.TIMED_OUT, errors.STORAGE_FULL)
+
+
+class Loading(Struct):
+    """A new leader's progress (`dida.protocols.wire.loading`)."""
+
+    rows: int = 0
+    slices: int = 0
+
+
+class Sleep(Struct, frozen=True):
+    """Wait so long; if `light`, only until the ledger gets an input."""
+
+    seconds: float
+    light: bool = False
+
+
+class RoleChanged(Struct, frozen=True):
+    """`ledger` or `leader` has changed."""
+
+
+T = TypeVar("T")
+Work = Generator[Request | Sleep | RoleChanged | list[LedgerEffect], Any, T]
+"""Yields a storage request and gets its `ok` or `no`, or is thrown its error. A list holds committed effects."""
+
+
+class _Deposed(Exception):
+    pass
+
+
+class Leadership:
+    """One scheduler's part in the ledger. `life` differs from process to process."""
+
+    def __init__(self, url: str, life: str, environment: LedgerEnvironment) -> None:
+        self.ledger: Ledger | None = None
+        """Only while this scheduler leads."""
+        self.leader: Leader | None = None
+        self.loading: Loading | None = None
+        """From when it has taken over until it leads."""
+        self.problem = ""
+        """Why the storage does not take the current request."""
+        self.heard = environment.now()
+        """When it last saw any leader commit."""
+        self.succession = Succession()
+        self.earlier_lease: Acknowledge | None = None
+        """Set while an earlier leader may still believe that it leads. This effect announces the end of that."""
+        self._leases_end = float("-inf")
+        self._is_releasing = False
+        self._url = url
+        self._life = life
+        self._environment = environment
+        self._version: Version | None = None
+        self._confirmed = float("-inf")
+        """When the last successful commit was sent."""
+        self._certain_until = float("-inf")
+        self._is_slow = False
+        """True while the storage needs more than the usual deadline, as when all its disks are slow."""
+        self._durations = (0.0, 0.0)
+        """The seconds that the last two commits have taken."""
+        self._after: Timestamp = {}
+        self._lost: set[str] = set()
+        self._storage: Mapping[str, Any] = {}
+
+    @property
+    def certain(self) -> bool:
+        """True if it leads, and no standby can have waited long enough to take over."""
+        return self.ledger is not None and self._environment.now() < self._certain_until and not self._is_releasing
+
+    @property
+    def is_sole_leader(self) -> bool:
+        """True if it is `certain`, and no other scheduler can be. Only then may it dispatch or fence a step."""
+        return self.earlier_lease is None and self.certain
+
+    def release(self) -> None:
+        """Give up the lease now. `run` returns once the leader row says so."""
+        self._is_releasing = True
+
+    def on_confirmation(self, text: str) -> None:
+        """Take the newest leader row, and give up the lease if another scheduler has written it."""
+        if self.leader is not None and decoding.decode(text, type=Leader).term > self.leader.term:
+            self._certain_until = self._confirmed = float("-inf")
+
+    def run(self) -> Work[None]:
+        """Stand by and lead in turns, until `release`. Raises DidaError if the storage cannot hold a ledger."""
+        while not self._is_releasing:
+            try:
+                yield from self._stand_by()
+                yield from self._lead((yield from self._take_over()))
+                return
+            except DidaError as problem:
+                if problem.code != errors.LOST_UPDATE:
+                    raise
+                self._lost.update(problem.object.get("lost", ()))  # reloading verifies the open steps again
+            except _Deposed:
+                pass
+            self.ledger, self.leader, self.loading, self._after = None, None, None, {}
+            yield RoleChanged()
+            yield Sleep(POLL)
+
+    def _stand_by(self) -> Work[None]:
+        self.succession = Succession()
+        while True:
+            asked, before = self._environment.now(), self.leader
+            self.leader, self._version = yield from self._read()
+            if self.leader is None:
+                return
+
+            now = self._environment.now()
+            self.succession.on_read(self.leader, asked, now)
+            if self.leader.url == self._url:  # this process has its predecessor's port
+                return
+            if self.leader != before:
+                self.heard = now
+            is_removed = self._environment.is_server_removed(self.leader.url)
+            if self.succession.is_due(now, self._environment.splittable, is_removed):
+                return
+            if before is None or before.term != self.leader.term:
+                yield RoleChanged()
+            yield Sleep(POLL)
+
+    def _take_over(self) -> Work[Ledger]:
+        old = self.leader or Leader("", "", 0, ())
+        urls = (*(url for url in old.urls if url != self._url), self._url)[-MAX_URLS:]
+        term = max(old.term + 1, int(self._environment.wall() * 1000))
+        self.leader = replace(old, url=self._url, life=self._life, term=term, urls=urls, beat=0, after={}, busy=0.0)
+        rates_since = old.rates_since or round(self._environment.wall(), 3)
+        self.leader = replace(self.leader, rates_since=rates_since, released=False, confirms_reads=True)
+        self._leases_end = self.succession.leases_end(self._url)
+        merge_into(self._after, {stream: n for stream, n in old.after.items() if stream not in self._lost})
+        yield RoleChanged()
+        yield from self._commit({})
+        self.loading = loading = Loading()
+        if old.staged:
+            yield from self._apply_staged(old.staged)
+        table = yield from self._load_table(loading)
+        ledger = Ledger(table, self._environment, term, self._after, self._lost, rates_since, load=False)
+        yield from self._in_slices(ledger.load(), loading)
+        return ledger
+
+    def _apply_staged(self, count: int) -> Work[None]:
+        """Apply the batch that a predecessor has committed, so that every record can be decoded as it is listed."""
+        staging: dict[str, str] = {}
+        yield from self._list(STAGED, staging.update)
+        batch: Writes = msgspec.json.decode("".join(staging[f"{STAGED}{number}"] for number in range(count)))
+        yield from self._apply(batch, [key for key in staging if key.startswith(STAGED)])
+
+    def _load_table(self, loading: Loading) -> Work[Table]:
+        table = Table({})
+        abandoned: list[str] = []
+
+        def on_page(records: dict[str, str]) -> None:
+            table.load_page(records)
+            abandoned.extend(key for key in records if key.startswith(STAGED))
+            loading.rows += len(records)
+
+        yield from self._list("", on_page)
+        if abandoned:
+            yield from self._apply({}, abandoned)
+        yield from self._in_slices(table.load_long_rows(), loading)
+        return table
+
+    def _list(self, start: str | None, on_page: Callable[[dict[str, str]], None]) -> Work[None]:
+        while start is not None:
+            request = LedgerList(limit=self._environment.page_rows, from_=start, after=dict(self._after))
+            page = yield from self._ask(request)
+            on_page({key: versions[0][1] for key, versions in page.object["records"].items()})
+            start = page.object.get("next")
+            yield from self._beat_if_due()
+
+    def _in_slices(self, work: Iterator[None], loading: Loading) -> Work[None]:
+        """Do the work, with pauses in which the scheduler serves its connections."""
+        pause_at = self._environment.now() + MAX_PAUSELESS
+        for _ in work:
+            loading.slices += 1
+            if self._environment.now() >= pause_at or not loading.slices % self._environment.max_slices:
+                yield from self._beat_if_due()
+                yield Sleep(0.0)
+                pause_at = self._environment.now() + MAX_PAUSELESS
+
+    def _beat_if_due(self) -> Work[None]:
+        if self._environment.now() >= self._confirmed + HEARTBEAT:
+            yield from self._commit({})
+
+    def _lead(self, ledger: Ledger) -> Work[None]:
+        yield from self._commit({})
+        self.ledger, ledger.storage, self.loading = ledger, self._storage, None
+        self.earlier_lease = Acknowledge() if self._environment.now() < self._leases_end else None
+        yield RoleChanged()
+        if self.earlier_lease is not None:
+            yield from self._outlast_lease(ledger, self.earlier_lease)
+
+        while not self._is_releasing:
+            began = self._environment.now()
+            idle = ledger.tick()
+            until_beat = self._confirmed + HEARTBEAT - self._environment.now()
+            if ledger.table.effects or until_beat <= 0:
+                due = began + COMMIT_DELAY
+                while ledger.table.effects and due - began > RESOLUTION and not self._environment.is_urgent():
+                    yield Sleep(due - began, light=True)
+                    began = self._environment.now()
+                    ledger.tick()
+                if ledger.jobs.flows.runnable:
+                    yield Sleep(LINGER, light=True)
+                    began = self._allow_for_stall(ledger, began, LINGER)
+                    ledger.tick()
+                yield from self._commit_batch(ledger, began)
+            else:
+                yield Sleep(max(RESOLUTION, min(idle, until_beat)), light=True)
+
+        if ledger.table.effects:
+            ledger.follow_cluster()
+            yield from self._commit_batch(ledger, self._environment.now())
+        yield from self._commit({}, released=True)
+
+    def _outlast_lease(self, ledger: Ledger, ended: Acknowledge) -> Work[None]:
+        """Commit new runs, but start nothing, while an earlier leader may still dispatch and fence steps."""
+        while (now := self._environment.now()) < self._leases_end:
+            if self._is_releasing:
+                return
+            ledger.follow_cluster()
+            if ledger.table.effects or now >= self._confirmed + HEARTBEAT:
+                yield from self._commit_batch(ledger, now)
+            else:
+                yield Sleep(max(RESOLUTION, min(self._leases_end, self._confirmed + HEARTBEAT) - now), light=True)
+
+        ledger.jobs.labels.operator_starts.unknown_until = now  # that leader may have permitted retries
+        for backlog in ledger.jobs.backlogs.values():
+            backlog.starts.unknown_until = backlog.key_starts.unknown_until = now
+        self.earlier_lease = None
+        yield [ended]
+
+    def _commit_batch(self, ledger: Ledger, began: float) -> Work[None]:
+        writes, effects = ledger.table.flush()
+        if ledger.turns.proposals.open:
+            effects += yield from self._write_with_steps(writes, ledger.turns.proposals)
+        else:
+            yield from self._write(writes)
+
+        self._allow_for_stall(ledger, began, SLOW_COMMIT)
+        for effect in effects:
+            if isinstance(effect, Changed):
+                ledger.jobs.on_saved(effect)
+        yield effects
+
+    def _allow_for_stall(self, ledger: Ledger, since: float, usual: float) -> float:
+        """Keep rate-limited starts apart if their batch is later than `usual`. Return the time."""
+        now = self._environment.now()
+        if now > since + usual:
+            for backlog in ledger.jobs.backlogs.values():
+                if backlog.settings.rate or backlog.settings.per_key_rate:
+                    backlog.postpone(since, now - since - usual)
+            ledger.jobs.labels.operator_starts.postpone(since, now - since - usual)
+        return now
+
+    def _write(self, batch: Writes) -> Work[None]:
+        if _fits(batch):
+            yield from self._commit(batch)
+            return
+        whole = msgspec.json.encode(batch).decode()
+        staging: Writes = {f"{STAGED}{number}": text for number, text in enumerate(parts(whole))}
+        for piece in _pieces(staging):
+            yield from self._commit(piece)
+        yield from self._commit({}, staged=len(staging))
+        yield from self._apply(batch, list(staging))
+
+    def _write_with_steps(self, batch: Writes, proposals: Proposals) -> Work[list[LedgerEffect]]:
+        """Commit a batch with the atomic steps that fit, and return their effects. A staged batch has room for none."""
+        taken = proposals.take(MAX_BYTES - len(msgspec.json.encode(batch)), MAX_KEYS - len(batch))
+        if not taken:
+            yield from self._write(batch)
+            return []
+        earlier = self._storage
+        committed = yield from self._commit(batch, taken)
+        for each in committed if self._storage is not earlier else ():  # otherwise the reply was lost
+            each.note_versions(self._storage.get("user_versions", {}))
+        return proposals.settle(taken, committed)
+
+    def _apply(self, batch: Writes, staging: list[str]) -> Work[None]:
+        for piece in _pieces(batch):
+            yield from self._commit(piece)
+        for piece in _pieces(dict.fromkeys(staging)):
+            yield from self._commit(piece, staged=0)
+
+    def _commit(self, writes: Writes, steps: Sequence[Proposal] = (), **changes: Any) -> Work[Sequence[Proposal]]:
+        """Commit the writes, and return the steps that were committed with them."""
+        assert self.leader is not None
+        if self.ledger and "released" not in changes:  # a higher format needs a batch, which has its marker row
+            changes["upgraded"] = self._environment.upgraded
+            changes["may_postpone"] = self._environment.may_postpone
+            changes["format"] = self._environment.scheduler_format
+            changes["workers"] = len(self._environment.workers())
+        attempts: list[tuple[Leader, Sequence[Proposal]]] = []
+        sent = self._environment.now()
+        usual = min(self._durations)  # one stall, as when a storage node fails, must not delay a takeover
+        busy = changes["busy"] = round(min(3 * usual, MAX_BUSY), 1) if usual > HEARTBEAT else 0.0
+        changes["earlier_lease"] = round(self._leases_end - sent, 3) if sent < self._leases_end else 0.0
+        lease = sent + TAKEOVER - HEARTBEAT + busy
+        self._certain_until = min(self._certain_until, lease)  # a standby may see this row before the reply is here
+        while True:
+            row = replace(self.leader, beat=self.leader.beat + 1 + len(attempts), after=dict(self._after), **changes)
+            attempts.append((row, steps))
+            try:
+                reply = yield from self._ask(_request(row, self._version, writes, steps))
+            except DidaError as problem:
+                if not steps or problem.code == errors.LOST_UPDATE:
+                    raise
+                steps = ()  # they may be too long for the storage's lines, or it may be an older release
+                continue
+            stale = reply.object.get("stale", {}).keys()
+            if isinstance(reply, Ok) or all(each.keys.isdisjoint(stale) for each in steps):
+                break
+            steps = [each for each in steps if each.keys.isdisjoint(stale) and len(attempts) < MAX_ATTEMPTS - 1]
+        if isinstance(reply, Ok):
+            self._version = Version.parse(str(reply.object["versions"][LEADER]))
+            self._storage = reply.object
+            if self.ledger is not None:
+                self.ledger.storage = reply.object
+        else:
+            found, self._version = yield from self._read()
+            if (own := next((each for each in attempts if each[0] == found), None)) is None:
+                raise _Deposed
+            row, steps = own
+        self.leader, self._confirmed = row, sent
+        self._certain_until = lease
+        self.heard = self._environment.now()
+        self._durations = (self._durations[1], self.heard - sent)
+        return steps
+
+    def _read(self) -> Work[tuple[Leader | None, Version | None]]:
+        try:
+            text, version = (yield from self._ask(LedgerRead(LEADER, latest=True))).words
+        except DidaError as problem:
+            if problem.code != errors.NO_SUCH_RECORD:
+                raise
+            return None, None
+        return decoding.decode(text, type=Leader), Version.parse(version)
+
+    def _ask(self, request: Request) -> Work[Ok | No]:
+        while True:
+            asked = self._environment.now()
+            try:
+                reply: Ok | No = yield replace(request, deadline=SLOW_DEADLINE) if self._is_slow else request
+            except DidaError as problem:
+                if problem.code not in TRANSIENT:
+                    raise
+                self._is_slow |= problem.code == errors.UNKNOWN_OUTCOME
+                self.problem = str(problem)
+                yield Sleep(POLL)
+            else:
+                if self._is_slow and (isinstance(request, LedgerCommit) or self.ledger is None):
+                    self._is_slow = self._environment.now() > asked + HEARTBEAT
+                self.problem = ""
+                merge_into(self._after, reply.object.get("after", {}))
+                return reply
+
+
+def _request(row: Leader, version: Version | None, writes: Writes, steps: Sequence[Proposal]) -> LedgerCommit:
+    writes = {LEADER: msgspec.json.encode(row).decode(), **writes}
+    user_checks: dict[str, Version | None] = {}
+    user_writes: dict[str, list[str | None]] = {}
+    for each in steps:
+        writes |= each.rows
+        user_checks |= each.steps.checks
+        user_writes |= each.steps.writes
+    return LedgerCommit({LEADER: version}, writes, user_checks, user_writes, after=row.after)
+
+
+def _fits(batch: Writes) -> bool:
+    """Return True if one commit can hold a batch. Most are too small for it to be worth encoding them to find out."""
+    if len(batch) > MAX_KEYS:
+        return False
+    most = 6 * sum(map(len, batch)) + 4 * sum(map(len, filter(None, batch.values()))) + 10 * len(batch) + 2
+    return most <= MAX_BYTES or len(msgspec.json.encode(batch)) <= MAX_BYTES
+
+
+def _pieces(writes: Writes) -> Iterator[Writes]:
+    piece: Writes = {}
+    room = MAX_BYTES
+    for key, text in writes.items():
+        size = len(msgspec.json.encode((key, text)))
+        if piece and (size > room or len(piece) == MAX_KEYS):
+            yield piece
+            piece, room = {}, MAX_BYTES
+        piece[key] = text
+        room -= size
+    yield piece

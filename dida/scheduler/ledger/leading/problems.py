@@ -1,0 +1,181 @@
+"""What the leader reports in its status, so that the system does not look healthy while work is stuck or lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dida.errors import Unavailable, plain
+from dida.functions.transactions import describe_conflicts
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.queue_load import QueueLoad, is_waiting
+from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.store.rows import RUNNING, Job
+from dida.scheduler.runs.run_record import RunRecord
+
+MAX_MISSING_WORKERS = 10
+LATE_SENDING = 30.0
+"""The seconds after which a periodic task that has not been sent is a problem."""
+MANY_LOST_TURNS = 20
+"""An atomic step that has met a conflict in so many of its turns is a problem."""
+MAX_NOTES = 5
+
+
+class _WorkerWait(str):
+    """A problem that is only that runs are waiting for a worker. No run fails because of it."""
+
+    __slots__ = ()
+
+
+def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
+    """Return the members `problems`, `worker_waits` and `stalls` of the leader's status, or nothing if all is well.
+
+    `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
+    """
+    problems = problems_of(ledger, steps)
+    members = {}
+    if problems:
+        members["problems"] = [str(each) for each in problems]
+        members["worker_waits"] = [str(each) for each in problems if isinstance(each, _WorkerWait)]
+    if stalls := stall_notes(ledger):
+        members["stalls"] = stalls
+    return members
+
+
+def problems_of(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
+    """Return one line for each problem. `steps` are the durable steps that the leader has launched."""
+    problems = [*ledger.schedules.blocked(), *ledger.results.problems(), *_missing_workers(ledger, steps)]
+    problems += ledger.jobs.crowding.problems()
+    problems += ledger.declarations.problems()
+    problems += _unserved_queues(ledger)
+    problems += _late_sendings(ledger)
+    problems += ledger.outboxes.problems(ledger.environment.now())
+    problems += _unsettled(ledger)
+    problems += _unloaded(ledger)
+    problems += _lost_turns(ledger)
+    try:
+        ledger.jobs.check_room()
+    except Unavailable as refusal:
+        problems += [plain(refusal), *ledger.jobs.capacity.problems()]
+    return problems
+
+
+def _unsettled(ledger: Ledger) -> list[str]:
+    waiting = ledger.jobs.postponed.unsettled
+    if not waiting:
+        return []
+    job, error = next(reversed(waiting.items()))  # an earlier error may be out of date
+    others = f" (and {len(waiting) - 1} more)" if len(waiting) > 1 else ""
+    return [f"run {job.id}{others} is waiting for its database: {job.operator} {error}"]
+
+
+def _unloaded(ledger: Ledger) -> list[str]:
+    """Report code that a worker has failed to load, although its list of operators may not show that."""
+    jobs = ledger.jobs
+    if job := jobs.postponed.awaiting_code():
+        return [f"run {job.id} is waiting for its code: {job.operator} {jobs.postponed.unloaded[job]}"]
+    flow = jobs.all.get(ledger.turns.last_unloaded)
+    if flow is not None and (why := jobs.flows.refusals.get(flow)):
+        return [f"run {flow.id} is waiting for its code: {why}"]
+    return []
+
+
+def _lost_turns(ledger: Ledger) -> list[str]:
+    lines = ledger.jobs.lines
+    for job, count in lines.lost_turns.items():
+        if count >= MANY_LOST_TURNS:
+            conflicts = describe_conflicts(count, job.awaited or lines.held_keys(job))
+            advice = "update that record less often, or only in durable atomic tasks"
+            return [f"run {job.id} cannot commit: {job.operator} had {conflicts}: {advice}"]
+    return []
+
+
+def _late_sendings(ledger: Ledger) -> list[str]:
+    """Report the oldest one, whatever holds it up."""
+    now = ledger.environment.wall()
+    for backlog in ledger.jobs.backlogs.values():
+        for job in filter(sends_periodic_task, backlog.exempt):
+            if now - backlog.retried_at.get(job, job.start) > LATE_SENDING:
+                return [f"the periodic task {job.schedule} is due, and has not been sent: see dida show {job.id}"]
+    return []
+
+
+def _is_unserved(ledger: Ledger, queue: str) -> bool:
+    """Return True if there are workers, and all of them are reserved for other queues."""
+    room = ledger.environment.room()
+    return bool(room) and not ledger.jobs.labels.threads_for(queue, room)
+
+
+def _unserved_queues(ledger: Ledger) -> list[str]:
+    if not ledger.environment.catalog.reservations.queues:
+        return []
+    load = QueueLoad(ledger.jobs, ledger.turns)
+    problems: list[str] = [
+        _WorkerWait(
+            f"no worker serves the queue {name}, which has due runs:"
+            f" start one without --queues, or with --queues {name}"
+        )
+        for name, backlog in sorted(ledger.jobs.backlogs.items())
+        if not backlog.settings.paused and _is_unserved(ledger, name) and load.due(backlog, backlog.exempt)
+    ]
+    return problems[:MAX_MISSING_WORKERS]
+
+
+def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
+    jobs = ledger.jobs
+    waiting = [job for backlog in jobs.active for job in backlog.set_aside() if not backlog.is_paused_for(job)]
+    for step in steps:
+        job = jobs.all.get(step.parent.run) if step.unassigned and step.parent else None
+        if job is not None and job.phase == RUNNING:
+            waiting.append(job)
+    flows = (job for job in (*ledger.turns.stalled, *jobs.flows.runnable) if job.phase == RUNNING)
+    waiting += {(job.operator, job.queue): job for job in flows}.values()  # their code may have been taken away
+    problems = set()
+    for job in waiting:
+        is_reported = job not in jobs.backlogs[job.queue].exempt and _is_unserved(ledger, job.queue)
+        awaited = jobs.labels.awaited_operator(job)
+        if awaited and (error := jobs.labels.import_problem(awaited)):
+            problems.add(f"runs are waiting for code that cannot be imported: {error}")
+        elif not is_reported and (worker := jobs.labels.missing_worker(job)):
+            will_fail = not job.flow and not awaited and jobs.labels.stranded(job)
+            text = f"runs in queue {job.queue} are waiting for {worker}: start one"
+            problems.add(f"{text}, or they will fail" if will_fail else _WorkerWait(f"{text}, or cancel them"))
+    return sorted(problems)[:MAX_MISSING_WORKERS]
+
+
+def stall_notes(ledger: Ledger) -> list[str]:
+    """Name the oldest task of each queue that stands still. That is only a note, since long tasks are legitimate."""
+    jobs = ledger.jobs
+    load = QueueLoad(jobs, ledger.turns)
+    now = ledger.environment.wall()
+    limit = ledger.environment.stalled_after
+    notes = []
+    for backlog in load.busy():
+        if backlog.settings.paused or now < backlog.last_end + limit:
+            continue
+        if load.figures(backlog)["late"] < limit:
+            continue
+        oldest = _oldest_running(jobs, [backlog])
+        if oldest is None and _lacks_shared_place(jobs, backlog):
+            oldest = _oldest_running(jobs, jobs.active)
+        if oldest is not None and now >= oldest.began + limit:
+            minutes = int((now - oldest.began) / 60)
+            notes.append(
+                f"runs in queue {backlog.settings.id} are waiting behind {oldest.operator}, which began {minutes:,}"
+                f" minutes ago: see dida show {oldest.id} --stack"
+            )
+    return notes[:MAX_NOTES]
+
+
+def _oldest_running(jobs: Jobs, backlogs: Iterable[Backlog]) -> Job | None:
+    running = (job for backlog in backlogs for job in backlog.running - backlog.in_line)
+    executing = (job for job in running if not job.flow and not is_waiting(jobs.tasks.execution_of(job)))
+    return min(executing, key=lambda job: (job.began, job.number), default=None)
+
+
+def _lacks_shared_place(jobs: Jobs, backlog: Backlog) -> bool:
+    """Return True if a queue waits for threads or processes, which other queues may be using."""
+    executions = filter(None, map(jobs.tasks.execution_of, backlog.running))
+    needs = filter(None, map(jobs.labels.need_of, backlog.set_aside()))
+    return any(each.queued is not None for each in executions) or not all(map(jobs.labels.has_place, needs))

@@ -1,0 +1,241 @@
+"""The views of durable runs, so that `result`, `runs` and `changes` show them like plain ones."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from heapq import merge
+from itertools import dropwhile, islice
+
+from msgspec.structs import replace
+
+from dida.errors import DidaError, Unavailable
+from dida.protocols.wire import calendar
+from dida.protocols.wire.durable import Tree
+from dida.protocols.wire.hidden_errors import FAILED_COMPENSATION
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.records import Assignment
+from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns
+from dida.protocols.wire.sensitive import as_sensitive
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.queue_load import is_waiting
+from dida.scheduler.ledger.replay.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
+from dida.scheduler.ledger.store.rows import (
+    ACTIVE,
+    CANCELLED,
+    COMPENSATING,
+    DONE,
+    ENDED,
+    FAILED,
+    PARKED,
+    QUEUED,
+    RUNNING,
+    WAITING,
+    Job,
+)
+from dida.scheduler.runs.pools import NO_FREE_PROCESS
+from dida.scheduler.runs.reservations import worker_with
+from dida.scheduler.runs.run_index import PageEnd, RunIndex
+from dida.scheduler.runs.run_record import RunRecord
+from dida.scheduler.runs.run_view import NO_CALL, Durable, Lineage, RunFailure, RunView, StepContext
+
+_PHASES = {DONE: (DONE,), FAILED: (FAILED, CANCELLED), GOING_ON: tuple(set(PHASES) - set(ENDED))}
+
+
+def _phases(wanted: ListRuns) -> Collection[str]:
+    return (wanted.phase,) if wanted.phase else _PHASES.get(wanted.state or "", PHASES)
+
+
+def _may_succeed(wanted: ListRuns) -> bool:
+    """Return False if a listing has no successes, and so needs no pack."""
+    return DONE in _phases(wanted) and not wanted.cause
+
+
+class Views:
+    """Snapshots of a ledger's jobs. `runs` has their children."""
+
+    def __init__(self, ledger: Ledger, runs: RunIndex) -> None:
+        self._ledger = ledger
+        self._runs = runs
+
+    def get(self, name: str) -> RunView | None:
+        job = self._ledger.find(name)
+        return None if job is None else self.of(job)
+
+    def with_key(self, key: str) -> RunView | None:
+        job = self._ledger.jobs.get(self._ledger.jobs.retention.run_of(key) or "")
+        return None if job is None else self.of(job)
+
+    def seek(self, first: RunView, wanted: ListRuns) -> bool:
+        if not _may_succeed(wanted):
+            return True
+        number = self._number_of(first)
+        packed, calls = self._ledger.jobs.packed, wanted.lists_calls
+        return packed.seek(lambda pack: pack.time >= first.start if number is None else pack.last > number, calls)
+
+    def _number_of(self, cursor: RunView | None) -> int | None:
+        job = self._ledger.jobs.get(cursor.id) if cursor and cursor.durable else None
+        return job.number if job else None
+
+    def newest_first(self, first: RunView | None, wanted: ListRuns | None) -> Iterator[RunView | PageEnd]:
+        highest, request = self._number_of(first), wanted or ListRuns()
+
+        def is_due(number: int, start: float) -> bool:
+            return first is None or (start <= first.start if highest is None else number <= highest)
+
+        loose = dropwhile(lambda job: not is_due(job.number, job.start), reversed(self._ledger.jobs.all.values()))
+        packed = self._ledger.jobs.packed.newest_first(is_due, request.lists_calls) if _may_succeed(request) else ()
+        for job, ends_page in merge(((job, False) for job in loose), packed, key=lambda each: -each[0].number):
+            if ends_page:
+                yield PageEnd(job.id, job.start)
+            elif self.may_match(job, request):
+                yield self.of(job)
+
+    def may_match(self, job: Job, wanted: ListRuns) -> bool:
+        """Return False for most jobs that a listing leaves out. A snapshot costs far more than this test."""
+        phase = RUNNING if job in self._ledger.jobs.unsaved else job.phase
+        return (
+            phase in _phases(wanted)
+            and wanted.queue in (None, job.queue)
+            and wanted.sent_by in (None, job.call and job.call.sent_by)
+            and (wanted.operator is None or wanted.operator in job.operators)
+            and (not wanted.tags or wanted.tags.items() <= job.option("tags").items())
+            and (
+                not job.parent
+                or phase in (WAITING, PARKED)
+                or wanted.lists_calls
+                or self._ledger.jobs.compensations.is_own_failure(job)
+            )
+        )
+
+    def of(self, job: Job) -> RunView:
+        """Return a job as it is now."""
+        jobs, position, failure = self._ledger.jobs, len(job.steps), job.failure
+        phase = RUNNING if job in jobs.unsaved else job.phase
+        child, history = self._runs.children.get(job.child), jobs.flows.histories.get(job.id)
+        unpaid = list(islice(jobs.compensations.failed.get(job.id, ()), 100))
+        chain = [Assignment(name, at, "", "", 0) for at, name in enumerate(job.operators)]
+        if position < len(chain) and (child or failure):
+            at = child.chain[0] if child else chain[position]
+            chain[position] = replace(
+                at, position=position, worker=failure.worker if failure and not child else at.worker
+            )
+        wait = jobs.postponed.pending(job)
+        run = RunView(
+            id=job.id,
+            start=job.start,
+            phase=phase,
+            input=job.input,
+            chain=chain,
+            steps=job.steps,
+            after=self._ledger.after,
+            client_id=job.client_id,
+            application=job.application,
+            traceparent=job.traceparent,
+            code=job.code or "",
+            execution=child,
+            current=chain[position] if position < len(chain) and phase not in ENDED else None,
+            began=job.began,
+            tags=job.option("tags"),
+            call=as_sensitive(job.call) if jobs.sensitivity.covers(job) else job.call or NO_CALL,
+            has_sensitive_error=failure is not None and failure.sensitive,
+            last_error=wait.error if wait else "",
+            step_context=self._step_context(job) if failure or wait else None,
+            durable=Durable(
+                phase=phase,
+                queue=job.queue,
+                queue_key=job.queue_key,
+                priority=job.priority,
+                schedule=job.schedule,
+                waiting_for=self._obstacle(job, child),
+                turn_holder=jobs.lines.holder_before(job) if job.awaited else "",
+                flow=history is not None or (phase == DONE and jobs.has_history(job.id)),
+                build=job.build or "",
+                parent=job.parent,
+                failed_compensations=[each.id for each in unpaid],
+                signals=list(awaited_signals(history)) if history is not None and job.phase in ACTIVE else [],
+                reason=failure.reason if failure is not None and job.phase in (PARKED, COMPENSATING) else "",
+                reason_parts=failure.reason_parts if failure is not None and job.phase == COMPENSATING else None,
+                warnings=job.warnings,
+                unique=job.option("unique"),
+                compensated=phase in ENDED and job.compensated and not unpaid,
+                stage=self._stage(job, child),
+                in_backoff=jobs.postponed.is_in_backoff(job),
+                ignored=phase == DONE and job.ignored,
+                own_failure=phase == FAILED and jobs.compensations.is_own_failure(job),
+            ),
+        )
+        if phase not in ENDED:
+            return run
+        parent = jobs.get(job.parent)
+        caller = (parent.id, parent.began, min(len(parent.steps), len(parent.operators) - 1)) if parent else None
+        also = "".join(f"{FAILED_COMPENSATION}: {jobs.sensitivity.shown_reason(each)}" for each in unpaid[:3])
+        return replace(
+            run,
+            state=DONE if phase == DONE else FAILED,
+            ms=round(max(0.0, job.ended - job.began) * 1000, 3) if job.began else 0.0,
+            ended=job.ended,
+            lineage=Lineage(jobs.families.root(job), bool(job.retry_id), caller),
+            retry_problem="" if phase == DONE or job.parent else self._retry_problem(job),
+            failure=failure
+            and RunFailure(
+                failure.reason + also,
+                position,
+                failure.printed,
+                failure.traceback,
+                failure.error,
+                failure.attempt,
+                failure.kind,
+                jobs.has_expected_error(job),
+                failure.reason_parts,
+            ),
+        )
+
+    def tree(self, request: Tree) -> Ok:
+        """Answer `tree`. Each running call also has its `worker`, and what it is `waiting_for` if it lacks one."""
+        reply = self._ledger.answer(request)
+        for item in reply.object["children"]:
+            job = self._ledger.jobs.all.get(item.get("run", ""))
+            execution = job and self._runs.children.get(job.child)
+            if job and execution and item["phase"] == RUNNING:
+                members = {"worker": execution.chain[0].worker, "waiting_for": self._obstacle(job, execution)}
+                item.update({name: value for name, value in members.items() if value})
+        return reply
+
+    def _step_context(self, job: Job) -> StepContext:
+        call = job.call or NO_CALL
+        return StepContext(call.form, job.defaults, self._ledger.jobs.families.scheduled_at(job), call.shape)
+
+    def _retry_problem(self, job: Job) -> str:
+        try:
+            self._ledger.retries.check(job, fresh=True, continue_=False)
+        except DidaError as problem:
+            return "" if isinstance(problem, Unavailable) else problem.words[-1]
+        return ""
+
+    def _stage(self, job: Job, child: RunRecord | None) -> str:
+        if job.phase == QUEUED and job in self._ledger.jobs.backlogs[job.queue].delayed:
+            return "scheduled"
+        return WAITING if job.phase == RUNNING and (is_waiting(child) or job in self._ledger.turns.stalled) else ""
+
+    def _obstacle(self, job: Job, child: RunRecord | None) -> str:
+        if self._ledger.jobs.halted and child is None and job.phase in (QUEUED, RUNNING):
+            return "room in the storage: delete records, purge a queue, or raise --max-memory"
+        if job.phase == QUEUED:
+            backlog = self._ledger.jobs.backlogs[job.queue]
+            if job in backlog.returning:
+                return f"a free slot in queue {job.queue}"
+            if not backlog.queued[job]:
+                return f"its delay, until {calendar.shown(job.not_before)}"
+            return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.environment.now())
+        if job.phase == WAITING and not job.flow:
+            return awaited_change(job) if job.awaited else awaited_attempt(self._ledger.jobs, job)
+        if job.phase == COMPENSATING or (job.flow and job.phase not in ENDED):
+            return waiting_for(self._ledger.jobs, job)
+        if child is not None and child.redispatch_reason == NO_FREE_PROCESS:
+            return "a free process of a worker"
+        if child is not None and (child.unassigned or child.redispatch_reason):
+            label = self._ledger.jobs.labels.label_of(job) or child.label
+            if label and not (child.label and self._ledger.environment.labelled_threads(label)):
+                return worker_with(label)
+            return f"{worker_with(label)} that has {child.chain[0].operator}"
+        return "a free thread" if child is not None and child.queued is not None else ""

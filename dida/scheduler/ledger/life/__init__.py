@@ -1,0 +1,1 @@
+"""A durable run's way from phase to phase, and all that can divert it. Read `transitions` first."""

@@ -1,0 +1,26 @@
+"""The other ids of a durable run: a Celery task's id, a Django result's id, and those of submissions that joined it."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from dida.protocols.wire.run_ids import is_run_id, key_of_handle, outbox_run_id
+from dida.scheduler.ledger.ended.packed_runs import MAX_NAMESAKES
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.life.tasks import task_id_of
+
+
+def run_id_for(jobs: Jobs, name: str) -> str:
+    """Return the id of the run that a name stands for, or else the name itself. The run may have left the ledger.
+
+    Several runs may share a task's id, which then means the newest one.
+    """
+    key = key_of_handle(name)
+    own = outbox_run_id(key) if key else name
+    if is_run_id(own):
+        return jobs.retention.joined_by_row(own) or own
+    joined = jobs.retention.joined_by_task(name)
+    found = (job for job in reversed(jobs.all.values()) if job.id == joined or task_id_of(job) == name)
+    candidates = [next(found, None), jobs.get(joined), *islice(jobs.packed.with_task_id(name), MAX_NAMESAKES)]
+    newest = max(filter(None, candidates), key=lambda job: job.number, default=None)
+    return newest.id if newest else joined or name

@@ -1,0 +1,105 @@
+"""The cancellation of durable runs, whether a client or a parent asks for it."""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+
+from dida.errors import BadRequest
+from dida.protocols.wire.flows import Event
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.queueing.epilogues import is_epilogue
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.store.effects import Interrupt
+from dida.scheduler.ledger.store.rows import ACTIVE, CANCELLED, COMPENSATING, ENDED, PARKED, QUEUED, WAITING, Job
+from dida.scheduler.ledger.workflows.compensations import Compensations
+from dida.scheduler.ledger.workflows.flows import Flows
+
+PURGE_BATCH = 1000
+"""The most runs that are purged in one batch: more would hold up the heartbeat."""
+FORCE_AFTER = 10.0
+"""Seconds after which a second cancellation ends a flow without asking its code."""
+
+
+class Cancellation:
+    """A queued run ends at once, a running step ends when it is fenced, and a flow receives an event."""
+
+    def __init__(self, jobs: Lifecycle, flows: Flows, compensations: Compensations) -> None:
+        self._jobs, self._families, self._flows, self._compensations = jobs, jobs.families, flows, compensations
+
+    def cancel(self, job: Job) -> bool:
+        """Cancel a run for a client, and return False if it has ended. Raises BadRequest for a compensation."""
+        if job.phase in ENDED:
+            return False
+        if self._is_immune(job):
+            raise BadRequest(f"run {job.id} belongs to a compensation, which cannot be cancelled")
+        if job.phase == COMPENSATING:
+            for child in self._families.children_of(job):
+                if not self._is_immune(child):
+                    self.cancel(child)
+            return job.phase not in ENDED
+        if settlement.may_be_abandoned(job):
+            job.cancelling = True
+        (self._flows.force_cancellation if self._is_overdue(job) else self.request)(job)
+        return True
+
+    def purge(self, backlog: Backlog) -> tuple[int, bool]:
+        """Cancel queued runs, except compensations and epilogues. Return their number, and whether more may be left."""
+        wanted = (job for job in backlog.queued if not (job.began or self._is_immune(job) or is_epilogue(job)))
+        jobs = list(islice(wanted, PURGE_BATCH))
+        for job in jobs:
+            self.cancel(job)
+        return len(jobs), len(jobs) == PURGE_BATCH
+
+    def _is_immune(self, job: Job) -> bool:
+        return any(each.undoing for each in self._families.lineage(job))
+
+    def _is_overdue(self, job: Job) -> bool:
+        if not (job.flow and job.cancelling and job.phase in ACTIVE):
+            return False
+        asked = (each.time for each in self._flows.histories[job.id].events if each.kind == "cancel")
+        return self._flows.now() >= max(asked, default=0.0) + FORCE_AFTER
+
+    def request(self, job: Job | None) -> None:
+        """Ask a run to stop, unless it is gone, has ended or is compensating."""
+        if job is None or job.phase in (*ENDED, COMPENSATING):
+            return
+        flows = self._flows
+        if (
+            job.phase == QUEUED
+            or (job.phase == WAITING and not job.flow)
+            or (job.flow and (job.phase == PARKED or not flows.histories[job.id].commands))
+        ):
+            self._jobs.cancel_idle(job)
+        elif job.settling and not job.cancelling:
+            job.settling = CANCELLED, ""
+            self._jobs.table.put(job)
+        elif not (job.flow and job.cancelling):
+            job.cancelling = True
+            self._jobs.table.put(job)
+            if job.flow:
+                flows.record(job, Event("cancel", flows.now()))
+            else:
+                self.interrupt(job)
+
+    def interrupt(self, job: Job) -> None:
+        """Stop a run's current step."""
+        self._jobs.table.effects.append(Interrupt(job.child, self.is_gentle(job)))
+
+    def is_gentle(self, job: Job) -> bool:
+        """Return True if a cancelled step ends by itself, so that it cannot race with a compensation."""
+        near = chain(self._families.lineage(job), islice(self._families.children.get(job.parent, ()), 100))
+        return any(each.undo or each.id in self._compensations.pending for each in near)
+
+    def abandon(self, parent: Job, id: str) -> None:
+        """Cancel a call whose result nobody wants, and undo it at once if it succeeds or has succeeded."""
+        self._compensations.start_all(parent, id)
+        if (child := self._jobs.all.get(id)) and child.phase not in ENDED and not child.undoing:
+            child.unwanted = True
+            self._jobs.table.put(child)
+            self.request(child)
+
+    def abandon_children(self, parent: Job) -> None:
+        """Abandon all open calls of a flow that has returned or restarted."""
+        for child in self._families.children_of(parent):
+            self.abandon(parent, child.id)

@@ -1,0 +1,78 @@
+"""Ends the waits that were begun under a clock that was ahead.
+
+A timer is stored as a time of day. If the leader's clock was a month ahead when a flow began to sleep for a second,
+the flow would sleep for that month once the clock is right. So a wait whose beginning lies in the future also gets a
+limit on the steady clock: its whole length, counted from now. That is never too early, whichever clock is wrong.
+Nothing is stored, so a new leader counts again.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.rows import Postponed
+from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER, Flows
+
+TOLERANCE = 5.0
+"""The seconds by which a clock may go back, or differ from the last leader's, without any effect."""
+SEARCH_INTERVAL = 60.0
+"""The seconds between two searches while there are such waits, since a flow's timer may be set a second time."""
+
+Timer = tuple[Any, ...]
+"""An entry of `Jobs.timers`."""
+
+
+class PostdatedTimers:
+    """Searches the timers when a term begins, and when the clock has gone back."""
+
+    def __init__(self, jobs: Lifecycle, flows: Flows) -> None:
+        self._jobs = jobs
+        self._flows = flows
+        self._limits: list[tuple[float, Timer]] = []
+        """Each postdated timer after its limit on the steady clock. The earliest limit comes last."""
+        self._latest_wall = -inf
+        self._next_search = -inf
+
+    @property
+    def next_limit(self) -> float:
+        """The time on the steady clock at which `pop` may have a timer."""
+        return self._limits[-1][0] if self._limits else inf
+
+    def pop(self, now: float, wall: float) -> Timer | None:
+        """Remove and return a timer that has reached its limit, if there is one."""
+        if wall < self._latest_wall - TOLERANCE or now >= self._next_search:
+            self._search(now, wall)
+        self._latest_wall = max(self._latest_wall, wall)
+        while self._limits and self.next_limit <= now:
+            _, timer = self._limits.pop()
+            if timer in self._jobs.timers:
+                self._jobs.timers.remove(timer)
+                return timer
+        return None
+
+    def _search(self, now: float, wall: float) -> None:
+        limits = {timer: limit for limit, timer in self._limits if timer in self._jobs.timers}
+        for timer in self._jobs.timers.irange((wall + TOLERANCE,)):
+            began = self._beginning(*timer)
+            if began > wall + TOLERANCE:
+                limits.setdefault(timer, now + timer[0] - began)
+        self._limits = sorted(((limit, timer) for timer, limit in limits.items()), reverse=True)
+        self._latest_wall = wall
+        self._next_search = now + SEARCH_INTERVAL if limits else inf
+
+    def _beginning(self, until: float, run: str, command: int | None = None) -> float:
+        """Return the time of day at which a timer was set, or an earlier one."""
+        job = self._jobs.all[run]
+        if command == DEADLINE_TIMER:
+            return job.began
+        if command is not None:
+            return self._flows.histories[run].commands[command].time
+        postponed = self._jobs.table[Postponed].get(run)
+        if postponed is not None:
+            return postponed.since
+        if job.undoing:  # the times of delayed compensations also keep them in order
+            return 0.0
+        debounce: float = job.option("debounce") or 0.0
+        return min(job.start, until - debounce)

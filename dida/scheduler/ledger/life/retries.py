@@ -1,0 +1,186 @@
+"""Retries of durable runs. One is refused if it would rely on calls that were compensated or cleaned up after."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import islice
+
+from dida.errors import BadRequest, Unavailable
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.rows import (
+    CANCELLED,
+    DEFAULT_QUEUE,
+    DONE,
+    ENDED,
+    FAILED,
+    PARKED,
+    QUEUED,
+    RUNNING,
+    Job,
+    Marker,
+)
+
+MAX_NAMED = 5
+START_OVER = (0, 0)
+"""As a job's `rewind`: its retry begins with an empty history."""
+
+
+def _is_among(ranges: Iterable[tuple[int, int]], number: int) -> bool:
+    return any(first <= number < end for first, end in ranges)
+
+
+class Retries:
+    """Decides whether a run can be retried, and opens it again."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs, self._flows, self._compensations = jobs, jobs.flows, jobs.compensations
+        self._histories = jobs.flows.histories
+
+    def check(self, job: Job, fresh: bool, continue_: bool) -> None:
+        """Raise BadRequest or Unavailable if a run cannot be retried with these flags."""
+        if job.phase == PARKED:
+            return
+        if self._jobs.postponed.is_waiting(job):
+            if fresh:
+                raise BadRequest(f"run {job.id} waits for its next attempt: retry without --fresh, or cancel it first")
+            return
+        if job.phase in ENDED:
+            self._jobs.unique.check_retry(job)
+        if job.parent and not job.undoing:
+            raise BadRequest(f"run {job.id} is a call of the flow {job.parent}: retry that")
+        if self._only_compensates(job):
+            if not self._failed_compensations(job):
+                text = "was compensated, and has no failed compensation to retry: start a new run"
+                raise BadRequest(f"run {job.id} {text}")
+            return
+        if job.phase not in (FAILED, CANCELLED):
+            text = "only a failed or cancelled run can be retried, or one that waits for its next attempt"
+            raise BadRequest(f"run {job.id} is {job.phase}: {text}")
+        if job.epilogue in self._jobs.all and self._jobs.all[job.epilogue].phase not in ENDED:
+            raise Unavailable(f"run {job.epilogue} has yet to record how run {job.id} ended: retry it after that")
+        self._jobs.backlog(job.queue)
+        self._jobs.check_room()
+        if not fresh:
+            self._check_calls(job, continue_)
+
+    def retry(self, job: Job, fresh: bool) -> None:
+        """Continue a run that has passed `check`, at its failed step and with the current code."""
+        if job.phase == PARKED:
+            self.resume(job, fresh)
+        elif self._jobs.postponed.is_waiting(job):
+            if not (job.parent or job.settling):  # a call stays on the code of its flow
+                job.code = self._jobs.code
+            self._jobs.postponed.end_wait(job)
+        elif self._only_compensates(job):  # once they have run again, it ends as it did before
+            for each in self._failed_compensations(job):
+                self._compensations.clear_failure(each)
+                each.parent = each.owner = job.id
+                self.requeue(each, fresh)
+            self._revive(job)
+            self._compensations.begin(job, job.phase)
+            self._jobs.activate(job)
+        else:
+            for each in list(filter(self._cleanup, self._resumed(job))) if fresh else ():
+                each.rewind = START_OVER
+                self._jobs.table.put(each)
+            self.requeue(job, fresh)
+
+    def resume(self, job: Job, fresh: bool) -> None:
+        """Replay an open flow on the current code, and let it go on there."""
+        job.code, job.failure, job.fresh = self._jobs.code, None, fresh
+        job.tried_builds = None
+        self._flows.sessions.pop(job, None)
+        self._jobs.enter(job, RUNNING)
+        self._histories[job.id].mark_seen(0)
+        self._flows.review(job)
+
+    def requeue(self, job: Job, fresh: bool) -> None:
+        """Queue an ended run again. A flow's history is rewound to before its failure, or started over."""
+        if fresh or self._jobs.attempts.has_begun(job) or self._jobs.attempts.has_decided(job):
+            self._jobs.attempts.start_over(job)
+        if self._is_undone(job):
+            self._jobs.abandon_journal(job)
+            self._flows.supersede(job, 0)
+            if history := self._histories.get(job.id):
+                history.replace([*history.carried_over(), *history.superseded()])
+            job.flow, job.compensated, job.steps = False, False, ()
+        elif job.flow and job.rewind == START_OVER:
+            self._flows.start(job, self._flows.input_of(job), retry=True)
+        elif job.flow:
+            history = self._histories[job.id]
+            events, commands = job.rewind or (len(history.events), len(history.commands))
+            self._flows.supersede(job, job.stream_before, events)
+            history.rewind(events, commands, self._flows.now(), partial(_is_among, job.cleanup or ()))
+            job.generation, job.fresh, job.idle_retry = job.generation + 1, fresh, job.rewind is None
+        job.rewind, job.cleanup, job.planned, job.unwanted = None, None, (), False
+        if fresh and job.updates:
+            self._jobs.abandon_journal(job)
+        self._revive(job)
+        job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
+        job.build = job.tried_builds = None
+        self._jobs.backlogs[job.queue].retried_at[job] = self._jobs.environment.wall()
+        job.defaults, job.attempts = "" if fresh else job.defaults, (0, 0)
+        self._jobs.enter(job, QUEUED)
+        self._jobs.activate(job)
+
+    def _revive(self, job: Job) -> None:
+        self._compensations.clear_failure(job)
+        self._jobs.retention.remove(job)
+        job.queue = job.queue if job.queue in self._jobs.backlogs else DEFAULT_QUEUE
+
+    def _only_compensates(self, job: Job) -> bool:
+        return job.phase in ENDED and (job.compensated or job.id in self._compensations.failed)
+
+    def _failed_compensations(self, job: Job) -> list[Job]:
+        return [each for each in self._compensations.failed.get(job.id, ()) if each.id in self._jobs.all]
+
+    def _resumed(self, job: Job) -> Iterator[Job]:
+        """Yield a failed job and the descendants that its retry would continue."""
+        yield job
+        if job.flow:
+            history = self._histories[job.id]
+            events, commands = job.rewind or (None, None)
+            settled = {each.target for each in history.events[:events]}
+            settled |= {each.target for each in history.commands[:commands]}
+            calls = [each.run for number, each in enumerate(history.commands) if number not in settled]
+            for run in (*calls, *(marker.id for markers in history.spare.values() for marker in markers)):
+                if (child := self._jobs.all.get(run)) and child.failure:
+                    yield from self._resumed(child)
+
+    def _is_undone(self, job: Job) -> bool:
+        """Return True if a retry would rely on calls that have been compensated."""
+        if job.compensated or not (job.flow and job.rewind):
+            return job.compensated
+        history = self._histories[job.id]
+        raced = any(each.kind == "undo" for each in history.commands[job.rewind[1] :])
+        return raced and any(isinstance(each, Marker) and each.kind == "compensation" for each in history)
+
+    def _cleanup(self, job: Job) -> list[str]:
+        """Return the operators of the calls with which a flow may have reacted to its failure, and that had effects."""
+        if not (job.flow and job.rewind) or job.rewind == START_OVER:
+            return []
+        calls = self._histories[job.id].calls(job.rewind[1])
+        suspects = (it for n, it in calls if not _is_among(job.planned, n))
+        return list(dict.fromkeys(it.name for it in suspects if self._had_effects(it)))
+
+    def _had_effects(self, call: Marker) -> bool:
+        child, history = self._jobs.all.get(call.id), self._histories.get(call.id)
+        if call.kind == "result" or (child is not None and (child.phase == DONE or child.steps or child.updates)):
+            return True
+        return history is not None and any(self._had_effects(each) for _, each in history.calls())
+
+    def _check_calls(self, job: Job, continue_: bool) -> None:
+        """Raise BadRequest if what became of a flow's calls means that it can only be retried with a flag."""
+        for each in self._resumed(job):
+            if self._is_undone(each):
+                raise BadRequest(
+                    f"part of {each.operator} was already compensated: retry with --fresh to start it over"
+                )
+        for each in () if continue_ else self._resumed(job):
+            if names := self._cleanup(each):
+                listed = ", ".join(islice(names, MAX_NAMED)) + " and others" * (len(names) > MAX_NAMED)
+                raise BadRequest(
+                    f"{each.operator} called {listed} after its failure, which may have undone its earlier calls:"
+                    " retry with --fresh to start it over, or with --continue to resume at the failed call"
+                )

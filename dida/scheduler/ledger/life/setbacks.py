@@ -1,0 +1,107 @@
+"""What becomes of a durable run whose step fails, is postponed or cancelled, or must wait for a record."""
+
+from __future__ import annotations
+
+from dida.base.versions import Version
+from dida.functions.state import MAX_CONFLICTS
+from dida.functions.transactions import describe_conflicts
+from dida.protocols.wire.reasons import WaitKind
+from dida.scheduler.ledger.life.transitions import Transitions
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.steps.postponed import kind_of
+from dida.scheduler.ledger.store.effects import Launch, Release
+from dida.scheduler.ledger.store.rows import (
+    CANCELLED,
+    WAITING,
+    Failure,
+    Job,
+    Postponed,
+)
+
+
+class Setbacks(Transitions):
+    """Each method ends the run, or leads back to the launch of the same step."""
+
+    def on_failure(self, job: Job, failure: Failure, epoch: int, updates: int) -> None:
+        """Record that the job's current step has failed. It is fenced to `epoch`, and has made so many updates."""
+        self._keep_journal(job, epoch, updates)
+        has_decided = self.attempts.has_decided(job)
+        if not settlement.is_needed(job, failure, has_decided):
+            self.end(job, settlement.fail(job, failure, has_decided))
+        elif job.settling:
+            self.postponed.reschedule(job, WaitKind.DATABASE, *settlement.next_try(job, failure.reason))
+        else:
+            settlement.begin(job, failure)
+            self.table.put(job)
+            self.table.effects.append(Launch(job, job.child))
+
+    def cancel_idle(self, job: Job) -> None:
+        """Cancel a run that has no execution. If its step is in doubt, that is settled first."""
+        if not settlement.is_in_doubt(job):
+            self.end(job, CANCELLED)
+            return
+        if not job.settling:
+            self.postponed.reschedule(job, WaitKind.CANCELLATION, 0.0, "was cancelled")
+        job.cancelling = True
+        settlement.begin(job, job.pending_failure)
+        self.table.put(job)
+
+    def on_postponed(self, job: Job, wait: Postponed, epoch: int, updates: int) -> None:
+        """Record that the job's current step gets another attempt later. The rest is as for `on_failure`."""
+        self._keep_journal(job, epoch, updates)
+        self._leave_lines(job)
+        if job.settling and settlement.is_in_doubt(job):
+            seconds, explained = settlement.next_try(job, wait.error)
+            if kind_of(wait) != WaitKind.DATABASE:
+                wait.kind, wait.error = WaitKind.DATABASE, explained
+            wait.until = wait.since + seconds
+            self.postponed.add(job, wait)
+            return
+        was_cancelled = settlement.finish(job)
+        if self.environment.may_postpone:
+            self.postponed.add(job, wait)
+            self.tasks.cancel_if_revoked(job)
+        else:  # the leader has waited in its memory (`Children.is_held_back`)
+            self.postponed.forget(job)
+            self.table.put(job)
+            self.launch(job)
+        if was_cancelled:
+            self.cancellation.request(job)
+
+    def _keep_journal(self, job: Job, epoch: int, updates: int) -> None:
+        job.epoch = epoch
+        job.updates = max(job.updates, updates)
+        if not job.updates:  # nothing for a retry to resume
+            self.abandon_journal(job)
+
+    def on_wait(self, job: Job, versions: dict[str, Version | None]) -> None:
+        """Record that the job's atomic step has changed nothing, and waits until one of those versions is replaced."""
+        self.lines.remove(job)
+        self._enter_wait(job, versions, (0, 0))
+        self.waiters.add(job)
+
+    def on_conflict(
+        self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int], seconds: float = 0.0
+    ) -> None:
+        """Record that the job's atomic step has changed nothing, and goes on with those `attempts` in its turn.
+
+        Its try took `seconds`. If a change has woken it, it still holds back the steps that wait for the same change.
+        """
+        if self.lines.lost_turns.get(job, 0) + 1 >= MAX_CONFLICTS:
+            self.abandon_journal(job)
+            self.flows.fail(job, f"had {describe_conflicts(MAX_CONFLICTS, awaited)}, and changed nothing: retry it")
+            return
+        self._enter_wait(job, awaited, attempts)
+        self.lines.add(job, seconds)
+
+    def _enter_wait(self, job: Job, awaited: dict[str, Version | None], attempts: tuple[int, int]) -> None:
+        self.abandon_journal(job)
+        self.labels.on_end(job)
+        self.postponed.forget(job)
+        job.awaited, job.attempts = awaited, attempts
+        self.enter(job, WAITING)
+
+    def abandon_journal(self, job: Job) -> None:
+        """Release the journal of the current step, so that its next execution starts a new one."""
+        self.table.effects.append(Release(job.child))
+        job.generation, job.epoch, job.updates = job.generation + 1, 0, 0

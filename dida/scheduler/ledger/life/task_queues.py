@@ -1,0 +1,94 @@
+"""Gives a new run the queue and the priority that its task declares, unless the run has its own.
+
+The leader does this, so that it holds for every way to start a run. A run may arrive before any worker has listed its
+task. It then waits in the default queue with its options in `Job.unset`, and moves once the task is known. After that
+a run keeps its queue, whatever later code declares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dida.errors import BadRequest, plain
+from dida.protocols.wire.options import TaskQueue
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.rows import Job
+
+BATCH_SIZE = 1000
+"""The most moved runs that one tick stores. A new leader would move the others again."""
+
+
+class TaskQueues:
+    """Applies what tasks declare, and creates their queues."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self.create_queue: Callable[[str], object] = lambda name: None
+        """Raises BadRequest if there are too many queues."""
+        self.undecided: dict[Job, None] = {}
+        """The queued runs whose task no worker has listed yet, oldest first."""
+        self._jobs = jobs
+        self._unsaved: list[Job] = []
+        self._seen: tuple[str, int] | None = None
+
+    def apply(self, job: Job) -> None:
+        """Fill in the unset options of a run that is in no queue, if its task, or its first one, is known."""
+        declared = self._declared_for(job) if job.unset else None
+        if declared is None:
+            return
+        if "priority" in job.unset and declared.priority is not None:
+            job.priority = declared.priority
+        if "queue" in job.unset and declared.queue:
+            if problem := self._provide(declared.queue):
+                job.warnings += (f"{job.operator} stays in queue {job.queue}, because {problem}",)
+            else:
+                job.queue = declared.queue
+        job.unset = ()
+
+    def keep(self, job: Job) -> None:
+        """Let a run keep what it has, because it starts or ends although its task is still unknown."""
+        job.unset = ()
+        self.undecided.pop(job, None)
+
+    def tick(self) -> None:
+        """Follow a change of the code. Call it before any run starts."""
+        catalog = self._jobs.environment.catalog
+        if self._seen != (catalog.current, catalog.label_changes):
+            self._seen = catalog.current, catalog.label_changes
+            for name in sorted(catalog.named_queues()):
+                self._provide(name)
+            for job in list(self.undecided):
+                self._move(job)
+
+        for job in self._unsaved[-BATCH_SIZE:]:
+            if not job.ended:
+                self._jobs.table.put(job)
+        del self._unsaved[-BATCH_SIZE:]
+
+    def _move(self, job: Job) -> None:
+        declared = self._declared_for(job)
+        if declared is None:
+            return
+        self._unsaved.append(job)
+        if declared != TaskQueue():
+            old = self._jobs.backlogs[job.queue]
+            is_delayed = job in old.delayed
+            old.remove(job)
+            self.apply(job)
+            if is_delayed:
+                self._jobs.backlogs[job.queue].delay(job)
+            else:
+                self._jobs.backlogs[job.queue].offer(job)
+        self.keep(job)
+
+    def _declared_for(self, job: Job) -> TaskQueue | None:
+        return self._jobs.environment.catalog.task_queue(job.operators[0], self._jobs.labels.code_for(job))
+
+    def _provide(self, queue: str) -> str:
+        """Create a queue unless it exists. Return why that is not possible, or an empty string."""
+        backlog = self._jobs.backlogs.get(queue)
+        if backlog is None or backlog.settings.undeclared:
+            try:
+                self.create_queue(queue)
+            except BadRequest as refusal:
+                return plain(refusal)
+        return ""

@@ -1,0 +1,236 @@
+"""The life of a durable run: `add` queues it, `start` launches it, `on_step` goes on, and `end` and `finish` close it.
+
+Each transition changes rows and adds effects. Nothing leaves the leader until their batch is committed, so a step is
+recorded before the next one is launched. `dida.scheduler.ledger.life.setbacks` has the steps that do not succeed.
+"""
+
+from __future__ import annotations
+
+from dida.base.conflicts import is_conflict
+from dida.functions.signature import Input
+from dida.protocols.wire.records import Step
+from dida.protocols.wire.run_ids import BY_CONTENT
+from dida.protocols.wire.sensitive import HIDDEN
+from dida.scheduler.ledger.life.parts import JobParts
+from dida.scheduler.ledger.queueing.epilogues import epilogue_of, would_loop
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.store.effects import Launch, Release
+from dida.scheduler.ledger.store.rows import (
+    CANCELLED,
+    COMPENSATING,
+    DONE,
+    PARKED,
+    QUEUED,
+    RUNNING,
+    Failure,
+    Job,
+    Marker,
+)
+from dida.scheduler.ledger.workflows.history import digest
+
+
+class Transitions(JobParts):
+    """The first five methods are a run's whole life, in order. The rest are their details."""
+
+    def add(self, job: Job) -> None:
+        """Queue a new run. Raises BadRequest."""
+        self._register(job)
+        self.enter(job, QUEUED)
+        self.activate(job)
+
+    def start(self, job: Job, wall: float) -> None:
+        """Start a run to which its queue has given a slot, with the code that is current now."""
+        job.began = job.began or wall
+        if job.unset:
+            self.task_queues.keep(job)
+        self.labels.pin(job)
+        self.enter(job, RUNNING)
+        self.launch(job)
+
+    def on_step(self, job: Job, step: Step, stop: bool, journalled: bool) -> None:
+        """Record the job's current step as finished, and go on."""
+        self._record_step(job, step, journalled)
+        if stop or len(job.steps) == len(job.operators):
+            self.end(job, DONE)
+        elif job.cancelling:
+            self.end(job, CANCELLED)
+        else:
+            self._launch_or_queue(job)
+
+    def end(self, job: Job, phase: str) -> None:
+        """End a run. Unless it has succeeded, it first cancels its children and runs its compensations."""
+        self._stop_work(job, phase)
+        if phase != DONE and (job.id in self.families.children or job.id in self.compensations.pending):
+            self._compensate(job, phase)
+        else:
+            self.finish(job, phase)
+
+    def finish(self, job: Job, phase: str) -> None:
+        """Record the outcome of a run that has nothing left to wait for, and tell its schedule or its parent."""
+        self._record_outcome(job, phase)
+        if job.schedule or job.application:
+            self.on_scheduled_end(job)
+        if job.parent:
+            self._tell_parent(job)
+        elif phase == DONE:
+            self.packing.offer(job)
+
+    # --- queueing -------------------------------------------------------------------------------
+
+    def _register(self, job: Job) -> None:
+        if job.unset:
+            self.task_queues.apply(job)
+        self.backlog(job.queue)
+
+        job.number = self.number = self.number + 1
+        if not job.parent and self.environment.supports(5):
+            job.id_scheme = BY_CONTENT
+        job.start = job.start or round(self.environment.wall(), 3)
+        if job.client_id:
+            self.retention.runs[job.client_id] = job.id
+        if job.call is not None and job.call.sent_by:
+            self.on_sent(job)
+        self.sensitivity.mark(job)
+
+    def _add_derived(self, source: Job, job: Job) -> None:
+        """Queue a call, a compensation or an epilogue, with what it inherits from the run that it comes from."""
+        job.traceparent = source.traceparent
+        self.sensitivity.pass_on(source, job)
+        self.add(job)
+
+    def add_child(self, parent: Job, child: Job) -> None:
+        """Queue a call or a compensation, which uses the same code as its parent."""
+        child.parent, child.code = parent.id, parent.code
+        child.application = child.application or parent.application
+        child.id_scheme = parent.id_scheme
+        self._add_derived(parent, child)
+        if child.undoing and (history := self.flows.histories.get(parent.id)):
+            input = HIDDEN if self.sensitivity.covers(child) else digest(child.input)
+            history.append(Marker("compensation", child.id, child.operator, input=input))
+
+    # --- steps ----------------------------------------------------------------------------------
+
+    def launch(self, job: Job, inherited: bool = False) -> None:
+        """Start or continue a run's current step. `inherited` means that it may have been launched before."""
+        if self.sensitivity.mark(job):
+            self.table.put(job)
+        if job.phase in (PARKED, COMPENSATING):
+            self.backlogs[job.queue].running.discard(job)
+        if job.phase == COMPENSATING:
+            return
+        if job.awaited:
+            (self.lines if is_conflict(job.awaited) else self.waiters).add(job)
+            return
+        if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
+            self.postponed.forget(job)
+            self.lines.remove(job)
+            self.flows.launch(job)
+            return
+        self._note_failure_hook(job)
+        self.labels.on_launch(job)
+        self.lines.on_launch(job)
+        self.table.effects.append(Launch(job, job.child, inherited))
+        if job.cancelling:
+            self.cancellation.interrupt(job)
+
+    def _note_failure_hook(self, job: Job) -> None:
+        hook = self.environment.catalog.failure_hook(job.operator, self.labels.code_for(job))
+        if hook is not None and hook != job.on_failure:
+            job.on_failure = hook
+            self.table.put(job)
+
+    def restart(self, job: Job, input: Input | None = None) -> None:
+        """Start a flow over with a new input. A retry passes none, and gets the one that the flow last began with."""
+        self.flows.suspend(job)
+        self.flows.start(job, input or self.flows.input_of(job), retry=input is None)
+        self.cancellation.abandon_children(job)
+        self.launch(job)
+
+    def _record_step(self, job: Job, step: Step, journalled: bool) -> None:
+        if journalled:
+            self.table.effects.append(Release(job.child))
+        job.steps, job.epoch, job.updates = (*job.steps, step), 0, 0
+        job.defaults, job.attempts = "", (0, 0)
+
+        self.attempts.forget(job)
+        self._leave_lines(job)
+        self.postponed.forget(job)
+        self.labels.on_end(job)
+        job.doubt = None
+        job.on_failure = ""
+        job.cancelling |= settlement.finish(job)
+
+    def _launch_or_queue(self, job: Job) -> None:
+        backlog = self.backlogs[job.queue]
+        self.table.put(job)
+        if not self._must_queue(job) and backlog.regain(job):
+            self.launch(job)
+        else:
+            job.phase = QUEUED  # not announced with `enter`, which would count it as another run
+            backlog.release(job)
+            backlog.add_returning(job)
+
+    def _must_queue(self, job: Job) -> bool:
+        """Return True if a started run's next step has a rate or no place, or if it may be another queue's turn."""
+        if self.labels.rate_of(job) or self.labels.lacking(job):
+            return True
+        own = self.backlogs[job.queue].settings
+        if job.settling or own.paused or own.rate or own.per_key_rate:  # its queue would hold it for more than a turn
+            return False
+        need = self.labels.need_of(job)
+        others = (backlog for backlog in self.active if backlog.settings is not own)
+        return need is not None and any(each.awaits(need) and not each.settings.paused for each in others)
+
+    # --- ending ---------------------------------------------------------------------------------
+
+    def _stop_work(self, job: Job, phase: str) -> None:
+        if phase != DONE:
+            self.warn(job, settlement.close(job, self.attempts.has_decided(job)))
+            self._queue_epilogue(job, phase)
+
+        self._leave_lines(job)
+        self.postponed.forget(job)
+        if job.flow:
+            self.flows.suspend(job)
+
+        if phase == DONE:
+            self.compensations.pass_to_parent(job)
+        if phase == DONE and job.id in self.families.children:
+            self.cancellation.abandon_children(job)
+            for child in self.families.pass_to_parent(job):
+                self.table.put(child)
+
+    def _queue_epilogue(self, job: Job, phase: str) -> None:
+        self._note_failure_hook(job)
+        wait, was_interrupted = self.postponed.latest(job), self.tasks.was_interrupted(job)
+        epilogue = epilogue_of(job, phase, wait, self.number, was_interrupted, self.attempts.has_decided(job))
+        if epilogue is not None and not would_loop(epilogue, self.families.lineage(job)):
+            job.epilogue = epilogue.id
+            self._add_derived(job, epilogue)
+
+    def _compensate(self, job: Job, phase: str) -> None:
+        self.compensations.begin(job, phase)
+        for child in self.families.children_of(job):
+            if not child.undoing:
+                self.cancellation.request(child)
+        self.compensations.advance(job)
+
+    def _record_outcome(self, job: Job, phase: str) -> None:
+        if phase == CANCELLED:
+            job.failure = Failure(f"cancelled, at {job.operator} at position {len(job.steps)}")
+        job.ended, job.cancelling = self.environment.wall(), False
+        self.sensitivity.mark(job)
+
+        self.labels.on_end(job)
+        self.deactivate(job)
+        self.enter(job, phase)
+        self._retain(job)
+
+    def _tell_parent(self, job: Job) -> None:
+        self.families.remove(job)
+        self.compensations.note_failure(job)
+        if parent := self.all.get(job.parent):
+            self.flows.on_child_ended(parent, job)
+            if parent.phase == DONE and not parent.parent:  # it has left this call behind
+                self.packing.offer(parent)
+            self.compensations.advance(parent)

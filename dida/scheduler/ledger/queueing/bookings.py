@@ -1,0 +1,91 @@
+"""Keeps a run that needs several rates from starving while other runs use up each of them in turn.
+
+A run misses a turn when it is first in line for its slowest rate, and a faster one is used up just then. After a few
+of those it books all its rates for the moment at which the last one opens. Booking only when the slowest one is open
+means that no rate waits for longer than an interval of a faster one. Nothing here is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import inf
+from typing import NamedTuple
+
+from dida.scheduler.ledger.queueing.rates import Rate
+from dida.scheduler.ledger.store.rows import Job
+
+MAX_TURNS, MAX_SECONDS = 8, 30.0
+"""A run books at that turn, or at the first one so long after it began to miss them. A booking leaves rates idle for a
+moment, and most runs get all their rates by chance before that."""
+MIN_WINDOW = 0.1
+"""The least seconds for which a booking waits for its run."""
+
+
+class Booking(NamedTuple):
+    """The run may start between `time` and `until`. If it lacks a slot or a worker all that while, it loses them."""
+
+    time: float
+    until: float
+    rates: Sequence[Rate]
+
+
+class _Missed(NamedTuple):
+    turns: int
+    since: float
+    last: float
+    """When the last of those turns began."""
+
+
+class Bookings:
+    """Those of one queue's runs. Each rate has one at most."""
+
+    def __init__(self) -> None:
+        self.open: dict[Job, Booking] = {}
+        self._missed: dict[Job, _Missed] = {}
+
+    def has_waited_enough(self, job: Job, rates: Sequence[Rate], now: float) -> bool:
+        """Count a turn that a run misses now, if it does. Return True if the run may book its rates instead."""
+        interval = max(rate.interval for rate in rates)
+        turn = next((rate for rate in rates if rate.interval == interval and rate.opens_at <= now), None)
+        if turn is None or not now < max(rate.opens_at for rate in rates) <= now + interval:
+            return False
+        missed = self._missed.setdefault(job, _Missed(1, now, turn.spaced_at))
+        if missed.last != turn.spaced_at:
+            missed = self._missed[job] = _Missed(missed.turns + 1, missed.since, turn.spaced_at)
+        is_starving = missed.turns >= MAX_TURNS or (missed.turns > 1 and now >= missed.since + MAX_SECONDS)
+        return is_starving and not any(rate.name in rate.starts.held for rate in rates)
+
+    def book(self, job: Job, rates: Sequence[Rate]) -> None:
+        """Keep the next start of each rate for a run."""
+        time = max(rate.opens_at for rate in rates)
+        until = time + max(MIN_WINDOW, min(rate.interval for rate in rates))
+        self.open[job] = Booking(time, until, rates)
+        for rate in rates:
+            rate.starts.held[rate.name] = until
+
+    def due(self, now: float) -> Iterator[Job]:
+        """Yield the runs whose rates let them start now. A permit for a retry may have come between."""
+        for job, booking in self.open.items():
+            if now < booking.until and all(rate.spaced_at <= now for rate in booking.rates):
+                yield job
+
+    def next_change(self, now: float) -> float:
+        """Return the next time at which a booking begins or lapses."""
+        return min((each.time if each.time > now else each.until for each in self.open.values()), default=inf)
+
+    def expire(self, now: float) -> None:
+        """Drop the bookings that have lapsed."""
+        for job in [job for job, booking in self.open.items() if booking.until <= now]:
+            self.forget(job)
+
+    def forget(self, job: Job) -> None:
+        """Give a run's rates back, and count its turns afresh."""
+        self._missed.pop(job, None)
+        if booking := self.open.pop(job, None):
+            for rate in booking.rates:
+                del rate.starts.held[rate.name]
+
+    def clear(self) -> None:
+        """Give all rates back."""
+        for job in list(self.open):
+            self.forget(job)

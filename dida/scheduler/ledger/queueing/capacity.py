@@ -1,0 +1,61 @@
+"""Decides whether the backlog has room for another run.
+
+Running tasks get some headroom, because the backlog shrinks only if they can send their follow-ups and end.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+
+from dida.errors import Unavailable
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.rows import RUNNING, Job
+
+MIN_HEADROOM = 1000
+HEADROOM_SHARE = 0.1
+MAX_SENDERS = 1000
+"""The most refused senders that are remembered."""
+RETRIES_WITHIN = 10.0
+"""The seconds after which a refused sender that has not tried again no longer counts as waiting."""
+MAX_NAMED = 3
+
+
+class Capacity:
+    """`jobs` are the ledger's runs by id."""
+
+    def __init__(self, jobs: Mapping[str, Job], environment: LedgerEnvironment) -> None:
+        self._jobs = jobs
+        self._environment = environment
+        self._refused: OrderedDict[str, float] = OrderedDict()
+
+    def check(self, open_runs: int, is_storage_full: bool, sender: str) -> None:
+        """Raise Unavailable if no new run is accepted. `sender` is the run that sends it, if any."""
+        limit = self._environment.max_backlog
+        is_from_task = bool(sender) and self._is_running(sender)
+        if is_from_task:
+            limit += max(MIN_HEADROOM, int(HEADROOM_SHARE * limit))
+            self._refused.pop(sender, None)
+        if open_runs < limit and not is_storage_full:
+            return
+
+        if is_from_task:
+            self._refused[sender] = self._environment.now()
+            if len(self._refused) > MAX_SENDERS:
+                self._refused.popitem(last=False)
+        if open_runs >= limit:
+            raise Unavailable(f"the backlog is full ({open_runs} runs): try again later, or raise --max-backlog")
+        advice = "let the queues drain, purge one, or raise --max-memory"
+        raise Unavailable(f"the storage is nearly full, so it takes no new durable runs: {advice}")
+
+    def problems(self) -> list[str]:
+        """Return the line for the status, if running tasks are waiting for room."""
+        since = self._environment.now() - RETRIES_WITHIN
+        waiting = sorted(id for id, time in self._refused.items() if time > since and self._is_running(id))
+        if len(waiting) > MAX_NAMED:
+            waiting[MAX_NAMED:] = [f"and {len(waiting) - MAX_NAMED} more"]
+        return [f"running tasks are waiting for room to send other tasks: {', '.join(waiting)}"] if waiting else []
+
+    def _is_running(self, id: str) -> bool:
+        job = self._jobs.get(id)
+        return job.phase == RUNNING if job else self._environment.is_plain_run_open(id)

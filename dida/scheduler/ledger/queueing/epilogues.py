@@ -1,0 +1,95 @@
+"""An epilogue is a run that reacts to the end of another run, and is queued in the commit that records that end.
+
+An operator's `on_failure` hook is the epilogue of all its failures. A framework names its own with each run
+(`CallInfo.epilogue`). Its steps report their exceptions themselves, so it hears of cancellations and of the failures
+that the system causes. Epilogues wait in the default queue, since the run's own may be paused or have no worker.
+A pause of the default queue holds back hooks, but not a framework's epilogue, for which a result is waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dida.blobs.references import size_on_line, value_reference
+from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
+from dida.protocols.wire.exemptions import is_ending, is_exempt, is_sending
+from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.runs import CallInfo
+from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Job, Postponed
+
+PRIORITY = 1_000_000
+MAX_INPUT = 128 * 1024
+"""The most bytes of a failed step's input that a hook gets. The hook's own input must fit on a line."""
+
+
+def epilogue_of(
+    job: Job, phase: str, wait: Postponed | None, number: int, was_interrupted: bool, has_decided: bool
+) -> Job | None:
+    """Return the epilogue of a run that is cancelled or fails, if it needs one. `number` is that of the newest run."""
+    input = job.steps[-1].output if job.steps else job.input
+    if wait is not None and wait.input is not None:
+        input = wait.input
+    if job.call is not None and job.call.epilogue:
+        operator, form = job.call.epilogue, ""
+        ending = _ending(job, phase, was_interrupted, has_decided)
+        if ending is None:
+            return None
+    elif job.on_failure and phase == FAILED:
+        operator, form, ending = job.on_failure, FAILURE_FORM, None
+        input = encode_failure(_failure(job, input))
+    else:
+        return None
+    return Job(
+        computed(f"{job.id} epilogue {number}", "", (), ""),
+        input,
+        (operator,),
+        priority=PRIORITY,
+        unset=() if ending else TaskQueue._fields,
+        traceparent=job.traceparent,
+        call=CallInfo(form, summary=f"for run {job.id}", awaits_operator=True, ending=ending, sent_by=job.id),
+    )
+
+
+def _ending(job: Job, phase: str, was_interrupted: bool, has_decided: bool) -> tuple[str, str] | None:
+    """Return what a framework must be told, or None if its step has seen the ending."""
+    if phase == CANCELLED:
+        ending = "interrupted" if was_interrupted else "cancelled", ""
+    elif job.failure is not None and job.failure.error is None:
+        ending = "failed", job.failure.reason
+    else:
+        return None
+    return ("unsettled", ending[1] or "it was cancelled twice") if has_decided else ending
+
+
+def _failure(job: Job, input: str) -> Failure:
+    assert job.failure is not None
+    type_name, message = job.failure.error or ("", job.failure.reason)
+    is_large = size_on_line(input) > MAX_INPUT or value_reference(input) is not None
+    kept = None if is_large else str(input)
+    return Failure(job.id, job.operator, type_name, message, job.failure.traceback, kept, job.failure.expected)
+
+
+def records_ending(job: Job) -> bool:
+    """Return True for the run of a framework's epilogue."""
+    return is_ending(job.call)
+
+
+def sends_periodic_task(job: Job) -> bool:
+    """Return True for a schedule's run that sends a periodic task. One that was started by hand is an ordinary run."""
+    return bool(job.schedule) and is_sending(job.operators[0])
+
+
+def is_for_any_worker(job: Job) -> bool:
+    """Return True for a run that any worker may take (`dida.protocols.wire.exemptions`)."""
+    return is_exempt(job.operators[0] if job.schedule else "", job.call)
+
+
+def is_epilogue(job: Job) -> bool:
+    """Return True for the run of an epilogue."""
+    return records_ending(job) or (job.call is not None and job.call.form == FAILURE_FORM)
+
+
+def would_loop(epilogue: Job, lineage: Iterable[Job]) -> bool:
+    """Return True if the run that has failed, which `lineage` begins with, belongs to an epilogue of the same kind."""
+    return any(is_epilogue(each) and each.operators == epilogue.operators for each in lineage)

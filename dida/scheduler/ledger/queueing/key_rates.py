@@ -1,0 +1,83 @@
+"""The runs of one queue that wait for the rate of their key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import heappop, heappush
+from math import inf
+
+from dida.scheduler.ledger.queueing.lines import Entry
+from dida.scheduler.ledger.queueing.rates import Rate, Starts
+from dida.scheduler.ledger.store.rows import Job, Queue
+
+
+class KeyRates:
+    """When a key may start again, its first run of each operator competes.
+
+    So a run that lacks a worker holds up no other operator, and a start costs the same however many runs are waiting.
+    """
+
+    def __init__(self, settings: Queue, now: float) -> None:
+        self.starts = Starts(now)
+        self._settings = settings
+        self._waiting: dict[str, dict[str, list[Entry]]] = {}
+        """By key and operator."""
+        self._timers: list[tuple[float, str]] = []
+        self._timed: set[str] = set()
+
+    @property
+    def is_in_use(self) -> bool:
+        """True while runs wait here, or the last start of a key is remembered."""
+        return bool(self._waiting or self.starts)
+
+    def rate_of(self, job: Job) -> Rate | None:
+        """Return the rate of a run's key, if it has one. Settling a step starts no new work, so it has none."""
+        if not (self._settings.per_key_rate and job.queue_key) or job.settling:
+            return None
+        return Rate(self.starts, job.queue_key, self._settings.per_key_rate)
+
+    def is_used_up(self, job: Job, now: float) -> bool:
+        """Return True if it is too early for another start with a run's key."""
+        rate = self.rate_of(job)
+        return rate is not None and rate.opens_at > now
+
+    def hold_back(self, entry: Entry) -> None:
+        """Keep an entry until its key may start again."""
+        job = entry[3]
+        heappush(self._waiting.setdefault(job.queue_key, {}).setdefault(job.operator, []), entry)
+        self.watch(job.queue_key)
+
+    def watch(self, key: str) -> None:
+        """Set a timer for a key that has waiting runs."""
+        if key in self._waiting and key not in self._timed:
+            self._timed.add(key)
+            heappush(self._timers, (Rate(self.starts, key, self._settings.per_key_rate).opens_at, key))
+
+    @property
+    def next_timer(self) -> float:
+        """The time at which `due` yields more."""
+        return self._timers[0][0] if self._timers else inf
+
+    def due(self, now: float) -> Iterator[Entry]:
+        """Yield the entries that compete again, and forget the keys that are idle."""
+        self.starts.forget_idle(self._settings.per_key_rate, now)
+        while self.next_timer <= now:
+            _, key = heappop(self._timers)
+            self._timed.remove(key)
+            yield from self.release(key)
+
+    def release(self, key: str) -> Iterator[Entry]:
+        """Yield the first waiting entry of each of a key's operators."""
+        operators = self._waiting.get(key, {})
+        for operator, entries in list(operators.items()):
+            yield heappop(entries)
+            if not entries:
+                del operators[operator]
+        if not operators:
+            self._waiting.pop(key, None)
+
+    def clear(self) -> None:
+        """Drop all entries. The times of the last starts stay."""
+        self._waiting.clear()
+        self._timers.clear()
+        self._timed.clear()

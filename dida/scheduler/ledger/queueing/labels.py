@@ -1,0 +1,342 @@
+"""Counts the steps that need a label or a pool, so that no more of them start than the workers have room for.
+
+The others stay in their queue without a slot, as do runs that wait until a worker has their operator, or until its
+rate allows another start.
+
+A run whose operator the workers lack, and that does not wait for it (`Catalog.is_awaited`), is *stranded*. It fails
+unless the operator returns before the scheduler's deadline. It holds no slot meanwhile, but a queue strands no more
+runs at once than it has slots, so that a bad deployment does not fail a whole backlog. Nothing here is stored.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from dida.protocols.wire.exemptions import MAX_SENDINGS
+from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_periodic_task
+from dida.scheduler.ledger.queueing.rates import Rate, Starts
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.rows import Job, Queue
+from dida.scheduler.runs.catalog import Places
+from dida.scheduler.runs.reservations import users_labels, worker_with
+
+LOOKAHEAD = 0.1
+"""The seconds of quick pool steps that are committed in advance, so that no process has to wait for a commit."""
+MAX_AHEAD = 1000
+"""The most steps that this can be."""
+
+
+class Need(NamedTuple):
+    """What a step needs in order to start, other than any thread."""
+
+    label: str
+    """Those of its operator and of its queue, separated by spaces (`dida.scheduler.runs.reservations`)."""
+    pool: bool
+    operator: str = ""
+    """An operator that no worker has yet."""
+    code: str = ""
+    """The version of the code that lacks it."""
+    stranded_in: str = ""
+    """The run's queue, if it fails without that operator."""
+    rate: Rate | None = None
+    """That of its operator. It is part of the need, so that a run waits for both in one line."""
+    is_sending: bool = False
+    """True for one of the places in which periodic tasks are sent."""
+
+    @property
+    def place(self) -> Need:
+        """The same without the rate."""
+        return self if self.rate is None else Need(self.label, self.pool)
+
+
+def _joined(first: str, second: str) -> str:
+    return " ".join(dict.fromkeys(f"{first} {second}".split()))
+
+
+class LabelledSteps:
+    """`code` returns the current deployment, which a run gets when it starts. `queues` are the stored ones.
+
+    `operator_starts` has the last start of each operator that has a rate.
+    """
+
+    def __init__(
+        self,
+        environment: LedgerEnvironment,
+        code: Callable[[], str],
+        queues: Mapping[str, Queue],
+        operator_starts: Starts,
+    ) -> None:
+        self.operator_starts = operator_starts
+        self._queues = queues
+        self._environment = environment
+        self._code = code
+        self._running: dict[Job, Need] = {}
+        self._counts: Counter[Need] = Counter()
+        self._stranded: dict[str, set[Job]] = {}
+        """The launched runs of each queue that are stranded."""
+        self._last_stranded: dict[str, float] = {}
+        """When each queue has last stranded a run."""
+        self._pool_ends: dict[str, deque[float]] = {}
+        """For each label, the times at which its latest pool steps have ended."""
+
+    def label_of(self, job: Job) -> str:
+        """Return the label that a run's current step needs, if any."""
+        need = self.need_of(job)
+        return need.label if need else ""
+
+    def of_queue(self, job: Job) -> str:
+        """Return what a run's queue needs of a worker."""
+        queue = self._queues.get(job.queue)
+        on = queue.on if queue else ""
+        reservations = self._environment.catalog.reservations
+        if not (on or reservations.queues) or is_for_any_worker(job):
+            return ""
+        return f"{on} {reservations.label_for(job.queue)}".strip()
+
+    def threads_for(self, queue: str, room: int) -> int:
+        """Return the threads of the workers that serve a queue. `room` is those of all workers."""
+        label = self._environment.catalog.reservations.label_for(queue)
+        return self._environment.labelled_threads(label) if label else room
+
+    def rate_of(self, job: Job) -> Rate | None:
+        """Return the rate of a run's current operator, if it has one. Settling a step starts no new work."""
+        if not self._environment.catalog.has_rates or job.settling:
+            return None
+        operator = self.operator_for(job)
+        per_second = self._environment.catalog.of(self.code_for(job)).rate_of(operator)
+        return Rate(self.operator_starts, operator, per_second) if per_second else None
+
+    def code_for(self, job: Job) -> str:
+        """Return the code for a run's step. One that awaits its operator leaves a version that has lost it."""
+        current = self._code()
+        if job.code is None or job.code == current:
+            return current
+        if self._may_leave(job, job.code):
+            need = Need(self.of_queue(job), False, job.operator, job.code)
+            if not self._is_found(need) and self._is_found(need._replace(code=current)):
+                return current
+        return job.code
+
+    def _may_leave(self, job: Job, code: str) -> bool:
+        """Return True if a run need not stay with a version of the code while no worker can run its step there."""
+        if job.flow or job.call is None or not job.call.vouches_for(job.operator):
+            return False
+        if job.call.awaits_operator or not code:
+            return True
+        return self._environment.catalog.name_of(job.call.full_name or job.operator, code) is None
+
+    def operator_for(self, job: Job) -> str:
+        """Return the operator for a run's step. A Django task's name changes with the names of other tasks."""
+        if job.call is None or not job.call.full_name or len(job.operators) > 1:
+            return job.operator
+        return self._environment.catalog.name_of(job.call.full_name, self.code_for(job)) or job.operator
+
+    def pin(self, job: Job) -> bool:
+        """Give a run the code and the operator that its step gets now. Return True if that changes it."""
+        code, operator = self.code_for(job), self.operator_for(job)
+        if (code, operator) == (job.code, job.operator):
+            return False
+        job.code = code
+        if operator != job.operator:
+            job.operators = (operator,)
+        return True
+
+    def operators_to_await(self, job: Job) -> Sequence[str]:
+        """Return the operators for which a run waits, instead of failing, while no worker has them."""
+        if job.call is not None and job.call.awaits_operator:
+            return job.operators[len(job.steps) :]
+
+        operator, code = self.operator_for(job), self.code_for(job)
+        if self._environment.catalog.is_awaited(operator, job.call, code, self._environment.workers()):
+            return (operator,)
+        if job.unset and not code and not self._environment.catalog.loading.isdisjoint(self._environment.workers()):
+            return (operator,)  # its task may turn out to have a queue
+
+        if code or not self._environment.expects_images():
+            return ()
+        if job.parent and job.operator not in self._environment.catalog.ever:
+            return ()  # a flow comes with the operators that it calls, so the name is a mistake
+        return (operator,)
+
+    def awaited_operator(self, job: Job) -> Need | None:
+        """Return what a run needs if it waits until a worker has its operators."""
+        for operator in self.operators_to_await(job):
+            need = Need(self.of_queue(job), False, operator, self.code_for(job))
+            if not self._is_found(need):
+                label = self._environment.catalog.of(need.code).label_of(operator)
+                return need._replace(label=_joined(label, need.label))
+        return None
+
+    def import_problem(self, need: Need) -> str:
+        """Return the error of an import that may be why the workers lack a needed operator, if there is one."""
+        catalog = self._environment.catalog
+        workers = catalog.with_label(need.label, self._environment.workers())
+        return catalog.import_problem(need.operator, need.code, workers)
+
+    def _is_found(self, need: Need) -> bool:
+        catalog = self._environment.catalog
+        workers = catalog.with_label(need.label, self._environment.workers())
+        return catalog.has_operator(need.operator, need.code, workers)
+
+    def stranded(self, job: Job) -> Need | None:
+        """Return what a run needs if all the workers that it may use are known to lack its operator."""
+        code, operator = self.code_for(job), self.operator_for(job)
+        if self._environment.catalog.is_everywhere(operator, code):
+            return None
+        label = self._environment.catalog.of(code).label_of(operator)
+        label = f"{label} {self.of_queue(job)}".strip()
+        if not self._is_missing(label, operator, code):
+            return None
+        return Need(label, False, operator, code, job.queue)
+
+    def _is_missing(self, label: str, operator: str, code: str) -> bool:
+        catalog = self._environment.catalog
+        workers = catalog.with_label(label, self._environment.workers())
+        has_loaded = any(code or id not in catalog.loading for id in workers)  # until then, a worker's list is short
+        return has_loaded and not catalog.of(code).able(operator, workers)
+
+    def need_of(self, job: Job) -> Need | None:
+        """Return the label, the pool and the rate that a run's current step needs, if any."""
+        if job.schedule and sends_periodic_task(job):
+            return Need("", False, is_sending=True)
+        on, known = self.of_queue(job), self._environment.catalog
+        if not (on or known.has_labels or known.has_pools or known.has_rates):
+            return None
+        catalog = known.of(self.code_for(job))
+        operator = self.operator_for(job)
+        label = catalog.label_of(operator)
+        if on:
+            label = _joined(label, on)
+        is_pooled, rate = catalog.is_pooled(operator), self.rate_of(job) if known.has_rates else None
+        if is_pooled or (label and users_labels(label)):
+            return Need(label, is_pooled, rate=rate)
+        return None if rate is None else Need("", False, rate=rate)  # its queue's slots limit the threads that it takes
+
+    def free(self, need: Need) -> int:
+        """Return how many more steps with that need may start."""
+        if need.stranded_in:
+            if not self._is_missing(need.label, need.operator, need.code):
+                return sys.maxsize
+            queue = self._queues.get(need.stranded_in)
+            return self._free_to_strand(queue or Queue(need.stranded_in))
+        if need.operator:
+            return sys.maxsize if self._is_found(need) else 0
+        if need.is_sending:
+            return MAX_SENDINGS - self._counts[need]
+        if need.rate is not None:
+            return int(not self._is_too_early(need) and self.has_place(need))
+        threads = self._environment.labelled_threads(need.label)
+        if not need.pool:
+            return threads - self._counts[need]
+        ends = self._pool_ends.get(need.label, deque())
+        since = self._environment.now() - LOOKAHEAD
+        while ends and ends[0] < since:
+            ends.popleft()
+        quick = min(len(ends), threads - 1)  # other steps of the queue must still get a slot
+        return max(self._environment.processes(need.label), quick) - self._counts[need]
+
+    def has_place(self, need: Need) -> bool:
+        """Return True if a step with that need has a process or a labelled thread, whatever its rate says."""
+        return not (need.label or need.pool) or self.free(need.place) > 0
+
+    def is_served_by(self, job: Job, workers: Places) -> bool:
+        """Return True if one of those workers serves a run's queue, and has the label and the operator of its step."""
+        catalog = self._environment.catalog
+        serving = catalog.with_label(self.of_queue(job), workers)
+        return catalog.has_operator(self.operator_for(job), self.code_for(job), serving)
+
+    def admits_borrower(self, need: Need) -> bool:
+        """Return True if a step with that need may start in a borrowed slot, which brings a thread but no process."""
+        if need.operator or need.is_sending:
+            return self.free(need) > 0
+        return (
+            self.has_place(need) if need.pool else not need.label or self._environment.labelled_threads(need.label) > 0
+        )
+
+    def _is_too_early(self, need: Need) -> bool:
+        return need.rate is not None and need.rate.opens_at > self._environment.now()
+
+    def _free_to_strand(self, queue: Queue) -> int:
+        """Stranded runs use none of their queue's slots and rate, but keep to equal limits of their own."""
+        free = (queue.concurrency or self._environment.room()) - len(self.stranded_in(queue.id))
+        if not queue.rate:
+            return free
+        is_due = self._environment.now() >= self._last_stranded.get(queue.id, -inf) + 1 / queue.rate
+        return min(free, int(is_due))
+
+    def first_need(self, job: Job) -> Need | None:
+        """Return what a run's current step needs first: its operator if the workers lack that, and else its place."""
+        return self.awaited_operator(job) or self.stranded(job) or self.need_of(job)
+
+    def lacking(self, job: Job) -> Need | None:
+        """Return the same, but only if there is no room for it."""
+        need = self.first_need(job)
+        return need if need and self.free(need) <= 0 else None
+
+    def missing_worker(self, job: Job) -> str:
+        """Describe the worker that a run needs if there is no such worker, not even a busy one."""
+        label = self.label_of(job)
+        if label and not self._environment.labelled_threads(label):
+            return worker_with(label)
+        need = self.awaited_operator(job) or Need(label, False, job.operator, self.code_for(job))
+        return "" if self._is_found(need) else self.obstacle(need)
+
+    def on_launch(self, job: Job) -> None:
+        """Count a run's current step."""
+        was_stranded = False
+        if job in self._running:
+            was_stranded = self.was_stranded(job)
+            self.on_end(job)
+        need = self.stranded(job) or self.need_of(job)
+        if need is None:
+            return
+        need = self._running[job] = need.place
+        if need.stranded_in:
+            self._stranded.setdefault(need.stranded_in, set()).add(job)
+            if not was_stranded:
+                self._last_stranded[need.stranded_in] = self._environment.now()
+        else:
+            self._counts[need] += 1
+
+    def stranded_in(self, queue: str) -> Collection[Job]:
+        """Return a queue's launched runs that are stranded."""
+        return self._stranded.get(queue, ())
+
+    def is_counted(self, job: Job) -> bool:
+        """Return True if a run's step is counted, as it is from `on_launch` to `on_end` if it has a need."""
+        return job in self._running
+
+    def was_stranded(self, job: Job) -> bool:
+        """Return True if a run's step is counted as stranded."""
+        return job in self._running and bool(self._running[job].stranded_in)
+
+    def on_end(self, job: Job) -> None:
+        """Stop counting a run's step."""
+        need = self._running.pop(job, None)
+        if need is None:
+            return
+        if need.stranded_in:
+            self._stranded[need.stranded_in].remove(job)
+        else:
+            self._counts[need] -= 1
+        if need.pool:
+            self._pool_ends.setdefault(need.label, deque(maxlen=MAX_AHEAD)).append(self._environment.now())
+
+    def obstacle(self, need: Need) -> str:
+        """Return in words what a step with that need waits for."""
+        worker = worker_with(need.label)
+        if not self._environment.labelled_threads(need.label):
+            return worker
+        if need.operator:
+            if problem := self.import_problem(need):
+                return f"{worker} that can import {need.operator} ({problem})"
+            return f"{worker} that has {need.operator}"
+        if need.is_sending:
+            return "the sending of other periodic tasks"
+        if need.rate is not None and self._is_too_early(need):
+            return f"the rate limit of {need.rate.name}"
+        return f"a free {'process' if need.pool else 'thread'} of {worker}"

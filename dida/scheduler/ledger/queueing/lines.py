@@ -1,0 +1,136 @@
+"""The order of a queue's waiting runs: by priority, and then by arrival or, in a fair queue, by the turns of keys."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import heappop, heappush, heapreplace
+from itertools import chain, count
+from math import inf
+
+from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_periodic_task
+from dida.scheduler.ledger.store.rows import Job
+
+Entry = tuple[float, int, int, Job]
+"""A run's rank, its number, the ticket that tells whether the entry still counts, and the run."""
+Place = tuple[float, int, int]
+"""Orders the first entries of different lines."""
+_Group = tuple[float, str]
+"""The runs of one rank and one key."""
+SENDING, ENDING = -inf, -1e18
+"""The ranks of the runs that any worker may take. They go before every priority."""
+
+
+def rank_of(job: Job) -> float:
+    """Return a run's rank. The lowest one starts first."""
+    if is_for_any_worker(job):
+        return SENDING if sends_periodic_task(job) else ENDING
+    return -job.priority
+
+
+class KeyTurns:
+    """The turn of each key that has due runs. A key goes to the back when it arrives, and whenever it starts a run."""
+
+    def __init__(self) -> None:
+        self.of: dict[_Group, int] = {}
+        self._due: dict[_Group, int] = {}
+        self._turns = count(1)
+
+    def add(self, job: Job) -> None:
+        """Count a run that has become due."""
+        group = rank_of(job), job.queue_key
+        if group not in self._due:
+            self.of[group] = next(self._turns)
+        self._due[group] = self._due.get(group, 0) + 1
+
+    def remove(self, job: Job, has_started: bool) -> None:
+        """Stop counting a run."""
+        group = rank_of(job), job.queue_key
+        self._due[group] -= 1
+        if not self._due[group]:
+            del self._due[group], self.of[group]
+        elif has_started:
+            self.of[group] = next(self._turns)
+
+
+class ArrivalLine:
+    """Entries by rank, and then by arrival."""
+
+    def __init__(self) -> None:
+        self._entries: list[Entry] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(self._entries)
+
+    def push(self, entry: Entry) -> None:
+        """Add an entry."""
+        heappush(self._entries, entry)
+
+    def first(self) -> Entry:
+        """Return the entry whose turn it is."""
+        return self._entries[0]
+
+    def place(self) -> Place:
+        """Return the place of that entry."""
+        rank, number, _, _ = self._entries[0]
+        return rank, 0, number
+
+    def pop(self) -> Entry:
+        """Remove and return that entry."""
+        return heappop(self._entries)
+
+
+class FairLine:
+    """Entries by rank, then by the turn of their key, and then by arrival. All lines of a queue share the turns."""
+
+    def __init__(self, turns: KeyTurns) -> None:
+        self._turns = turns.of
+        self._groups: dict[_Group, list[Entry]] = {}
+        self._order: list[tuple[float, int, _Group]] = []
+        """Each group with the turn that it had when it was last looked at. Turns only grow."""
+
+    def __bool__(self) -> bool:
+        return bool(self._order)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return chain.from_iterable(self._groups.values())
+
+    def push(self, entry: Entry) -> None:
+        """Add an entry."""
+        group = entry[0], entry[3].queue_key
+        if group in self._groups:
+            heappush(self._groups[group], entry)
+        else:
+            self._groups[group] = [entry]
+            heappush(self._order, (entry[0], self._turns.get(group, 0), group))
+
+    def first(self) -> Entry:
+        """Return the entry whose turn it is."""
+        return self._groups[self._first_group()][0]
+
+    def place(self) -> Place:
+        """Return the place of that entry."""
+        rank, number, _, _ = self.first()
+        return rank, self._order[0][1], number
+
+    def pop(self) -> Entry:
+        """Remove and return that entry."""
+        group = self._first_group()
+        entry = heappop(self._groups[group])
+        if not self._groups[group]:
+            del self._groups[group]
+            heappop(self._order)
+        return entry
+
+    def _first_group(self) -> _Group:
+        while True:
+            rank, seen, group = self._order[0]
+            turn = self._turns.get(group, seen)  # a group without a turn has only cancelled runs
+            if turn == seen:
+                return group
+            heapreplace(self._order, (rank, turn, group))
+
+
+Line = ArrivalLine | FairLine

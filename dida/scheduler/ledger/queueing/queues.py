@@ -1,0 +1,551 @@
+"""Decides which of a queue's runs starts next. Nothing here is stored: a new leader counts it all again from the jobs.
+
+Each due run has one entry, which moves to wherever the run has to wait: for its key, for the rate of its key, or in the
+line for what it needs of a worker. So a run that cannot start is not looked at again until that may have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from heapq import heappop, heappush
+from itertools import count, islice
+
+from dida.scheduler.ledger.queueing.bookings import Bookings
+from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_periodic_task
+from dida.scheduler.ledger.queueing.key_rates import KeyRates
+from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
+from dida.scheduler.ledger.queueing.lines import ENDING, SENDING, ArrivalLine, Entry, FairLine, KeyTurns, Line, rank_of
+from dida.scheduler.ledger.queueing.rates import Rate, Starts
+from dida.scheduler.ledger.store.rows import Job, Queue
+
+NEVER = float("inf")
+MAX_MOVES = 2000
+"""The most entries of one queue that a tick moves aside. A long backlog would otherwise hold up the heartbeat."""
+
+
+def _keys(job: Job) -> list[tuple[bool, str]]:
+    """Return what a started run holds: its place in a series, and its queue key. A compensation may have both."""
+    if not (job.serial or job.queue_key):
+        return []
+    return [(True, job.schedule or job.owner or f"\n{job.options.get('unique')}")] * job.serial + [
+        (False, job.queue_key)
+    ] * bool(job.queue_key)
+
+
+class Backlog:
+    """The runs of one queue. It adds itself to `active` whenever it stops being idle."""
+
+    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: dict[Backlog, None]) -> None:
+        self.settings = settings
+        self.queued: dict[Job, int] = {}
+        """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
+        self.delayed: set[Job] = set()
+        """The queued runs that are not due yet."""
+        self.postponed: set[Job] = set()
+        """The started runs whose next attempt is not due yet."""
+        self.retried_at: dict[Job, float] = {}
+        """When each retried run was queued again, or was loaded by this leader."""
+        self.running: set[Job] = set()
+        """Those that hold a slot, or send a periodic task without one."""
+        self.exempt: dict[Job, None] = {}
+        """The open runs that any worker may take (`dida.protocols.wire.exemptions`), oldest first."""
+        self.started: set[Job] = set()
+        """Those that hold their key. A run that waits for a rate or a worker does too, so that none overtakes it."""
+        self.returning: dict[Job, None] = {}
+        """Started ones that gave up their slot during a flow and need one for their next step. They go first."""
+        self.resuming: dict[Job, None] = {}
+        """Running ones that gave up their slot while no worker had their label, and need it back."""
+        self.in_line: set[Job] = set()
+        """The started runs that wait for their turn on a record (`dida.scheduler.ledger.steps.record_lines`)."""
+        self.last_end = 0.0
+        """The time of day at which a run has last ended under this leader."""
+        self.last_turn: dict[Need | None, int] = {}
+        """When it last got each kind of place (`dida.scheduler.ledger.queueing.rotation`)."""
+        self.next_place: Need | None = None
+        """The kind of place that the run needs which `next_to_start` has last returned."""
+        self._sending: set[Job] = set()
+        """Those of the running ones that hold no slot."""
+        self._labels = labels
+        self._active = active
+        self._lines: dict[Need | None, Line] = {}
+        """The entries that are set aside for each need, and under None those that nothing is known to hold up."""
+        self._open: dict[Need | None, Line] = {}
+        """Those of the lines whose first run may be able to start. No line is empty."""
+        self._holders: dict[tuple[bool, str], dict[Job, None]] = {}
+        self._blocked: dict[tuple[bool, str], list[Entry]] = {}
+        self._due_by_key: dict[tuple[bool, str], dict[Job, None]] = {}
+        self._key_rates = KeyRates(settings, now)
+        self._turns = KeyTurns() if settings.fair else None
+        self.starts = Starts(now)
+        self.key_starts = self._key_rates.starts
+        self._bookings = Bookings()
+        self._next_is_booked: Job | None = None
+        self._threads = 0
+        """Of the workers that serve this queue."""
+        self._moves_left = 0
+        self._line_of_next: Need | None = None
+        self._cancelled = 0
+        """An upper limit for the entries whose runs are no longer queued."""
+        self._tickets = count(1)
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no run is due or holds a slot, so that a tick has nothing to do here."""
+        return not (self._lines or self.running or self.returning or self.resuming or self._key_rates.is_in_use)
+
+    def may_start_runs(self) -> bool:
+        """Return False if all its runs have started, and it has no rates of keys to keep up."""
+        return bool(self.queued or self._lines or self.returning or self.resuming or self._key_rates.is_in_use)
+
+    # --- runs come and go -----------------------------------------------------------------------
+
+    def delay(self, job: Job) -> None:
+        """Queue a run that is not due yet."""
+        self._drop_keys(job)  # a debounced run may have got them while it waited for a rate or a worker
+        self._bookings.forget(job)
+        self._unlist_keys(job)
+        self.queued[job] = 0
+        self.delayed.add(job)
+
+    def offer(self, job: Job) -> None:
+        """Let a queued run start when it is its turn."""
+        if job in self.delayed:
+            self.delayed.remove(job)
+            del self.queued[job]
+        if self._turns is not None and job not in self.queued:
+            self._turns.add(job)
+        self.postponed.discard(job)
+        ticket = self.queued[job] = next(self._tickets)
+        if job.serial or job.queue_key:
+            for key in _keys(job):
+                self._due_by_key.setdefault(key, {})[job] = None
+        rank = rank_of(job)
+        if rank <= ENDING:
+            self.exempt[job] = None
+        self._push((rank, job.number, ticket, job))
+
+    def reorder(self) -> None:
+        """Look at all queued runs afresh, after a change of the settings."""
+        for waiting in (self._lines, self._open, self._blocked, self._key_rates, self._bookings):
+            waiting.clear()
+        self._cancelled = 0
+        entries = sorted((rank_of(job), job.number, ticket, job) for job, ticket in self.queued.items() if ticket)
+        if not self.settings.fair:
+            self._turns = None
+        elif self._turns is None:
+            self._turns = KeyTurns()
+            for _, _, _, job in entries:
+                self._turns.add(job)
+        for entry in entries:
+            if not entry[3].began:  # a new limit for its key must apply to it
+                self._drop_keys(entry[3])
+            self._push(entry)
+
+    def hold(self, job: Job) -> None:
+        """Count a run as started."""
+        self._run(job)
+        self._hold_keys(job)
+
+    def regain(self, job: Job) -> bool:
+        """Give a started run a slot, unless it has one. Return False if none is free."""
+        is_full = job not in self.running and self._slots_taken >= (self.settings.concurrency or NEVER)
+        if is_full and not sends_periodic_task(job):
+            return False
+        self._run(job)
+        return True
+
+    def _run(self, job: Job) -> None:
+        self.running.add(job)
+        self._active[self] = None
+        if is_for_any_worker(job):
+            self.exempt[job] = None
+            if sends_periodic_task(job):
+                self._sending.add(job)
+
+    @property
+    def _slots_taken(self) -> int:
+        return len(self.running) - len(self._sending)
+
+    @property
+    def slots(self) -> int:
+        """The most runs at once: its concurrency, or else the threads of the workers that serve it."""
+        return self.settings.concurrency or self._threads
+
+    @property
+    def is_full(self) -> bool:
+        """True if every slot is taken."""
+        return self._slots_taken >= self.slots
+
+    def is_due(self, job: Job) -> bool:
+        """Return True if a run is queued, and not delayed."""
+        return bool(self.queued.get(job))
+
+    def first_due(self) -> Iterator[Job]:
+        """Yield the run that has been due for the longest, unless the queue is paused or has none."""
+        return islice((job for job, ticket in self.queued.items() if ticket), 0 if self.settings.paused else 1)
+
+    def is_paused_for(self, job: Job) -> bool:
+        """Return True if a pause of the queue holds a run back."""
+        return self.settings.paused and job not in self.exempt
+
+    @property
+    def has_due_runs(self) -> bool:
+        """True if a run waits that is due, and that no pause holds back."""
+        if self.settings.paused:
+            return any(self.queued.get(job) or job in self.resuming for job in self.exempt)
+        return bool(self.returning or self.resuming) or any(self.queued.values())
+
+    def add_returning(self, job: Job) -> None:
+        """Let a started run wait for a slot for its next step."""
+        self.returning[job] = None
+        self._active[self] = None
+
+    def add_resuming(self, job: Job) -> None:
+        """Let a launched step wait for the slot that it has given up."""
+        self.resuming[job] = None
+        self._active[self] = None
+
+    def release(self, job: Job) -> None:
+        """Note that a run neither holds a slot nor waits for one."""
+        if self.queued.pop(job, 0):
+            self._cancelled += 1
+            self._unlist_keys(job)
+            self._bookings.forget(job)
+            if self._turns is not None:
+                self._turns.remove(job, has_started=False)
+        self.delayed.discard(job)
+        self.postponed.discard(job)
+        self.returning.pop(job, None)
+        self.resuming.pop(job, None)
+        self.running.discard(job)
+        self._sending.discard(job)
+
+    def remove(self, job: Job) -> None:
+        """Forget a run that has ended."""
+        self.release(job)
+        self._drop_keys(job)
+        self.retried_at.pop(job, None)
+        self.exempt.pop(job, None)
+        if self._cancelled > 100 + len(self.queued):
+            self.reorder()
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def _hold_keys(self, job: Job) -> None:
+        self.started.add(job)
+        for key in _keys(job):
+            self._holders.setdefault(key, {})[job] = None
+
+    def _drop_keys(self, job: Job) -> None:
+        for key in _keys(job) if job in self.started else ():
+            del self._holders[key][job]
+            if not self._holders[key]:
+                del self._holders[key]
+            self._unblock(key)
+        self.started.discard(job)
+
+    def _unlist_keys(self, job: Job) -> None:
+        for key in _keys(job):
+            due = self._due_by_key.get(key, {})
+            due.pop(job, None)
+            if not due:
+                self._due_by_key.pop(key, None)
+
+    def _first_of_its_keys(self, job: Job) -> Job:
+        """Return the due run that must start before all others with the keys of this one."""
+        for key in _keys(job):
+            for other in self._due_by_key.get(key, ()):
+                if (rank_of(other), other.number) < (rank_of(job), job.number):
+                    job = other
+        return job
+
+    def key_holders(self, job: Job) -> Collection[Job]:
+        """Return the runs that hold the key of a queued run, if that key is at its limit."""
+        key = self._blocker(job)
+        return self._holders[key] if key else ()
+
+    def _unblock(self, key: tuple[bool, str]) -> None:
+        if blocked := self._blocked.get(key):
+            self._push(heappop(blocked))
+            if not blocked:
+                del self._blocked[key]
+
+    def _pass_keys_on(self, job: Job) -> None:
+        """A run that does not start may have had the turn of its keys."""
+        for key in _keys(job):
+            if not self._is_full(key):
+                self._unblock(key)
+
+    def _is_full(self, key: tuple[bool, str]) -> bool:
+        return len(self._holders.get(key, ())) >= (1 if key[0] else self.settings.per_key or NEVER)
+
+    def _blocker(self, job: Job) -> tuple[bool, str] | None:
+        return None if job in self.started else next(filter(self._is_full, _keys(job)), None)
+
+    def holders(self, job: Job, among: Iterable[Job]) -> list[Job]:
+        """Return those of the runs that hold the key of a job, if that key is at its limit."""
+        key = self._blocker(job)
+        return [each for each in among if each in self.started and key in _keys(each)] if key else []
+
+    def holding(self, queue_key: str) -> Iterable[Job]:
+        """Return the runs that hold a queue key."""
+        return self._holders.get((False, queue_key), ())
+
+    # --- rates ----------------------------------------------------------------------------------
+
+    def own_rates(self, job: Job) -> list[Rate]:
+        """Return the rates of a run's key and of its current operator."""
+        rates = [rate] if (rate := self._labels.rate_of(job)) else []
+        if self.settings.per_key_rate and (rate := self._key_rates.rate_of(job)):
+            rates.append(rate)
+        return rates
+
+    def rates(self, job: Job) -> list[Rate]:
+        """Return all rates that each attempt of a run counts against."""
+        if self.settings.rate and not sends_periodic_task(job):
+            return [*self.own_rates(job), self._rate]
+        return self.own_rates(job)
+
+    @property
+    def _rate(self) -> Rate:
+        return Rate(self.starts, "", self.settings.rate)
+
+    def set_rate(self, rate: float, now: float) -> None:
+        """Change the queue's rate. If it rises, starts that are reserved ahead count at the new one."""
+        ahead = self.starts.last("") - now
+        if ahead > 0 and not 0 < rate <= self.settings.rate:
+            self.starts.set("", now + ahead * (self.settings.rate / rate if rate else 0.0))
+        self.settings.rate = rate
+        if rate:
+            self._rate.store_if_slow()
+
+    def _consider_booking(self, job: Job, now: float) -> None:
+        """Note that a run is first in line for one of its rates. Only an operator's is shared with other queues."""
+        if not ((self.settings.rate or self.settings.per_key_rate) and self._labels.rate_of(job)):
+            return
+        rates = self.rates(job)
+        has_waited = self._bookings.has_waited_enough(job, rates, now)
+        if has_waited and not (self.settings.paused or self._labels.missing_worker(job)):
+            self._bookings.book(job, rates)
+
+    def _consider_first(self, line: Line, now: float) -> None:
+        _, _, ticket, job = line.first()
+        if self.queued.get(job) == ticket:
+            self._consider_booking(job, now)
+
+    def _next_booked(self, room: int, now: float) -> Job | None:
+        """Return a run that can use its booking now."""
+        if not room or self.settings.paused or self._slots_taken >= (self.settings.concurrency or self._threads):
+            return None
+        for job in self._bookings.due(now):
+            need = self._labels.first_need(job)
+            if need and not need.operator and self._labels.has_place(need):
+                self.next_place = need
+                return job
+        return None
+
+    def postpone(self, since: float, seconds: float) -> None:
+        """Note that the runs which were started at `since` are dispatched so much later."""
+        self.starts.postpone(since, seconds)
+        self.key_starts.postpone(since, seconds)
+
+    # --- lines ----------------------------------------------------------------------------------
+
+    def _push(self, entry: Entry, need: Need | None = None) -> None:
+        line = self._lines.get(need)
+        if line is None:
+            line = self._lines[need] = ArrivalLine() if self._turns is None else FairLine(self._turns)
+            if need is None:
+                self._open[None] = line
+            self._active[self] = None
+        line.push(entry)
+
+    def _pop(self, need: Need | None) -> Entry:
+        entry = self._lines[need].pop()
+        if not self._lines[need]:
+            del self._lines[need], self._open[need]
+        return entry
+
+    def _first_line(self) -> Need | None:
+        if len(self._open) == 1:
+            return next(iter(self._open))
+        return min(self._open, key=lambda need: self._open[need].place())
+
+    @property
+    def awaits_labels(self) -> bool:
+        """True if runs are set aside for a need."""
+        return len(self._lines) > (None in self._lines)
+
+    @property
+    def awaits_operators(self) -> bool:
+        """True if runs are set aside until a worker has their operator."""
+        return any(need and need.operator for need in self._lines) and bool(self.queued)
+
+    def awaits(self, need: Need) -> bool:
+        """Return True if runs are set aside for that need."""
+        return need in self._lines
+
+    def set_aside(self) -> Iterator[Job]:
+        """Yield one queued run for each need for which runs are set aside."""
+        for need, line in self._lines.items():
+            for _, _, ticket, job in line if need else ():
+                if self.queued.get(job) == ticket:
+                    yield job
+                    break
+
+    # --- starting -------------------------------------------------------------------------------
+
+    def wake(self, room: int, now: float) -> None:
+        """Let the runs compete again that may no longer have to wait. `room` is the threads of all workers."""
+        self._threads = self._labels.threads_for(self.settings.id, room)
+        self._moves_left = MAX_MOVES
+        if self.key_starts or self.settings.per_key_rate:
+            self._wake_keys(now)
+        if self._bookings.open:
+            self._bookings.expire(now)
+        for need, line in self._lines.items():
+            if need is not None and need.rate is not None:
+                self._consider_first(line, now)
+            if need is not None and self._labels.free(need) > 0:
+                self._open[need] = line
+
+    def _wake_keys(self, now: float) -> None:
+        for entry in self._key_rates.due(now):
+            self._push(entry)
+
+    def next_to_start(self, room: int, now: float) -> Job | None:
+        """Return the first run that can start now, and set aside those before it that cannot."""
+        self._next_is_booked = self._next_booked(room, now) if self._bookings.open else None
+        if self._next_is_booked:
+            return self._next_is_booked
+        while self._moves_left and not self._wait_for_slot(room, now):
+            line = self._first_line()
+            _, _, ticket, job = self._open[line].first()
+            if self.queued.get(job) != ticket:  # it was cancelled
+                self._pop(line)
+                self._pass_keys_on(job)
+                for entry in self._key_rates.release(job.queue_key):
+                    self._push(entry)
+            elif (blocker := self._blocker(job)) is not None:
+                heappush(self._blocked.setdefault(blocker, []), self._pop(line))
+                self._pass_keys_on(job)
+            elif self.settings.per_key_rate and self._key_rates.is_used_up(job, now):
+                self._hold_keys(job)
+                self._consider_booking(job, now)
+                self._key_rates.hold_back(self._pop(line))
+            elif (need := self._labels.first_need(job)) and self._labels.free(need) <= 0:
+                self._hold_keys(job)
+                if need != line:
+                    self._push(self._pop(line), need)
+                self._open.pop(need, None)
+                if need.rate is not None:
+                    self._consider_first(self._lines[need], now)
+            else:
+                self._line_of_next = line
+                self.next_place = None if need is None or need.operator else need
+                return job
+            self._moves_left -= 1
+        return None
+
+    def start(self, now: float) -> None:
+        """Give a slot to the run that `next_to_start` has just returned."""
+        job = self._next_is_booked or self._pop(self._line_of_next)[3]  # a booked run leaves its entry behind
+        self._start(job, self.next_place, now)
+
+    def start_early(self, awaited: Job, room: int, now: float, has_host: bool) -> Job | None:
+        """Start a due run in a borrowed slot, or the run with its key that must go first. Return it if it may start.
+
+        Only the limits that follow from the number of threads are lifted, since the lender's thread is idle.
+        `has_host` means that the lender's worker takes this very run, although it is stopping.
+        """
+        settings = self.settings
+        if settings.paused or settings.undeclared or not (has_host or self._labels.threads_for(settings.id, room)):
+            return None
+        if self._slots_taken + len(self._bookings.open) >= (settings.concurrency or NEVER):
+            return None
+        if settings.concurrency == 1 and not (has_host and self._is_first(awaited)):  # such a queue keeps its order
+            return None
+
+        job = next(filter(self.is_due, self.key_holders(awaited)), awaited)  # a holder may be due for its retry
+        if not (job in self.started or self._blocker(job) or self.is_too_early(job, now)):
+            job = self._first_of_its_keys(job)
+        if self._blocker(job) or self.is_too_early(job, now):
+            return None
+        need = self._labels.first_need(job)
+        has_place = job is awaited if has_host else need is None or self._labels.admits_borrower(need)
+        if not has_place:
+            return None
+
+        self._cancelled += 1  # it leaves its entry behind
+        self._start(job, self._labels.need_of(job), now)
+        return job
+
+    def _is_first(self, job: Job) -> bool:
+        place = rank_of(job), job.number
+        return all(place <= (rank_of(other), other.number) for other, ticket in self.queued.items() if ticket)
+
+    def is_too_early(self, job: Job, now: float) -> bool:
+        """Return True if one of its rates does not let a run start now."""
+        return any(rate.opens_at > now for rate in self.rates(job))
+
+    def _start(self, job: Job, place: Need | None, now: float) -> None:
+        self._bookings.forget(job)
+        if self._due_by_key:
+            self._unlist_keys(job)
+        del self.queued[job]
+        if self._turns is not None:
+            self._turns.remove(job, has_started=True)
+        self.hold(job)
+        has_rate = self.settings.rate or self.settings.per_key_rate or (place and place.rate)
+        if has_rate and not self._labels.stranded(job):
+            for rate in self.rates(job):
+                rate.use(now)
+        if self.settings.per_key_rate:
+            self._key_rates.watch(job.queue_key)
+            self._wake_keys(now)  # a high rate allows the key's next start at once
+
+    def _wait_for_slot(self, room: int, now: float) -> float:
+        """Return the seconds until the queue's own limits let the first run start; NEVER if time will not do."""
+        settings = self.settings
+        if not (self._open and room):
+            return NEVER
+        rank = self._open[self._first_line()].first()[0] if self.exempt else 0
+        if rank == SENDING:
+            return 0.0
+        if settings.undeclared or ((settings.paused or not self._threads) and rank != ENDING):
+            return NEVER
+        if self._slots_taken + len(self._bookings.open) >= (settings.concurrency or self._threads or room):
+            return NEVER
+        return max(0.0, self._rate.opens_at - now) if settings.rate else 0.0
+
+    def wait(self, room: int, now: float) -> float:
+        """Return the seconds until a run may start; NEVER if time alone will not do."""
+        seconds = min(self._wait_for_slot(room, now), self._key_rates.next_timer - now)
+        if self._bookings.open:
+            seconds = min(seconds, self._bookings.next_change(now) - now)
+        for need in self._lines:
+            if need is not None and need.rate is not None and need.rate.opens_at > now:
+                seconds = min(seconds, need.rate.opens_at - now)
+        return seconds
+
+    def obstacle(self, job: Job, room: int, now: float) -> str:
+        """Return what a queued run is waiting for."""
+        settings, labels = self.settings, self._labels
+        if self.is_paused_for(job):
+            return f"queue {settings.id}, which is paused"
+        if settings.undeclared:
+            return f"queue {settings.id}, which no worker has declared"
+        threads = room if job in self.exempt else labels.threads_for(settings.id, room)
+        if room and not threads:
+            return f"a worker that serves queue {settings.id}"
+        if self._key_rates.is_used_up(job, now):
+            return f"the rate limit of key {job.queue_key} in queue {settings.id}"
+        if need := labels.lacking(job):
+            return labels.obstacle(need)
+        if not room:
+            return "a worker"
+        if key := self._blocker(job):
+            return "the run before it" if key[0] else f"key {job.queue_key} in queue {settings.id}"
+        if settings.rate and self._slots_taken < (settings.concurrency or threads):
+            return f"the rate limit of queue {settings.id}"
+        return f"a free slot in queue {settings.id}"

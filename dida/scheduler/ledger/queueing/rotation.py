@@ -1,0 +1,70 @@
+"""Queues take turns for what they share: processes, labelled threads, operators' rates, and the limit of all runs.
+
+Each kind of place has its own order, in which the queue that got one longest ago comes first. So a queue that keeps
+getting threads does not lose its turn for a process. Priorities count only within a queue. Nothing here is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import heappop, heappush
+from itertools import count
+
+from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.store.rows import Job
+
+
+class Rotation:
+    """Decides which queue starts a run next."""
+
+    def __init__(self) -> None:
+        self._turns = count(1)
+
+    def take_sendings(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
+        """Yield the runs that send periodic tasks now, which even the limit of all runs does not hold up."""
+        for backlog in [each for each in backlogs if each.exempt]:
+            backlog.wake(room, now)
+            while (job := backlog.next_to_start(room, now)) and sends_periodic_task(job):
+                backlog.start(now)
+                yield job
+
+    def take(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
+        """Yield the runs that start now. The caller must launch each before it asks for the next.
+
+        `room` is the threads of all workers.
+        """
+        ready = []
+        for backlog in backlogs:
+            backlog.wake(room, now)
+            if job := backlog.next_to_start(room, now):
+                ready.append((backlog, job))
+        if len(ready) > 1:
+            yield from self._take_in_turns(ready, room, now)
+        elif ready:
+            only, job = ready[0]
+            if only is not backlog:  # a later queue may have booked one of its rates
+                job = only.next_to_start(room, now)
+            while job:
+                self._start(only, now)
+                yield job
+                job = only.next_to_start(room, now)
+
+    def _take_in_turns(self, ready: Iterable[tuple[Backlog, Job]], room: int, now: float) -> Iterator[Job]:
+        waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
+        while waiting:
+            _, backlog, job = heappop(waiting)
+            if backlog.next_to_start(room, now) is job:  # another queue may have taken the last place meanwhile
+                self._start(backlog, now)
+                yield job
+            if following := backlog.next_to_start(room, now):
+                heappush(waiting, (self._place(backlog, following), backlog, following))
+
+    def _start(self, backlog: Backlog, now: float) -> None:
+        backlog.last_turn[backlog.next_place] = next(self._turns)
+        backlog.start(now)
+
+    def _place(self, backlog: Backlog, job: Job) -> tuple[bool, int, int]:
+        """Runs that need no special place go first, since they may stand before one whose turn has come."""
+        need = backlog.next_place
+        return need is not None, backlog.last_turn.get(need, 0), job.number

@@ -1,0 +1,257 @@
+"""Atomic steps that a worker has run ahead (`dida.worker.core.run_ahead`), until their batch is committed.
+
+Their writes share that commit with their ended runs, and with one segment of the flow's history, which has their calls
+and results and nothing else. The flow gets no turn meanwhile, and what it has commanded after the last result waits, so
+dropping the steps only takes emptying that segment. The flow is then replayed, and its call runs like any other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import takewhile
+
+import msgspec
+from attrs import Factory, define, evolve
+
+from dida.base.records import Access
+from dida.base.timestamps import Timestamp
+from dida.base.versions import Version
+from dida.protocols.wire.flows import AtomicStep, AtomicSteps, RunAhead, Turned
+from dida.protocols.wire.records import Step
+from dida.protocols.wire.run_ids import call_id
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.replay.commands import configure
+from dida.scheduler.ledger.store.effects import CommittedStep, LedgerEffect
+from dida.scheduler.ledger.store.rows import DEFAULT_QUEUE, DONE, Entry, Job, RecordedCommand, Segment
+from dida.scheduler.ledger.store.table import Writes, record_of
+from dida.scheduler.ledger.workflows.flows import Session
+from dida.scheduler.ledger.workflows.history import digest
+
+BACKOFF = 1.0
+"""Seconds for which no run of a flow runs ahead once its keys are contended."""
+CONFLICT_COST, MAX_DEBT = 3, 30
+"""A conflict wastes as much as so many commits save. Keys count as contended when the waste is that far ahead."""
+RAN_AHEAD = "it has the flow, and ran ahead"
+"""The reason for a step's worker, as its run shows it."""
+ROW_BYTES = 1500
+"""What a step may add to a batch besides its texts."""
+
+
+@define(eq=False)
+class Proposal:
+    """The steps of one turn. Once they are in a batch, `rows` has their segment and their runs."""
+
+    job: Job
+    session: Session
+    steps: AtomicSteps
+    rows: Writes = Factory(dict)
+    segment: Segment | None = None
+    children: list[Job] = Factory(list)
+
+    @property
+    def keys(self) -> set[str]:
+        """The users' keys that it checks or writes."""
+        return self.steps.checks.keys() | self.steps.writes.keys()
+
+    def note_versions(self, versions: Mapping[str, Sequence[str]]) -> None:
+        """Add the versions that the commit has made to the steps' runs, in memory and so in the archive."""
+        # Deleting an absent record makes no version, and it is then unknown which step has made which.
+        writes = self.steps.writes
+        left = {key: iter(versions[key]) for key in writes if len(versions.get(key, ())) == len(writes[key])}
+        for child, step in zip(self.children, self.steps.steps, strict=True):
+            updates = [Access("updated", key, Version.parse(next(left[key]))) for key in step.written if key in left]
+            if updates:
+                child.steps = (evolve(child.steps[0], records=(*step.reads, *updates)),)
+
+    def conflicts(self, checks: Mapping[str, Version | None], written: set[str]) -> bool:
+        """Return True if it cannot share a batch with those checks and writes. Only equal reads of a key can."""
+        differs = any(checks.get(key, version) != version for key, version in self.steps.checks.items())
+        return differs or not (written.isdisjoint(self.keys) and checks.keys().isdisjoint(self.steps.writes))
+
+
+class Proposals:
+    """`resume` takes what a flow has commanded after its committed steps. `after` is the ledger's timestamp."""
+
+    def __init__(
+        self,
+        jobs: Jobs,
+        after: Timestamp,
+        depend: Callable[[Timestamp], None],
+        resume: Callable[[Job, Session, Turned], None],
+    ) -> None:
+        self.open: dict[Job, Proposal] = {}
+        self._jobs, self._flows = jobs, jobs.flows
+        self._after, self._depend, self._resume = after, depend, resume
+        self._contended: dict[str, float] = {}
+        """By the name of a flow, when its runs may run ahead again."""
+        self._waste: Counter[str] = Counter()
+
+    def permit(self, job: Job, session: Session) -> RunAhead | None:
+        """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
+        jobs, history = self._jobs, self._flows.histories[job.id]
+        environment = jobs.environment
+        if not environment.shared_commits or session.worker in environment.catalog.outdated_workers:
+            return None
+        if job.id_scheme and environment.catalog.older_formats.get(session.worker, 5) < 5:
+            return None  # it would compute other ids
+        if job.fresh or job.idle_retry or history.spare or len(history.commands) < history.careful_until:
+            return None
+        if not self._is_allowed(job) or (
+            self._contended and environment.now() < self._contended.get(job.operator, 0.0)
+        ):
+            return None
+        if not environment.catalog.reservations.serves(session.worker, DEFAULT_QUEUE):  # its calls belong there
+            return None
+        backlog = jobs.backlogs[DEFAULT_QUEUE]
+        is_behind = backlog.queued and job not in backlog.running
+        if is_behind and len(backlog.running) >= jobs.labels.threads_for(DEFAULT_QUEUE, environment.room()):
+            return None
+        return RunAhead(
+            job.generation, session.commands, dict(self._after), job.traceparent, self._flows.now(), job.id_scheme
+        )
+
+    def _is_allowed(self, job: Job) -> bool:
+        """Return True unless the default queue, the storage or a cancellation keeps a flow from running ahead."""
+        jobs = self._jobs
+        queue = jobs.backlogs[DEFAULT_QUEUE].settings
+        is_limited = queue.paused or queue.concurrency or queue.rate or queue.per_key or queue.per_key_rate or queue.on
+        return jobs.environment.upgraded and not (is_limited or jobs.crowded or jobs.halted or job.cancelling)
+
+    def add(self, job: Job, session: Session, steps: AtomicSteps) -> None:
+        """Keep steps for the next batch."""
+        self.open[job] = Proposal(job, session, steps)
+
+    def take(self, bytes: int, keys: int) -> list[Proposal]:
+        """Record the steps that still hold and fit in that room, and drop the others. Call it right after a flush."""
+        taken: list[Proposal] = []
+        dropped: dict[Proposal, bool] = {}
+        checks: dict[str, Version | None] = {}
+        written: set[str] = set()
+        for it in self.open.values():
+            count = len(it.steps.steps)
+            inherited = len(msgspec.json.encode(it.job.options))
+            size = 4 * len(msgspec.json.encode(it.steps, enc_hook=str)) + (ROW_BYTES + 2 * inherited) * count
+            records = len(it.keys) + 2 + count
+            conflict = it.conflicts(checks, written) or self._would_overtake(it)
+            if conflict or size > bytes or records > keys or not self._holds(it):
+                dropped[it] = conflict
+                continue
+            bytes -= size
+            keys -= records
+            checks |= it.steps.checks
+            written.update(it.steps.writes)
+            self._record(it)
+            taken.append(it)
+        for it, conflict in dropped.items():  # only now, so that the flushes above have nothing but segments
+            self._drop(it, conflict)
+        return taken
+
+    def _would_overtake(self, it: Proposal) -> bool:
+        """Return True if steps wait for their turn on a record that it updates."""
+        return bool(it.steps.checks and self._jobs.lines.contended(it.steps.writes))
+
+    def _holds(self, it: Proposal) -> bool:
+        """Return True if nothing has happened to the flow since its turn, and it waits for nothing else."""
+        job, session = it.job, it.session
+        if self._flows.sessions.get(job) is not session or not self._is_allowed(job):
+            return False
+        history = self._flows.histories[job.id]
+        is_current = (session.events, session.commands) == (len(history.events), len(history.commands))
+        return is_current and not history.open and not self._flows.is_full(job)
+
+    def _record(self, it: Proposal) -> None:
+        job, history = it.job, self._flows.histories[it.job.id]
+        entries: list[Entry] = []
+        for number, step in enumerate(it.steps.steps, len(history.commands)):
+            start = round(step.result.time - step.ms / 1000, 6)
+            run = call_id(job.id, job.generation, number, job.id_scheme, step.call.name, step.call.value)
+            entries += RecordedCommand("call", start, step.call.name, digest(step.call.value), run), step.result
+            it.children.append(self._child(it, step, run, start))
+        it.segment = history.propose(entries)
+        it.rows, _ = self._jobs.table.flush()
+        for child in it.children:
+            it.rows |= record_of(child)
+        self._depend(it.steps.after)
+
+    def settle(self, taken: list[Proposal], committed: Collection[Proposal]) -> list[LedgerEffect]:
+        """Let the flows of a batch go on, now that its outcome is known. Return the effects of the committed steps."""
+        effects: list[LedgerEffect] = []
+        for it in taken:
+            assert it.segment is not None
+            job, session, history = it.job, it.session, self._flows.histories[it.job.id]
+            if it not in committed:
+                history.withdraw(it.segment)
+                self._drop(it, conflict=True)
+                continue
+            del self.open[job]
+            history.confirm()
+            if job.operator in self._waste:
+                self._waste -= Counter([job.operator])
+            for child in it.children:
+                self._jobs.table.add_committed(child, it.rows)
+                self._jobs.retention.add(child)
+                effects.append(CommittedStep(child))
+            count = len(it.steps.steps)
+            session.turns, session.events = session.turns + count, session.events + count
+            session.commands += count
+            if self._flows.sessions.get(job) is session:
+                self._resume(job, session, it.steps.then)
+        if numbers := [child.number for it in committed for child in it.children]:
+            self._restore_order(min(numbers))
+        return effects
+
+    def _restore_order(self, lowest: int) -> None:
+        """Sort the newest runs by number, as lists need them. Steps enter after those that arrived meanwhile."""
+        jobs = self._jobs.all
+        newest = takewhile(lambda job: job.number >= lowest, reversed(jobs.values()))
+        for job in sorted(newest, key=lambda job: job.number):
+            jobs[job.id] = jobs.pop(job.id)
+
+    def _child(self, it: Proposal, step: AtomicStep, run: str, start: float) -> Job:
+        """Return the ended run of a step."""
+        job = it.job
+        name = step.call.name
+        self._jobs.number += 1
+        executed = Step(
+            name,
+            it.session.worker,
+            step.result.value,
+            step.ms,
+            start,
+            why=RAN_AHEAD,
+            records=step.reads,
+            printed=step.printed,
+            warnings=step.warnings,
+        )
+        child = Job(
+            run,
+            step.call.value,
+            (name,),
+            number=self._jobs.number,
+            start=round(start, 3),
+            traceparent=job.traceparent,
+            phase=DONE,
+            began=start,
+            ended=step.result.time,
+            code=job.code,
+            steps=(executed,),
+            parent=job.id,
+        )
+        configure(child, job, step.result.target, step.call)
+        self._jobs.task_queues.apply(child)
+        self._jobs.sensitivity.mark(child)
+        return child
+
+    def _drop(self, it: Proposal, conflict: bool) -> None:
+        job, flows, now = it.job, self._flows, self._jobs.environment.now()
+        del self.open[job]
+        self._waste[job.operator] += CONFLICT_COST * conflict
+        if self._waste[job.operator] > MAX_DEBT:
+            self._waste[job.operator] = MAX_DEBT - CONFLICT_COST
+            self._contended = {name: until for name, until in self._contended.items() if until > now}
+            self._contended[job.operator] = now + BACKOFF
+        if flows.sessions.get(job) is it.session:
+            del flows.sessions[job]
+            flows.histories[job.id].on_wrong_guess()
+        flows.review(job)

@@ -1,0 +1,43 @@
+"""The delivery of signals to flows."""
+
+from __future__ import annotations
+
+from dida.errors import BadRequest, Unavailable
+from dida.protocols.wire.flows import MAX_BYTES, Event
+from dida.protocols.wire.live import AskFlow
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.rows import COMPENSATING, ENDED, Job
+from dida.scheduler.ledger.workflows.flows import TOO_LONG
+
+
+def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str = "signals") -> str:
+    """Deliver a signal or request, once for each name and idempotency key, and return its id. Raises BadRequest."""
+    history, code = jobs.history_of(job.id), jobs.code if job.code is None else job.code
+    id = history.signal_id(key, name) if history else key
+    if history and history.has_signal(id):
+        return id
+    if job.phase in (*ENDED, COMPENSATING):
+        raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no {kind}")
+    if not job.flow and all(jobs.environment.catalog.is_flow(each, code) is False for each in job.operators):
+        raise BadRequest(f"run {job.id} is not a flow, so it takes no {kind}")
+    if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
+        raise BadRequest(f"run {job.id} {TOO_LONG}")
+    if jobs.halted:
+        raise Unavailable(f"the storage is full, so it takes no {kind}: delete records, or raise --max-memory")
+    signal = Event("signal", jobs.flows.now(), -1, value, name, id)
+    (history.inbox.add if history and history.inbox else jobs.flows.history(job).append)(signal)
+    jobs.flows.review(job)
+    return id
+
+
+def request_id(request: AskFlow) -> str:
+    """Return the id of a request as a signal, which no plain signal or other name shares; empty without a key."""
+    return request.id and f"?{request.name}\n{request.id}"
+
+
+def is_unread(jobs: Jobs, run: str, signal: str) -> bool:
+    """Return True if a flow has not read the signal with that id. Raises BadRequest if it has rejected it."""
+    fate = history.signals.get(signal) if (history := jobs.history_of(run)) else None
+    if fate and isinstance(fate, str):
+        raise BadRequest(f"{fate}; the flow is still waiting")
+    return bool(fate)

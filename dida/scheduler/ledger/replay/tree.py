@@ -1,0 +1,189 @@
+"""What a flow has done and is waiting for, as `tree` and `result` show it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any
+
+from msgspec import to_builtins
+
+from dida.base.conflicts import is_conflict
+from dida.protocols.wire import calendar
+from dida.protocols.wire.durable import Tree
+from dida.protocols.wire.flows import INLINE, SHOWN, Event
+from dida.protocols.wire.sensitive import HIDDEN
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.store.rows import (
+    CANCELLED,
+    COMPENSATING,
+    DONE,
+    ENDED,
+    FAILED,
+    PARKED,
+    QUEUED,
+    WAITING,
+    Job,
+    Marker,
+    RecordedCommand,
+)
+from dida.scheduler.ledger.workflows.history import History
+from dida.scheduler.runs.reservations import worker_with
+
+MAX_NAMED = 3
+MAX_UNREAD = 10
+"""The most names of unread signals in a reply."""
+_End = Event | RecordedCommand | None
+_Item = tuple[RecordedCommand | Marker, _End, str]
+"""A call, wait or compensation, what has ended it, and its phase."""
+
+
+def waiting_for(jobs: Jobs, job: Job) -> str:
+    """Return in words what an open flow is waiting for."""
+    if job.phase == PARKED and job.failure:
+        awaited = "a retry" if job.tried_builds is None else "another build or a retry"
+        return f"{awaited}: {jobs.sensitivity.shown_reason(job)}"
+    if job.phase == COMPENSATING:
+        child = next(iter(jobs.families.children[job.id]))
+        return f"the compensation {child.operator}" if child.undoing else f"{child.operator} to end"
+    if why := jobs.flows.refusals.get(job):
+        return f"a worker to run {job.operator}: {why}"
+    history = jobs.flows.histories[job.id]
+    named = list(dict.fromkeys(_awaited(jobs, job, each) for each in islice(history.open.values(), MAX_NAMED)))
+    text = ", ".join(named) + (f" and {len(history.open) - len(named)} more" if len(history.open) > len(named) else "")
+    id, rejected = next(reversed(history.signals.items()), ("", ""))
+    if text and rejected and isinstance(rejected, str):
+        rejected = HIDDEN if jobs.sensitivity.covers(job) else rejected
+        return f"{text} (the last {'request' if id.startswith('?') else 'signal'} was rejected: {rejected})"
+    is_waiting = history.seen == len(history.events) or job.id in jobs.families.children
+    return text if is_waiting else f"{worker_with(jobs.labels.of_queue(job))} to run {job.operator}"
+
+
+def _awaited(jobs: Jobs, job: Job, it: RecordedCommand) -> str:
+    if it.kind == "call":
+        child, name = jobs.all.get(it.run), it.name[:SHOWN]
+        lineage = jobs.families.lineage(job)
+        if child and child.phase == QUEUED and (own := jobs.backlogs[child.queue].holders(child, lineage)):
+            name += f" (which needs key {child.queue_key} in queue {child.queue}, held by the flow {own[0].operator})"
+        elif child and child.awaited:
+            name += f" (which waits for {awaited_change(child)})"
+        elif child and (attempt := awaited_attempt(jobs, child)):
+            name += f" (which waits for {attempt})"
+        elif child and (label := jobs.labels.label_of(child)) and not jobs.environment.labelled_threads(label):
+            name += f" (which needs {worker_with(label)})"
+        return name
+    kind = "request" if it.request else "signal"
+    return (f"{kind} {it.name}" if it.name else "a timer") + (f" until {calendar.shown(it.until)}" if it.until else "")
+
+
+def awaited_change(job: Job) -> str:
+    """Return in words what a step that has raised `Wait` or met a conflict is waiting for."""
+    keys = ", ".join(repr(key[:100]) for key in islice(job.awaited, MAX_NAMED))
+    more = len(job.awaited) - MAX_NAMED
+    if is_conflict(job.awaited):
+        return f"its turn on {keys}" + f" and {more} more" * (more > 0)
+    return f"a change of {keys}" + f" or {more} more" * (more > 0)
+
+
+def awaited_attempt(jobs: Jobs, job: Job) -> str:
+    """Return in words what a postponed step is waiting for, or nothing if the run has no such step."""
+    wait = jobs.postponed.pending(job)
+    if wait and job in jobs.postponed.unsettled:
+        return "its database, to learn whether its SQL has committed"
+    if job.phase == WAITING and job in jobs.postponed.unloaded:
+        return f"its code, which {jobs.postponed.unloaded[job]}"
+    return f"attempt {job.attempts[0]}, until {calendar.shown(wait.until)}" if wait and job.phase == WAITING else ""
+
+
+def awaited_signals(history: History) -> list[dict[str, object]]:
+    """Return the names and types of the first few signals and requests that a flow is waiting for."""
+    waits = (each for each in history.open.values() if each.kind == "wait" and each.name)
+    return [
+        {"name": it.name, "type": it.value, **({"request": True} if it.request else {})} for it in islice(waits, 10)
+    ]
+
+
+def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
+    """Return the reply to `tree`: one page of one level."""
+    history = jobs.history_of(job.id)
+    items = list(_items(jobs, job, history)) if history else []
+    wanted = (n for n in range(request.from_, len(items)) if request.phase in (None, items[n][2]))
+    numbers = list(islice(wanted, request.limit + 1))
+    return {
+        "run": job.id,
+        "total": len(items),
+        "counts": dict(Counter(phase for _, _, phase in items)),
+        "owed": sum(map(len, jobs.compensations.pending.get(job.id, {}).values())),
+        "children": [{"number": number, **_shown(jobs, job, *items[number])} for number in numbers[: request.limit]],
+        **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
+        **(_unread(history) | _step(job, history) if history else {}),
+    }
+
+
+def _unread(history: History) -> dict[str, Any]:
+    signals = chain(history.signals.values(), history.inbox.signals.values())
+    names = dict.fromkeys(each.name[:200] for each in signals if isinstance(each, Event))
+    return {"unread": list(islice(names, MAX_UNREAD)), "unread_total": len(names)} if names else {}
+
+
+def _step(job: Job, history: History) -> dict[str, Any]:
+    """Return the step of a chain that the history belongs to. A flow that has returned has its history's start."""
+    if len(job.operators) == 1 or history.start is None:
+        return {}
+    returned = (at for at in reversed(range(len(job.steps))) if job.steps[at].start == history.start.time)
+    at = len(job.steps) if job.flow else next(returned, None)
+    return {} if at is None else {"step": {"position": at, "operator": job.operators[at]}}
+
+
+def _items(jobs: Jobs, job: Job, history: History) -> Iterator[_Item]:
+    ends: dict[int, _End] = {each.target: each for each in history.commands if each.kind == "drop"}
+    ends.update((event.target, event) for event in history.events)
+    ends.update((each.target, each) for each in history.commands if each.kind == "take" and not each.value)
+    for number, it in enumerate(history.commands[: history.proposed]):
+        if it.kind in ("call", "wait"):
+            end, child = ends.get(number), jobs.all.get(it.run)
+            if end is None:
+                phase = CANCELLED if job.phase in (*ENDED, COMPENSATING) else WAITING
+            else:
+                phase = {"drop": CANCELLED, "error": FAILED, "timeout": FAILED if it.name else DONE}.get(end.kind, DONE)
+            if child is None and phase != DONE:  # a call may have succeeded after the flow gave up on it
+                child = jobs.get(it.run)
+            yield it, end, child.phase if child else phase
+    for marker in history:
+        if isinstance(marker, Marker) and marker.kind == "compensation":
+            child = jobs.all.get(marker.id)
+            yield marker, None, child.phase if child else DONE
+    for marker in history.earlier():
+        child = jobs.all.get(marker.id) if marker.kind == "result" else jobs.get(marker.id)
+        yield marker, None, child.phase if child else DONE if marker.kind == "result" else FAILED
+
+
+def _shown(jobs: Jobs, flow: Job, it: RecordedCommand | Marker, end: _End, phase: str) -> dict[str, Any]:
+    shown: dict[str, Any] = {"kind": it.kind, "name": it.name[:200], "phase": phase, "end": end and end.time}
+    if isinstance(it, Marker):
+        shown |= {"run": it.id, "input": it.input[: SHOWN + 1]}
+        if it.kind != "compensation":
+            shown |= {"kind": "call", "before_retry": True, "output": it.value[:SHOWN] + "…" * (len(it.value) > SHOWN)}
+    elif it.kind == "call":
+        inline = isinstance(end, Event) and end.kind == "result" and end.name == INLINE
+        shown |= {"run": "" if inline else it.run, "inline": inline, "input": it.value[: SHOWN + 1], "start": it.time}
+    else:
+        shown |= {"kind": "signal" if it.name else "sleep", "type": it.value, "start": it.time, "until": it.until}
+        shown["request"] = it.request
+    is_sensitive = jobs.sensitivity.covers_call(flow, it.name if "input" in shown else "", shown.get("run", ""))
+    if end and phase == FAILED:
+        is_hidden = is_sensitive or (isinstance(end, Event) and jobs.sensitivity.is_hidden_error(end))
+        message = HIDDEN if is_hidden else end.value[:200]
+        shown["reason"] = f"{end.name}: {message}" if end.kind == "error" else "timed out"
+    elif end and end.kind == "result":
+        shown["output"] = end.value[:SHOWN] + "…" * (len(end.value) > SHOWN)
+    if is_sensitive:
+        shown |= {name: HIDDEN for name in ("input", "output") if name in shown}
+    if child := jobs.get(shown.get("run", "")):
+        shown.update(start=child.start, began=child.began, end=child.ended, flow=jobs.has_history(child.id))
+        shown["waiting_for"] = awaited_attempt(jobs, child)
+        if child.failure and "reason" not in shown:
+            shown["reason"] = jobs.sensitivity.shown_reason(child)[:200]
+            shown["reason_parts"] = to_builtins(child.failure.reason_parts)
+    return {name: value for name, value in shown.items() if value or name == "name"}

@@ -1,0 +1,325 @@
+"""The leader's side of a turn. It sends a flow's events to a worker, and checks the commands that come back.
+
+A turn changes nothing by itself, so it waits for no commit, and a lost one is simply begun again. Commands that are in
+the history already must match it; only later ones are carried out.
+
+The turn after a call can travel with that call. Its worker then gives the result to the flow before the leader has
+recorded it, and reports both together. Those commands count only if the history has gained exactly that event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from itertools import count
+
+from msgspec.structs import replace
+
+from dida.base.failure_kinds import FailureKind
+from dida.base.timestamps import Timestamp
+from dida.protocols.wire import older_texts
+from dida.protocols.wire.flows import Command, Event, RunAhead, Turn, Turned, page
+from dida.protocols.wire.hidden_errors import hide_reason
+from dida.protocols.wire.records import Step
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.replay.atomic import Proposals
+from dida.scheduler.ledger.replay.commands import Commands
+from dida.scheduler.ledger.store.effects import Changed
+from dida.scheduler.ledger.store.rows import RUNNING, Job
+from dida.scheduler.ledger.workflows.builds import advice_on_builds
+from dida.scheduler.ledger.workflows.flows import Session
+from dida.scheduler.ledger.workflows.history import difference
+from dida.scheduler.runs.catalog import Places
+
+IN_FLIGHT = 200
+DEADLINE = 40.0
+"""Seconds for a turn, including the import of its code."""
+MAX_LOSSES = 5
+"""The workers in a row that may die during a flow's turn before it is parked."""
+RESUME = "fix the code and run dida retry, or start the flow over with dida retry --fresh"
+KILLS_WORKERS = f"was running on {MAX_LOSSES} workers in a row when they died"
+
+
+class Turns:
+    """The turns of one term."""
+
+    def __init__(
+        self, jobs: Jobs, commands: Commands, term: int, after: Timestamp, depend: Callable[[Timestamp], None]
+    ) -> None:
+        self.proposals = Proposals(jobs, after, depend, self._on_turned)
+        self.in_flight: dict[str, tuple[str, Turn]] = {}
+        """By run: the worker and the request."""
+        self.stalled: dict[Job, None] = {}
+        """Runnable flows that no worker can take for now."""
+        self.last_unloaded = ""
+        """The latest run whose turn a worker has refused because it could not load the code."""
+        self._jobs, self._flows, self._commands = jobs, jobs.flows, commands
+        self._term = term
+        self._numbers = count()
+        self._losses: dict[str, int] = {}
+        self._paused: dict[Job, float] = {}
+        """The flows that get no turn for now, each with the time at which that ends."""
+
+    def pause(self, job: Job) -> None:
+        """Give a flow no turn until `resume`, or for DEADLINE, so that its history comes to rest."""
+        self._paused[job] = self._jobs.environment.now() + DEADLINE
+
+    def resume(self, job: Job) -> None:
+        """End a flow's pause."""
+        if self._paused.pop(job, None) is not None:
+            self._flows.review(job)
+
+    def due(self, workers: Places, last_resorts: Mapping[Job, Places] | None = None) -> Iterator[tuple[str, Turn]]:
+        """Yield the turns to send now, with their workers. Each must be followed by `on_reply` or `on_lost`."""
+        jobs, flows = self._jobs, self._flows
+        while (workers or last_resorts) and flows.runnable and not jobs.halted and len(self.in_flight) < IN_FLIGHT:
+            job, _ = flows.runnable.popitem(last=False)
+            if job.id in self.in_flight or job in self.proposals.open or job in self._paused:
+                continue
+            session, history, catalog = flows.sessions.get(job), flows.histories[job.id], jobs.environment.catalog
+            allowed = catalog.with_label(jobs.labels.of_queue(job), workers)
+            if last_resorts:
+                allowed = last_resorts.get(job, allowed)
+            if session is None or session.worker not in allowed:
+                able = flows.builds.candidates(job, allowed)
+                if not able:
+                    jobs.backlogs[job.queue].running.discard(job)
+                    self.stalled[job] = None
+                    continue
+                number = next(self._numbers)
+                worker = able[number % len(able)]
+                session = flows.sessions[job] = Session(f"{self._term}.{number}", worker, catalog.build_of(worker))
+            input, code = "" if session.turns else flows.input_of(job).text, job.code or ""
+            events = tuple(page(history.events, session.events, 4 * len(input)))
+            is_last = session.events + len(events) == len(history.events) and job.id not in jobs.families.children
+            is_free = is_last and not any(each.kind == "call" for each in history.open.values())  # as after a retry
+            ahead = self.proposals.permit(job, session) if is_free else None
+            session.has_hidden_error |= any(map(jobs.sensitivity.is_hidden_error, events))
+            turn = self.turn(job, session.id, session.turns, events, input, code, ahead)
+            self.in_flight[job.id] = session.worker, turn
+            yield session.worker, turn
+
+    def holder(self, child: Job) -> str:
+        """Return the worker that holds a child's flow, if the child's current step is all that the flow waits for."""
+        job = self._jobs.all.get(child.parent)
+        session = job and self._idle_session(job)
+        if job is None or not session or job in self._paused or len(child.steps) + 1 < len(child.operators):
+            return ""
+        history = self._flows.histories[job.id]
+        call = history.open.get(child.command)
+        is_sole = call is not None and call.run == child.id and len(history.open) == 1
+        return session.worker if is_sole and len(history.commands) >= history.careful_until else ""
+
+    def following(self, child: Job) -> Turn:
+        """Return the turn for the result of a child that has a `holder`."""
+        job = self._jobs.all[child.parent]
+        session = self._flows.sessions[job]
+        result = Event("result", self._flows.now(), child.command)
+        ahead = self.proposals.permit(job, session)
+        return self.turn(job, session.id, session.turns, (result,), "", job.code or "", ahead)
+
+    def turn(
+        self,
+        job: Job,
+        session: str,
+        number: int,
+        events: tuple[Event, ...],
+        input: str,
+        code: str,
+        ahead: RunAhead | None = None,
+    ) -> Turn:
+        """Return the request for a turn of a flow."""
+        jobs, is_first = self._jobs, not number
+        file = job.call.files.get(job.operator, "") if job.call and is_first else ""
+        progress = self._flows.histories[job.id].progress if is_first and jobs.environment.upgraded else None
+        scheduled, current = jobs.families.scheduled_at(job), self._flows.sessions.get(job)
+        return Turn(
+            job.id,
+            job.operator,
+            session,
+            number,
+            events,
+            input,
+            code,
+            file,
+            scheduled,
+            ahead,
+            progress,
+            jobs.families.root(job) if job.parent else "",
+            jobs.environment.catalog.blobs,
+            bool(jobs.environment.catalog.without_blobs),
+            job.queue,
+            (current is not None and current.has_hidden_error) or jobs.sensitivity.covers(job),
+            deadline=DEADLINE,
+        )
+
+    def _idle_session(self, job: Job) -> Session | None:
+        session = self._flows.sessions.get(job)
+        is_idle = (
+            session and session.events == len(self._flows.histories[job.id].events) and job.id not in self.in_flight
+        )
+        return session if is_idle and job not in self._flows.runnable and not self._jobs.halted else None
+
+    def on_step(self, child: Job, step: Step, stop: bool, journalled: bool, sent: Turn, reply: Turned | None) -> None:
+        """Record a step with which a turn has travelled, and that turn's `reply` if nothing has happened meanwhile."""
+        flows = self._flows
+        job = self._jobs.all.get(sent.run)
+        session = job and self._idle_session(job)
+        is_next = session and (session.id, session.turns) == (sent.session, sent.number)
+        if not (job and session and is_next and reply and reply.time):
+            if job is not None:
+                flows.histories[job.id].on_wrong_guess()
+            self._jobs.on_step(child, step, stop, journalled)
+            return
+        flows.result_times[child] = reply.time
+        self._jobs.on_step(child, step, stop, journalled)
+        del flows.result_times[child]
+        seen = Event("result", reply.time, sent.events[0].target, step.output)
+        if flows.histories[job.id].events[session.events :] == [seen]:
+            turn = replace(sent, events=(seen,))
+            flows.runnable.pop(job, None)
+            self.in_flight[job.id] = session.worker, turn
+            self.on_reply(turn, reply)
+
+    def tick(self, there: Collection[str]) -> None:
+        """Try the stalled flows again, and give up on the workers that are not `there`; call it now and then."""
+        for worker, turn in list(self.in_flight.values()):
+            if worker not in there:
+                self.on_lost(turn)
+        for job, until in list(self._paused.items()):
+            if until <= self._jobs.environment.now():
+                self.resume(job)
+        stalled, self.stalled = self.stalled, {}
+        for job in stalled:
+            self._flows.review(job)
+
+    def review_builds(self) -> None:
+        """Wake the parked flows that have an untried build. Call it now and then, once all workers have reported."""
+        builds = self._flows.builds
+        builds.all_reported = True
+        if builds.have_changed() and not self._jobs.halted:
+            for job in builds.scan(list(filter(_awaits_build, self._jobs.parked))):
+                self._flows.replay(job)
+
+    def _answered(self, turn: Turn) -> tuple[Job, Session] | None:
+        if self.in_flight.get(turn.run, ("", None))[1] is not turn:
+            return None
+        del self.in_flight[turn.run]
+        if (job := self._jobs.all.get(turn.run)) is None:
+            return None
+        session = self._flows.sessions.get(job)
+        if session is None or session.id != turn.session:
+            self._flows.review(job)
+            return None
+        return job, session
+
+    def on_lost(self, turn: Turn, died: bool = False, why: str = "") -> None:
+        """Note that a turn was refused, for the reason `why`, or got no reply. `died`: the connection broke."""
+        if found := self._answered(turn):
+            worker = self._flows.sessions.pop(job := found[0]).worker
+            if turn.ahead:  # one of its steps may have killed the worker
+                self._flows.histories[job.id].on_wrong_guess()
+            self._flows.builds.on_refusal(job, worker)
+            self._flows.refusals[job] = why and f"on {worker} {why}"
+            self.stalled[job] = None
+            if died:
+                self._losses[job.id] = self._losses.get(job.id, 0) + 1
+            if self._losses.get(job.id) == MAX_LOSSES:
+                del self._losses[job.id]
+                self._flows.park(job, f"{KILLS_WORKERS}: {RESUME}", FailureKind.LOST_WORKER)
+
+    def on_reply(self, turn: Turn, reply: Turned | None) -> None:
+        """Take a worker's reply; None if it no longer has the session."""
+        if (found := self._answered(turn)) is None:
+            return
+        (job, session), flows = found, self._flows
+        self._losses.pop(job.id, None)
+        flows.refusals.pop(job, None)
+        if reply is None:
+            del flows.sessions[job]
+            flows.histories[job.id].on_wrong_guess()
+            flows.review(job)
+            return
+        session.turns, session.events = session.turns + 1, session.events + len(turn.events)
+        self._on_turned(job, session, reply)
+        if reply.atomic and flows.sessions.get(job) is session:
+            self.proposals.add(job, session, reply.atomic)
+
+    def _on_turned(self, job: Job, session: Session, reply: Turned) -> None:
+        flows = self._flows
+        if reply.needs_upgrade:  # it goes on by itself once they are
+            flows.refusals[job] = f"it {reply.problem}"
+            del flows.sessions[job]
+            self.stalled[job] = None
+            return
+        if reply.problem and flows.builds.try_another(job, session.build):
+            flows.replay(job)
+        elif reply.problem and flows.histories[job.id].commands:
+            flows.park(job, f"{reply.problem}: {advice_on_builds(job) or RESUME}")
+        elif reply.problem or reply.fatal:
+            flows.fail(job, reply.problem or reply.fatal)
+        else:
+            for number, defaults in reply.defaults:
+                flows.histories[job.id].keep_defaults(number, defaults)
+            self._jobs.warn(job, reply.warnings)
+            session.outputs += reply.outputs
+            self._take(job, session, reply)
+            self._jobs.table.effects.append(Changed(job, RUNNING))
+        flows.review(job)
+
+    def _take(self, job: Job, session: Session, reply: Turned) -> None:
+        flows, history = self._flows, self._flows.histories[job.id]
+        for command in reply.commands:
+            if session.commands >= len(history.commands):
+                if session.outputs:
+                    flows.record_outputs(job, session)
+                flows.builds.on_progress(job, session.build)
+                self._commands.apply(job, command, session.worker)
+            elif differs := self._difference(job, session, command):
+                self._diverged(job, session, differs)
+            elif command.kind == "call" and session.commands in history.open:
+                session.unfinished[session.commands] = command
+            if flows.sessions.get(job) is not session:
+                return
+            session.commands += 1
+        if reply.more:
+            return
+        if session.commands >= len(history.commands):
+            if session.outputs:
+                flows.record_outputs(job, session)
+            if session.events > history.seen:
+                flows.builds.on_progress(job, session.build)
+            history.mark_seen(max(history.seen, session.events))
+            unfinished, session.unfinished = session.unfinished, {}
+            for number, call in unfinished.items():  # only now is it certain that the code still makes these calls
+                self._commands.call_again(job, number, call)
+            if job.fresh and session.events == len(history.events):
+                job.fresh = False
+                self._jobs.table.put(job)
+        elif session.events == len(history.events):
+            self._diverged(job, session, self._difference(job, session, None))
+
+    def _difference(self, job: Job, session: Session, command: Command | None) -> str:
+        recorded = self._flows.histories[job.id].commands[session.commands]
+        if command is not None and command.kind == "raise" and session.has_hidden_error:
+            command = replace(command, value=hide_reason(command.value))
+        return difference(recorded, command, partial(self._jobs.sensitivity.covers_call, job))
+
+    def _diverged(self, job: Job, session: Session, how: str) -> None:
+        if self._flows.builds.try_another(job, session.build):
+            self._flows.replay(job)
+        elif job.fresh and not job.cancelling:
+            self._jobs.restart(job)
+        else:
+            causes = "Its code has changed, or depends on a clock, chance or the order of a set"
+            advice = advice_on_builds(job) or RESUME
+            self._flows.park(job, f"diverged on replay at command {session.commands}: {how}. {causes}: {advice}")
+
+
+def _awaits_build(job: Job) -> bool:
+    """Return True if a build may wake a parked flow. One that kills workers would be woken by their restarts."""
+    if job.code:
+        return False
+    if job.failure is None:
+        return True
+    return not (job.failure.kind == FailureKind.LOST_WORKER or older_texts.has_killed_workers(job.failure.reason))

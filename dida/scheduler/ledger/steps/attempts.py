@@ -1,0 +1,234 @@
+"""What the attempts at a durable step leave while they run: items in a stream, and the records of `once`.
+
+Only the latest attempt may add either. When a later one appears, the items of its predecessor are superseded, except
+those that it emitted inside a recorded `once`, which no later attempt emits again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from dida.errors import BadRequest, Unavailable
+from dida.protocols.wire.live import (
+    BEGUN,
+    COMMITTED,
+    DECISION,
+    DELIVERED,
+    IGNORED,
+    IN_DOUBT,
+    NO_ROOM,
+    OTHER_ARGUMENTS,
+    ROLLED_BACK,
+    Emit,
+    FromAttempt,
+    Items,
+    Once,
+)
+from dida.protocols.wire.messages import Epoch
+from dida.protocols.wire.results import AttemptId
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.steps import settlement
+from dida.scheduler.ledger.store.rows import ENDED, RUNNING, Chunk, Job, LatestAttempt, OnceRecord
+from dida.scheduler.ledger.store.slices import for_each, in_order
+
+MAX_RECORDS, MAX_BYTES = 10_000, 2**26
+"""The limits of one step's records."""
+MAX_TOTAL_BYTES = 2**28
+"""The most memory for the records of all runs. It is twice what ended runs can hold, so they never use it up."""
+ROW_BYTES = 200
+"""What each record counts towards that limit, besides its value."""
+SMALL_DECISION = 8192
+"""The most characters of a decision that keeps its details when there is no room."""
+
+
+class Attempts:
+    """The steps of one ledger that have emitted or used `once`, by the id of their run."""
+
+    def __init__(
+        self, jobs: Lifecycle, cancel_if_revoked: Callable[[Job], bool], is_awaited: Callable[[Job], bool]
+    ) -> None:
+        self._is_awaited = is_awaited
+        self._cancel_if_revoked = cancel_if_revoked
+        self._jobs, self._table = jobs, jobs.table
+        self._latest = jobs.table[LatestAttempt]
+        self._records: dict[str, dict[str, OnceRecord]] = {}
+        self._bytes: dict[str, int] = {}
+        self._total_bytes = 0
+        self._began_after: dict[str, dict[str, int]] = {}
+        """For each call of `once` that has emitted and not ended, the last offset before its first item."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored rows."""
+        yield from for_each(self._table[OnceRecord].values(), self._keep)
+        chunks = yield from in_order(self._table[Chunk].values(), lambda chunk: chunk.number)
+        yield from for_each(chunks, self._load_chunk)
+
+    def _load_chunk(self, chunk: Chunk) -> None:
+        latest = self._latest.get(chunk.items.step)
+        if latest is not None and chunk.items.offset > latest.after:
+            self._note_items(latest.id, chunk.once, chunk.items.offset - 1)
+
+    def _keep(self, row: OnceRecord) -> None:
+        run, _, name = row.id.partition("/")
+        self._records.setdefault(run, {})[name] = row
+        self._bytes[run] = self._bytes.get(run, 0) + len(row.value)
+        self._total_bytes += ROW_BYTES + len(row.value)
+
+    def _note_items(self, run: str, inside: tuple[str, ...], after: int) -> None:
+        for name in inside:
+            self._began_after.setdefault(run, {}).setdefault(name, after)
+
+    def is_current(self, attempt: AttemptId) -> bool:
+        """Return False if the attempt's step has ended, or a later attempt has begun."""
+        job = self._jobs.all.get(attempt.execution.partition("~")[0])
+        if job is None or job.phase != RUNNING or job.child != attempt.execution:
+            return False
+        return not self.is_overtaken(job, attempt.epoch, attempt.number)
+
+    def _admit(self, request: FromAttempt) -> tuple[Job, LatestAttempt] | None:
+        """Return the job of a request, unless its step has ended or a later attempt has begun."""
+        if not self.is_current(AttemptId(request.run, request.epoch, request.attempt)):
+            return None
+        job = self._jobs.all[request.run.partition("~")[0]]
+        rank, row = (job.generation, request.epoch, request.attempt), self._latest.get(job.id)
+        if row is not None and rank == row.rank:
+            return job, row
+        self._supersede(job)
+        self._began_after.pop(job.id, None)
+        last = self._jobs.streams.last(self._jobs.families.root(job))
+        self._table.put(row := LatestAttempt(job.id, rank, last, row.began if row else last))
+        return job, row
+
+    def _supersede(self, job: Job, inside: str | None = None) -> None:
+        def is_void(chunk: Chunk) -> bool:
+            is_meant = chunk.items.step == job.id and inside in (None, *chunk.once)
+            return is_meant and recorded.keys().isdisjoint(chunk.once)
+
+        row = self._latest.get(job.id)
+        if row is None or not row.count:
+            return
+        after = row.after if inside is None else self._began_after.get(job.id, {}).pop(inside, None)
+        if after is not None:
+            recorded = self._records.get(job.id, {})
+            self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
+
+    def emit(self, request: Emit, has_room: bool) -> bool:
+        """Store the items that are not stored yet. Return False if their attempt no longer counts."""
+        if (found := self._admit(request)) is None:
+            return False
+        job, row = found
+        root = self._jobs.all.get(self._jobs.families.root(job))
+        if root is None or root.phase in ENDED:  # a call that its flow has abandoned
+            return True
+        values = request.values[max(0, row.count - request.first) :]
+        if missing := max(0, request.first - row.count) + (0 if has_room else len(values)):
+            self._jobs.streams.append(root.id, job, Items(0, "gap", missing=missing))
+        if values and has_room:
+            self._note_items(job.id, request.once, self._jobs.streams.last(root.id))
+            self._jobs.streams.append(root.id, job, Items(0, values=values), request.once)
+        row.count = max(row.count, request.first + len(request.values))
+        self._table.put(row)
+        return True
+
+    def once(self, request: Once, has_room: bool) -> tuple[bool, str | None]:
+        """Return whether the request counts, and the first record under its name. Raises DidaError."""
+        run = request.run.partition("~")[0]
+        found, records = self._admit(request), self._records.get(run, {})
+        if request.name in (DECISION, DELIVERED):
+            return (False, None) if found is None else self._decide(found[0], request, has_room)
+        if request.name in (IN_DOUBT, COMMITTED, ROLLED_BACK):
+            return (False, None) if found is None else self._record_doubt(found[0], request)
+        if request.name in records:
+            record = records[request.name]
+            if found is not None and record.arguments and request.arguments not in ("", record.arguments):
+                self._jobs.warn(found[0], [f"{found[0].operator}: {OTHER_ARGUMENTS.format(request.name)}"])
+            return True, record.value
+        if found is None:
+            return False, request.value
+        if request.name == BEGUN and (found[0].cancelling or self._cancel_if_revoked(found[0])):
+            return False, None
+        if request.failed:
+            self._supersede(found[0], request.name)
+        elif request.value is not None:
+            has_room = has_room or request.name == BEGUN  # or a backlog that crowds the storage could not shrink
+            self._record(run, OnceRecord(f"{run}/{request.name}", request.value, request.arguments), has_room)
+            self._began_after.get(run, {}).pop(request.name, None)
+        elif self._total_bytes >= MAX_TOTAL_BYTES:  # refused now, since the function has not been called yet
+            limit = f"{MAX_TOTAL_BYTES >> 20} MiB"
+            raise Unavailable(
+                f"the results of ctx.once in all runs take {limit}: run fewer such steps at once", object=NO_ROOM
+            )
+        return True, request.value
+
+    def _record_doubt(self, job: Job, request: Once) -> tuple[bool, str | None]:
+        if request.name == IN_DOUBT and job.cancelling:
+            return False, None
+        self._table.put(job)
+        return True, settlement.record_doubt(job, request.name, request.value or "")
+
+    def _decide(self, job: Job, request: Once, has_room: bool) -> tuple[bool, str | None]:
+        """A decision is never refused for lack of room. It loses to a cancellation that has interrupted its step."""
+        record = self._records.get(job.id, {}).get(request.name)
+        if record is not None or request.value is None:
+            return True, None if record is None else record.value
+        if job.cancelling and not self._is_awaited(job):
+            return False, None
+        value = request.value
+        if len(value) > SMALL_DECISION and not (has_room and self._total_bytes < MAX_TOTAL_BYTES):
+            value = value.partition("\n")[0]
+        record = OnceRecord(f"{job.id}/{request.name}", value)
+        self._table.put(record)
+        self._keep(record)
+        return True, value
+
+    def _record(self, run: str, row: OnceRecord, has_room: bool) -> None:
+        if not has_room:
+            raise Unavailable(
+                "the storage is nearly full, so ctx.once records nothing: raise --max-memory", object=NO_ROOM
+            )
+        if len(self._records.get(run, ())) >= MAX_RECORDS or self._bytes.get(run, 0) + len(row.value) > MAX_BYTES:
+            limits = f"{MAX_RECORDS:,} results and {MAX_BYTES >> 20} MiB"
+            raise BadRequest(f"ctx.once records at most {limits} for one step: divide the work among several steps")
+        self._table.put(row)
+        self._keep(row)
+
+    def is_overtaken(self, job: Job, epoch: Epoch, attempt: int) -> bool:
+        """Return True if a later attempt has appeared, so that this one's items are superseded or refused."""
+        return job.id in self._latest and self._latest[job.id].rank > (job.generation, epoch, attempt)
+
+    def on_success(self, job: Job, epoch: Epoch, attempt: int) -> None:
+        """Note which attempt's outcome is about to be recorded. It may have emitted nothing."""
+        if (row := self._latest.get(job.id)) and row.rank != (job.generation, epoch, attempt):
+            self._supersede(job)
+        decision = self._records.get(job.id, {}).get(DECISION)
+        job.ignored = decision is not None and decision.value.startswith(IGNORED)
+        self.forget(job)
+
+    def start_over(self, job: Job) -> None:
+        """Delete the records of a step that is retried afresh, and supersede all that it has emitted."""
+        if row := self._latest.get(job.id):
+            root = self._jobs.families.root(job)
+            self._jobs.streams.supersede(root, job, row.began, lambda chunk: chunk.items.step == job.id)
+        self.forget(job)
+
+    def has_begun(self, job: Job) -> bool:
+        """Return True if a run's step has recorded that it must not begin again."""
+        return BEGUN in self._records.get(job.id, ())
+
+    def has_decided(self, job: Job) -> bool:
+        """Return True if a run's step has recorded how it ends."""
+        return DECISION in self._records.get(job.id, ())
+
+    def bytes_of(self, run: str) -> int:
+        """Return about the memory that the records of a run's step take."""
+        return self._bytes.get(run, 0) + ROW_BYTES * len(self._records.get(run, ()))
+
+    def forget(self, job: Job) -> None:
+        """Delete all about a step that has succeeded, or whose run is no longer kept."""
+        if row := self._latest.get(job.id):
+            self._table.remove(row)
+            self._bytes.pop(job.id, None)
+            self._began_after.pop(job.id, None)
+            for record in self._records.pop(job.id, {}).values():
+                self._total_bytes -= ROW_BYTES + len(record.value)
+                self._table.remove(record)

@@ -1,0 +1,115 @@
+"""Steps that wait in the ledger for their next attempt, after `dida.Retry` or during a long backoff.
+
+Such a run is `waiting`. It has no execution and no slot, but it keeps its queue key. When its time has come, it is
+`queued` at its old place, so the queue's limits and a pause apply to it. That change is not stored, because a new
+leader finds the time in the step's `Postponed` row. The row stays until the step has ended.
+"""
+
+from __future__ import annotations
+
+from dida.protocols.wire import older_texts
+from dida.protocols.wire.hidden_errors import hide_reason
+from dida.protocols.wire.reasons import WaitKind
+from dida.protocols.wire.runs import Continuation
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.rows import RUNNING, WAITING, Job, Postponed
+
+
+def kind_of(wait: Postponed) -> str:
+    """Return why a step waits. The row has no `kind` if a worker or a leader of an older release was involved."""
+    return wait.kind or older_texts.wait_kind(wait.error)
+
+
+class PostponedSteps:
+    """The postponed steps of one ledger."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self._jobs = jobs
+        self._rows = jobs.table[Postponed]
+        self.unsettled: dict[Job, str] = {}
+        """The runs whose latest wait was for their database. Each has its error, with sensitive messages hidden."""
+        self.unloaded: dict[Job, str] = {}
+        """The runs whose latest wait was for code that a worker could not load, each with its error."""
+
+    def latest(self, job: Job) -> Postponed | None:
+        """Return the latest wait of a run's current step, even if it is over."""
+        return self._rows.get(job.id)
+
+    def pending(self, job: Job) -> Postponed | None:
+        """Return the latest wait of a run's current step, or None once the next attempt has been launched."""
+        return self._rows.get(job.id) if self._rows and job.phase != RUNNING else None
+
+    def is_waiting(self, job: Job) -> bool:
+        """Return True if the time of a run's next attempt has not come yet."""
+        return job.id in self._rows and job.phase == WAITING and not job.awaited
+
+    def is_in_backoff(self, job: Job) -> bool:
+        """Return True if a run waits for one of its `retries`, as opposed to a time that its step has asked for."""
+        if not self.is_waiting(job):
+            return False
+        wait = self._rows[job.id]
+        return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
+
+    def awaiting_code(self) -> Job | None:
+        """Return the latest of the runs that are waiting right now because a worker could not load their code."""
+        return next(filter(self.is_waiting, reversed(self.unloaded)), None)
+
+    def add(self, job: Job, row: Postponed) -> None:
+        """Store a wait, and begin it."""
+        self._jobs.table.put(row)
+        self._jobs.labels.on_end(job)
+        self._jobs.enter(job, WAITING)
+        self.wait(job)
+
+    def reschedule(self, job: Job, kind: WaitKind, seconds: float, error: str) -> None:
+        """Begin a wait that the step has not asked for, in place of any that it has."""
+        now = self._jobs.environment.wall()
+        row = Postponed(job.id, now + seconds, error, since=now, kind=kind)
+        earlier = self.latest(job)
+        if earlier is not None:
+            self._jobs.timers.discard((earlier.until, job.id))
+            row.input = earlier.input
+            row.runners_lost = earlier.runners_lost
+        self.add(job, row)
+
+    def end_wait(self, job: Job) -> None:
+        """Make a waiting run's next attempt due now."""
+        row = self._rows[job.id]
+        self._jobs.timers.discard((row.until, job.id))
+        row.until = min(row.until, self._jobs.environment.wall())
+        self._jobs.table.put(row)
+        self._jobs.timers.add((row.until, job.id))
+
+    def move(self, job: Job, to: Continuation) -> None:
+        """Give a running job the queue and the priority that its step has asked for."""
+        backlogs = self._jobs.backlogs
+        job.priority = job.priority if to.priority is None else to.priority
+        if to.queue and to.queue not in backlogs:
+            self._jobs.warn(job, [f"{job.operator} stays in queue {job.queue}, because there is no queue {to.queue}"])
+        elif to.queue not in ("", job.queue):
+            backlogs[job.queue].remove(job)
+            job.queue = to.queue
+            backlogs[job.queue].hold(job)
+
+    def wait(self, job: Job) -> None:
+        """Give up the run's slot, and set the timer of its stored wait."""
+        self._jobs.backlogs[job.queue].release(job)
+        self._jobs.backlogs[job.queue].postponed.add(job)
+        row = self._rows[job.id]
+        self._jobs.timers.add((row.until, job.id))
+        self.unsettled.pop(job, None)
+        self.unloaded.pop(job, None)
+        if kind_of(row) == WaitKind.DATABASE:
+            self.unsettled[job] = hide_reason(row.error) if self._jobs.sensitivity.covers(job) else row.error
+        if kind_of(row) == WaitKind.IMPORT:
+            self.unloaded[job] = row.error
+
+    def forget(self, job: Job) -> None:
+        """Remove the wait of a step that has ended. Nothing happens if the step was never postponed."""
+        if job.id in self._rows:
+            row = self._rows[job.id]
+            self._jobs.timers.discard((row.until, job.id))
+            self._jobs.table.remove(row)
+            self._jobs.backlogs[job.queue].postponed.discard(job)
+            self.unsettled.pop(job, None)
+            self.unloaded.pop(job, None)

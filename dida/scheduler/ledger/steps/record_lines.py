@@ -1,0 +1,212 @@
+"""Atomic steps that have met a conflict. They wait in one line for each record, and run one at a time, oldest first.
+
+A step in line is `waiting`, without an execution or a slot, so neither its timeout nor a default deadline runs. The
+storage still checks every commit: a turn only avoids wasted work, and may be passed on at any time. That is why turns
+are not stored. A new leader rebuilds the lines from `Job.awaited` (`dida.base.conflicts`).
+
+Steps with the same keys, queue, operator and code form a group, of which one at a time is woken. If that one cannot
+start, neither could the rest of its group, so the turn passes to another group.
+
+A turn expires, so that a stalled step does not block the line. A step that was merely slow keeps its place, and its
+next turn is twice as long as its longest try.
+
+In a queue with `concurrency = 1`, a step keeps its slot so that the queue keeps its order. It is a group of its own,
+because another step of its queue could not start before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain, count
+from math import inf
+
+from attrs import Factory, define
+from sortedcontainers import SortedKeyList
+
+from dida.base.conflicts import fitting_keys
+from dida.base.key_queues import KeyQueues, Ticket
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.steps.waiters import begin_wait, end_wait, wake
+from dida.scheduler.ledger.store.rows import Job
+
+TURNS_IN_A_ROW = 3
+"""A step that has lost so many turns goes to the back, so that one that can never commit does not block the line."""
+TURN_MARGIN = 2.0
+"""A turn lasts for twice the step's longest try, plus this many seconds."""
+
+_GroupId = tuple[frozenset[str], str, str, str | None]
+
+
+@define(eq=False)
+class _Group:
+    id: _GroupId
+    places: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda place: place.order))
+    woken: _Place | None = None
+    ticket: Ticket | None = None
+    """Its request for the keys; None while the woken step cannot start."""
+
+
+@define(eq=False)
+class _Place:
+    job: Job
+    group: _Group
+    order: float
+    longest_try: float
+    expires_at: float = inf
+    has_expired: bool = False
+
+
+class RecordLines:
+    """The lines of one ledger."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self.woken: dict[Job, None] = {}
+        """The steps that have been given a turn and have not ended."""
+        self.lost_turns: dict[Job, int] = {}
+        """How often a step has met a conflict in its turn. Writers that are in no line can cause that."""
+        self._jobs = jobs
+        self._queues = KeyQueues()
+        self._groups: dict[_GroupId, _Group] = {}
+        self._owners: dict[Ticket, _Group] = {}
+        self._places: dict[Job, _Place] = {}
+        self._unlaunched: dict[Job, None] = {}
+        self._numbers = count()
+        self._last_order = 0.0
+
+    def add(self, job: Job, seconds: float = 0.0) -> None:
+        """Let a step wait for its turn on the records in `job.awaited`, after a try that took `seconds`."""
+        backlog = self._jobs.backlogs[job.queue]
+        keeps_slot = backlog.settings.concurrency == 1 and job in backlog.running
+        before = self._places.get(job)
+        order = job.number if before is None else self._after_lost_turn(before)
+        self._last_order = max(self._last_order, order)
+        id = frozenset(job.awaited), job.queue, job.id if keeps_slot else job.operator, job.code
+        if id not in self._groups:
+            self._groups[id] = _Group(id)
+        place = self._places[job] = _Place(
+            job, self._groups[id], order, max(seconds, before.longest_try if before else 0.0)
+        )
+        place.group.places.add(place)
+        backlog.in_line.add(job)
+        begin_wait(self._jobs, job)
+        if keeps_slot:
+            backlog.regain(job)
+
+        if before is not None and before.has_expired:
+            before = None  # its group has gone on without it
+        if before is not None:
+            self._end_turn(before)
+        self._advance(place.group)
+        if before is not None:  # only now, so that no younger step gets its keys in between
+            self._advance(before.group)
+
+    def _after_lost_turn(self, place: _Place) -> float:
+        lost = self.lost_turns[place.job] = self.lost_turns.get(place.job, 0) + 1
+        return place.order if lost % TURNS_IN_A_ROW else self._last_order + 0.001
+
+    def remove(self, job: Job) -> None:
+        """Note that a job's step has ended or waits for something else, whether or not it has ever been in line."""
+        place = self._places.pop(job, None)
+        if place is None:
+            return
+        self.lost_turns.pop(job, None)
+        if place.has_expired:
+            return
+        if place.group.woken is place:
+            self._end_turn(place)
+        else:
+            place.group.places.remove(place)
+            self._jobs.backlogs[job.queue].in_line.discard(job)
+            end_wait(self._jobs, job)
+        self._advance(place.group)
+
+    def on_launch(self, job: Job) -> None:
+        """Note that a step starts. If it has passed its turn on, it asks for the keys again, but does not wait."""
+        if job in self.woken:
+            self._unlaunched.pop(job, None)
+            place = self._places[job]
+            place.expires_at = min(place.expires_at, self._jobs.environment.now() + self.turn_seconds(job))
+            if place.group.ticket is None:
+                self._request(place.group, place)
+
+    def pass_turn(self, job: Job) -> None:
+        """Let other groups go ahead of a woken step that cannot start for now."""
+        self._places[job].expires_at = inf
+        self._request(self._places[job].group, None)
+
+    def turn_seconds(self, job: Job) -> float:
+        """Return the length of a woken step's turn."""
+        return TURN_MARGIN + 2 * self._places[job].longest_try
+
+    def expire_turns(self, now: float) -> None:
+        """Let the lines go on without the steps that have used up their turn."""
+        for place in [self._places[job] for job in self.woken]:
+            if now >= place.expires_at:
+                place.has_expired = True
+                self._end_turn(place)
+                self._advance(place.group)
+
+    def holder_before(self, job: Job) -> str:
+        """Return the id of the run whose turn a step is waiting behind, or an empty string."""
+        place = self._places.get(job)
+        seen = set()
+        groups = [place.group] if place else []
+        while groups:  # the group ahead may itself be waiting for another key
+            group = groups.pop()
+            if group.woken is not None:
+                return group.woken.job.id
+            seen.add(group)
+            tickets = filter(None, map(self._queues.ahead, sorted(group.id[0])))
+            groups += [self._owners[ticket] for ticket in tickets if self._owners[ticket] not in seen]
+        return ""
+
+    def pass_unused_turns(self) -> bool:
+        """Do that for the steps that their queues hold back. Return True if others are woken, and need a tick."""
+        held_back, self._unlaunched = self._unlaunched, {}
+        for job in held_back:
+            self.pass_turn(job)
+        return bool(self._unlaunched)
+
+    def held_keys(self, job: Job) -> tuple[str, ...]:
+        """Return the keys for which a step has been woken."""
+        return tuple(sorted(self._places[job].group.id[0])) if job in self.woken else ()
+
+    def reserved_keys(self) -> tuple[str, ...]:
+        """Return the keys on which a step without the turn must give way, first those on which turns were lost."""
+        if not self._owners:
+            return ()
+        lost = (key for job in self.lost_turns for key in self.contended(self.held_keys(job)))
+        return fitting_keys(chain(lost, self._queues))
+
+    def contended(self, keys: Iterable[str]) -> list[str]:
+        """Return those of the keys that have a line."""
+        return self._queues.contended(keys)
+
+    def _end_turn(self, place: _Place) -> None:
+        place.group.woken = None
+        del self.woken[place.job]
+        self._unlaunched.pop(place.job, None)
+
+    def _advance(self, group: _Group) -> None:
+        if group.woken is not None:
+            return
+        self._request(group, group.places[0] if group.places else None)
+        if not group.places and group.woken is None:
+            del self._groups[group.id]
+
+    def _request(self, group: _Group, place: _Place | None) -> None:
+        """Replace a group's ticket with one for that place, or with none, and wake the steps whose turn begins."""
+        old = group.ticket
+        if old is not None:
+            del self._owners[old]
+        group.ticket = None
+        if place is not None:
+            group.ticket = Ticket(place.order, next(self._numbers), group.id[0])
+            self._owners[group.ticket] = group
+        for ticket in self._queues.exchange(old, group.ticket):
+            granted = self._owners[ticket]
+            if granted.woken is None and granted.places:
+                first = granted.woken = granted.places.pop(0)
+                self.woken[first.job] = self._unlaunched[first.job] = None
+                self._jobs.backlogs[first.job.queue].in_line.discard(first.job)
+                wake(self._jobs, first.job)

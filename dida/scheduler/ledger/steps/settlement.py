@@ -1,0 +1,99 @@
+"""Settles an interrupted step whose ending may already have had effects outside the ledger.
+
+That is a step which has decided how it ends (`dida.functions.decisions`), or an SQL step that is in doubt
+(`dida.functions.fences`). A cancellation, a deadline or a final loss must not give its run another ending. The step is
+launched again, without a deadline, and that execution completes the decided ending or looks for the receipt. The
+interruption is put off meanwhile, and then applies to whatever is left of the run.
+
+A decided step gets one such execution. A step in doubt gets as many as it takes, and is postponed between them.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dida.protocols.wire.live import COMMITTED, IN_DOUBT, UNSETTLED
+from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Doubt, Failure, Job
+
+MAX_PAUSE = 5.0
+"""The most seconds between two tries at settling a step."""
+MIN_TRIES = 120
+"""How many tries must have failed before another cancellation ends a step in doubt. They take about ten minutes."""
+MAX_ERROR = 300
+
+
+def record_doubt(job: Job, name: str, token: str) -> str:
+    """Apply what the latest attempt says about its transaction. Return the token under which the step is in doubt."""
+    if name == IN_DOUBT:
+        job.doubt = job.doubt or Doubt(token)
+        return job.doubt.token
+    if job.doubt is not None and job.doubt.token == token:
+        job.doubt = replace(job.doubt, has_committed=True) if name == COMMITTED else None
+    return token
+
+
+def is_in_doubt(job: Job) -> bool:
+    """Return True if a run must not end before an attempt has looked for its step's receipt."""
+    doubt = job.doubt
+    return doubt is not None and bool(job.began) and not (job.cancelling and doubt.tries >= MIN_TRIES)
+
+
+def is_needed(job: Job, failure: Failure, has_decided: bool) -> bool:
+    """Return True if a step's failure cannot be recorded yet."""
+    is_timeout = failure.error is not None and failure.error[0] == "TimeoutError" and not failure.traceback
+    is_interrupted = job.cancelling or failure.error is None or is_timeout
+    if job.doubt is not None and is_in_doubt(job):
+        return is_interrupted or not (has_decided or job.doubt.has_committed)
+    return is_interrupted and has_decided and not job.settling
+
+
+def may_be_abandoned(job: Job) -> bool:
+    """Return True if another cancellation ends a run without waiting for its settlement."""
+    return job.settling == (CANCELLED, "") and (job.doubt is None or job.doubt.tries >= MIN_TRIES)
+
+
+def begin(job: Job, failure: Failure | None) -> None:
+    """Put a failure off until the step has been settled. None stands for a cancellation between two attempts."""
+    job.settling = (CANCELLED, "") if job.cancelling or failure is None else (FAILED, failure.reason)
+    job.pending_failure = failure
+    job.cancelling = False
+
+
+def next_try(job: Job, error: str) -> tuple[float, str]:
+    """Count a try that has left a step in doubt. Return the seconds until the next one, and the error to show."""
+    assert job.doubt is not None
+    job.doubt = replace(job.doubt, tries=job.doubt.tries + 1)
+    job.cancelling = False
+    shown = f"{UNSETTLED}: {error}"
+    return min(float(job.doubt.tries), MAX_PAUSE), shown[:MAX_ERROR]
+
+
+def finish(job: Job) -> bool:
+    """Note that the step has ended or waits for a retry. Return True if a cancellation was put off until now."""
+    interruption = job.settling
+    job.settling = job.pending_failure = None
+    return interruption is not None and interruption[0] == CANCELLED
+
+
+def fail(job: Job, failure: Failure, has_decided: bool) -> str:
+    """Give a job its failure, and return the phase in which it ends."""
+    job.failure = failure
+    if job.settling and job.doubt is None and not has_decided:  # it is fenced, so the interruption stands
+        job.failure = job.pending_failure
+        job.cancelling = job.settling[0] == CANCELLED and job.pending_failure is not None
+        return job.settling[0]
+    return CANCELLED if job.cancelling else FAILED
+
+
+def close(job: Job, has_decided: bool) -> list[str]:
+    """Note that a run ends without success, and return warnings about its SQL. Any doubt stays for a retry."""
+    finish(job)
+    doubt = job.doubt
+    if doubt is None:
+        return []
+    job.doubt = Doubt(doubt.token)
+    if doubt.has_committed:
+        return [f"{job.operator} has not succeeded, but its SQL has committed: a retry uses the stored result"]
+    if has_decided and doubt.tries < MIN_TRIES:
+        return []
+    return [f"{job.operator} was not settled, so its SQL may have committed: a retry finds out"] if job.began else []

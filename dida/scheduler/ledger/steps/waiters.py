@@ -1,0 +1,127 @@
+"""Atomic steps that have raised `Wait`. Each runs again once a record no longer has the version that it read.
+
+Steps with the same keys, operator, input, queue and code form a line, of which only the oldest is woken. If that one
+waits again, the others would too, so a semaphore wakes two steps for each release, however many wait.
+"""
+
+from __future__ import annotations
+
+from attrs import Factory, define
+from sortedcontainers import SortedDict, SortedKeyList
+
+from dida.base.versions import Version
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.rows import QUEUED, RUNNING, Job
+from dida.scheduler.ledger.workflows.flows import DEADLINE_TIMER
+
+TURN_SECONDS = 10.0
+"""A woken step that has been running for so long no longer holds back the others, since it may have stalled."""
+
+_LineId = tuple[frozenset[str], str, str, str, str | None]
+
+
+@define(eq=False)
+class _Line:
+    id: _LineId
+    jobs: SortedKeyList = Factory(lambda: SortedKeyList(key=lambda job: job.number))
+    woken: Job | None = None
+    """The one that is running again. It holds back the others until it has ended or waits again."""
+
+
+class Waiters:
+    """The waiting steps of one ledger. `dida.scheduler.core.record_watch` reads the keys in `unread`."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self.keys = SortedDict()
+        """The lines of each awaited key."""
+        self.unread: dict[str, None] = {}
+        """The awaited keys that may have changed since their version was last read."""
+        self.woken: dict[Job, float] = {}
+        """The steps that hold back a line, each with the last time at which it was not running."""
+        self._jobs = jobs
+        self._lines: dict[_LineId, _Line] = {}
+        self._line_of: dict[Job, _Line] = {}
+        self._versions: dict[str, Version | None] = {}
+
+    def add(self, job: Job) -> None:
+        """Let a step wait for a change of the records in `job.awaited`. It gives up its slot."""
+        before = self._line_of.pop(job, None)
+        id = frozenset(job.awaited), job.operator, job.steps[-1].output if job.steps else job.input, job.queue, job.code
+        line = self._line_of[job] = self._lines.setdefault(id, _Line(id))
+        line.jobs.add(job)
+        for key in job.awaited:
+            self.keys.setdefault(key, {})[line] = self.unread[key] = None
+            self._versions.pop(key, None)
+        begin_wait(self._jobs, job)
+        if before is not None:
+            before.woken = None
+            self.woken.pop(job, None)
+            self._advance(before)
+
+    def remove(self, job: Job) -> None:
+        """Note that a job's step has ended, whether or not it has ever waited."""
+        if (line := self._line_of.pop(job, None)) is None:
+            return
+        if line.woken is job:
+            line.woken = None
+            del self.woken[job]
+        else:
+            line.jobs.remove(job)
+            end_wait(self._jobs, job)
+        self._advance(line)
+
+    def expire_turns(self, now: float) -> None:
+        """Let the lines go on without the steps that have been running for too long."""
+        for job, since in list(self.woken.items()):
+            if job.phase != RUNNING:
+                self.woken[job] = now
+            elif now >= since + TURN_SECONDS:
+                self.remove(job)
+
+    def on_version(self, key: str, version: Version | None) -> None:
+        """Take note of a record's current version, and wake the steps that have read another one, oldest first."""
+        if key in self.keys:
+            self._versions[key] = version
+            for line in sorted((each for each in self.keys[key] if each.jobs), key=lambda each: each.jobs[0].number):
+                self._advance(line)
+
+    def _advance(self, line: _Line) -> None:
+        if line.woken is not None:
+            return
+        if not line.jobs:
+            del self._lines[line.id]
+            for key in line.id[0]:
+                del self.keys[key][line]
+                if not self.keys[key]:
+                    del self.keys[key]
+                    self._versions.pop(key, None)
+                    self.unread.pop(key, None)
+        elif any(self._has_changed(*read) for read in line.jobs[0].awaited.items()):
+            job = line.woken = line.jobs.pop(0)
+            self.woken[job] = self._jobs.environment.now()
+            wake(self._jobs, job)
+
+    def _has_changed(self, key: str, read: Version | None) -> bool:
+        current = self._versions.get(key, read)
+        return current != read and not (current is not None and read is not None and current < read)
+
+
+def begin_wait(jobs: Lifecycle, job: Job) -> None:
+    """Take the slot from a step that waits for records. A deadline that the user has set goes on."""
+    jobs.backlogs[job.queue].release(job)
+    if job.deadline:
+        jobs.timers.add((job.began + job.deadline, job.id, DEADLINE_TIMER))
+
+
+def end_wait(jobs: Lifecycle, job: Job) -> None:
+    """Note that a step no longer waits for records."""
+    job.awaited = {}
+    jobs.timers.discard((job.began + (job.deadline or 0.0), job.id, DEADLINE_TIMER))
+
+
+def wake(jobs: Lifecycle, job: Job) -> None:
+    """End a step's wait for records, and let it have the next slot of its queue."""
+    end_wait(jobs, job)
+    job.phase = QUEUED  # not announced with `enter`, which would count it as another run
+    jobs.table.put(job)
+    jobs.backlogs[job.queue].add_returning(job)

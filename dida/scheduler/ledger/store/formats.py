@@ -1,0 +1,33 @@
+"""The row that keeps a scheduler from leading a ledger whose format it does not know.
+
+Releases before format 7 do not know the row's kind, and refuse it for that. Later ones compare its number. So it is
+written before anything that needs the format, and its number never falls.
+"""
+
+from __future__ import annotations
+
+from dida.errors import BadRequest
+from dida.protocols.wire.live import LEDGER_FORMAT, PACKS_FORMAT
+from dida.scheduler.ledger.store.rows import Format
+from dida.scheduler.ledger.store.table import Table
+
+ID = "ledger"
+
+
+def stored_format(table: Table) -> int:
+    """Return the format that a leader of these rows must know, or 0 if they do not say, as before format 7."""
+    return row.number if (row := table[Format].get(ID)) else 0
+
+
+def check_format(table: Table) -> None:
+    """Raise BadRequest if the rows are of a later format than this release knows."""
+    if (number := stored_format(table)) > LEDGER_FORMAT:
+        raise BadRequest(
+            f"the ledger has format {number}, and this release knows {LEDGER_FORMAT}: upgrade this scheduler"
+        )
+
+
+def raise_format(table: Table, known_to_all: int) -> None:
+    """Record the format that all schedulers know, if it has risen."""
+    if known_to_all >= PACKS_FORMAT and known_to_all > stored_format(table):
+        table.put(Format(ID, known_to_all))

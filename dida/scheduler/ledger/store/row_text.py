@@ -1,0 +1,60 @@
+"""The text in which a row's JSON is stored, chosen so that it takes little of the storage's memory.
+
+Python widens a whole string for one character outside ASCII, and keeps a copy in UTF-8 once it has been sent. So rows
+are stored as ASCII: with JSON's escapes, which every release reads, or from format 7 on compressed.
+
+A framework's task has its arguments up to four times: in its message's body and headers, and twice in its `CallInfo`.
+Workers of any release need all of these as they are. Compression stores them once, and needs no knowledge of messages.
+"""
+
+from __future__ import annotations
+
+import zlib
+from binascii import a2b_base64, b2a_base64
+from json.encoder import encode_basestring_ascii
+
+from dida.blobs.references import PREFIX
+from dida.scheduler.ledger.store.rows import Job, Row
+
+COMPRESSED = "~"
+"""The first character of a compressed row. Base64 follows it, and then perhaps spaces."""
+MIN_TASK = 2500
+"""The bytes of JSON below which a task's row is not worth the leader's time to compress."""
+MAX_INPUT = 32 * 1024
+"""The most characters of a task's input that are compressed. Beside a longer one, the shortened copies hardly count."""
+MAX_RATIO = 3
+"""The most by which a row shrinks. The leader holds it uncompressed, and only the storage's limit stops a backlog."""
+WIDE = 1.5
+"""The bytes for each character above which escapes may take more memory than they save."""
+MIN_WIDE = 1000
+"""The bytes of JSON below which that does not matter."""
+
+
+def to_stored(row: Row, json: str, may_compress: bool) -> str:
+    """Return the text to store for a row with that JSON."""
+    size = len(json) if json.isascii() else len(json.encode())
+    is_wide = size >= MIN_WIDE and size > WIDE * len(json)
+    is_worth_it = is_wide or (size >= MIN_TASK and _repeats_arguments(row))
+    if is_worth_it and may_compress and PREFIX not in json:  # backups find their blobs by searching the stored text
+        compressed = b2a_base64(zlib.compress(json.encode(), 1), newline=False).decode()
+        return (COMPRESSED + compressed).ljust(size // MAX_RATIO)
+    return json if is_wide or json.isascii() else _escaped(json)
+
+
+def from_stored(text: str) -> str:
+    """Return the JSON of a stored row."""
+    if text.startswith(COMPRESSED):
+        return zlib.decompress(a2b_base64(text[1:].rstrip())).decode()
+    return text
+
+
+def _repeats_arguments(row: Row) -> bool:
+    """This must not depend on the phase, or cancelling the backlog of a full storage would need more memory."""
+    return isinstance(row, Job) and row.call is not None and bool(row.call.arguments) and len(row.input) <= MAX_INPUT
+
+
+def _escaped(json: str) -> str:
+    """Return the same JSON in ASCII."""
+    # Quoting it is the only fast way. It also escapes backslashes and quotes, which is undone. JSON never has a NUL.
+    quoted = encode_basestring_ascii(json)[1:-1]
+    return quoted.replace("\\\\", "\0").replace('\\"', '"').replace("\0", "\\")

@@ -1,0 +1,137 @@
+"""The ledger's rows in memory, and the records that store them. A long row takes several records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+
+from dida.base import decoding
+from dida.base.versions import Version
+from dida.blobs.references import PREFIX, digests_in
+from dida.errors import BadRequest
+from dida.scheduler.ledger.store.effects import LedgerEffect
+from dida.scheduler.ledger.store.row_text import from_stored, to_stored
+from dida.scheduler.ledger.store.rows import TAGS, Format, Row
+from dida.scheduler.ledger.store.slices import finish
+
+R = TypeVar("R", bound=Row)
+Writes = dict[str, str | None]
+
+PART = 100_000
+"""The most characters of a record. Each takes at most four bytes on a line."""
+LEADER, STAGED = "leader", "staged/"
+"""The key of the leader row and the prefix of staging records. Both belong to
+`dida.scheduler.ledger.leading.leadership`."""
+
+_encode = msgspec.json.Encoder(enc_hook=str).encode
+_DECODERS = {tag: decoding.decoder(kind, dec_hook=lambda _, text: Version.parse(text)) for kind, tag in TAGS.items()}
+
+
+def parts(text: str) -> list[str]:
+    """Cut a text into pieces that each fit a record."""
+    return [text[start : start + PART] for start in range(0, len(text), PART)]
+
+
+def record_of(row: Row) -> Writes:
+    """Return the write for a short row that enters its table only if that is committed."""
+    return {f"{TAGS[type(row)]}/{row.id}": to_stored(row, _encode(row).decode(), may_compress=False)}
+
+
+def _names(key: str, count: int) -> Iterator[str]:
+    return (f"+{number}/{key}" if number else key for number in range(count))
+
+
+class Table:
+    """All rows by kind and id. Changes are collected until `flush`; what they allow waits in `effects` until then.
+
+    Loading raises BadRequest for a row of an unknown kind, because skipping it could lose work.
+    """
+
+    def __init__(self, records: Mapping[str, str]) -> None:
+        self.effects: list[LedgerEffect] = []
+        self.blobs: dict[tuple[type[Row], str], set[str]] = {}
+        """The hashes of the blobs that each stored row names, if it names any."""
+        self._rows: dict[type[Row], dict[str, Any]] = {kind: {} for kind in TAGS}
+        self._dirty: dict[tuple[type[Row], str], None] = {}
+        self._long: dict[str, int] = {}
+        """The number of records of each row that has several."""
+        self._pieces: dict[str, str] = {}
+        """While loading, the records of the rows that may have several, which can be on different pages."""
+        self.load_page(records)
+        finish(self.load_long_rows())
+
+    def load_page(self, records: Mapping[str, str]) -> None:
+        """Decode some of the stored records. After the last page, `load_long_rows` must follow."""
+        for key, text in records.items():
+            if key.startswith("+"):
+                self._pieces[key] = text
+            elif (tag := key.partition("/")[0]) in _DECODERS:
+                if len(text) == PART:
+                    self._pieces[key] = text
+                else:
+                    self._load_row(tag, text)
+            elif key != LEADER and not key.startswith(STAGED):
+                raise BadRequest(f"the ledger has a row of the unknown kind {tag!r}: upgrade this scheduler")
+
+    def load_long_rows(self) -> Iterator[None]:
+        """Join and decode the rows that may have several records, and yield after each."""
+        for key in [key for key in self._pieces if not key.startswith("+")]:
+            pieces = [self._pieces.pop(key)]
+            while len(pieces[-1]) == PART and (more := self._pieces.pop(f"+{len(pieces)}/{key}", "")):
+                pieces.append(more)
+                self._long[key] = len(pieces)
+            self._load_row(key.partition("/")[0], "".join(pieces))
+            yield
+        self._pieces.clear()
+
+    def _load_row(self, tag: str, stored: str) -> None:
+        row = _DECODERS[tag].decode(text := from_stored(stored))
+        self._rows[type(row)][row.id] = row
+        if PREFIX in text:
+            self.blobs[type(row), row.id] = digests_in(text)
+
+    def __getitem__(self, kind: type[R]) -> dict[str, R]:
+        return self._rows[kind]
+
+    def put(self, row: Row) -> None:
+        """Add a row, or note that it has changed. It is encoded at the next flush, as it is then."""
+        self._rows[type(row)][row.id] = row
+        self._dirty[type(row), row.id] = None
+
+    def add_committed(self, row: Row, records: Writes) -> None:
+        """Add a row whose `record_of` is among these records, which are committed."""
+        self._rows[type(row)][row.id] = row
+        text = records[f"{TAGS[type(row)]}/{row.id}"]
+        if text and PREFIX in text:
+            self.blobs[type(row), row.id] = digests_in(text)
+
+    def is_dirty(self, row: Row) -> bool:
+        """Return True if the row will be written by the next flush."""
+        return (type(row), row.id) in self._dirty
+
+    def remove(self, row: Row) -> None:
+        """Delete a row."""
+        del self._rows[type(row)][row.id]
+        self._dirty[type(row), row.id] = None
+
+    def flush(self) -> tuple[Writes, list[LedgerEffect]]:
+        """Return the changes since the last flush, and the effects that may happen once all of them are committed."""
+        writes: Writes = {}
+        may_compress = bool(self._rows[Format])  # that row keeps older releases from leading
+        for kind, id in self._dirty:
+            key, row = f"{TAGS[kind]}/{id}", self._rows[kind].get(id)
+            text = writes[key] = None if row is None else to_stored(row, _encode(row).decode(), may_compress)
+            if text and PREFIX in text:
+                self.blobs[kind, id] = digests_in(text)
+            elif self.blobs:
+                self.blobs.pop((kind, id), None)
+            if key in self._long or len(text or "") > PART:
+                writes.update(dict.fromkeys(_names(key, self._long.pop(key, 0))))
+                pieces = parts(text or "")
+                writes.update(zip(_names(key, len(pieces)), pieces, strict=True))
+                if len(pieces) > 1:
+                    self._long[key] = len(pieces)
+        effects, self.effects, self._dirty = self.effects, [], {}
+        return writes, effects

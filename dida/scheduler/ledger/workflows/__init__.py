@@ -1,0 +1,1 @@
+"""The state of workflows: their histories, signals, builds and compensations. Read `flows` first."""

@@ -1,0 +1,293 @@
+"""The state of the flows in a ledger: their histories, their timers, and which of them need a turn.
+
+`dida.scheduler.ledger.replay.turns` sends a flow's events to a worker, and `dida.scheduler.ledger.replay.commands`
+carries out what comes back.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from dida.functions.signature import Input
+from dida.protocols.wire.flows import MAX_BYTES, Command, Event, Output
+from dida.protocols.wire.live import Items
+from dida.protocols.wire.options import MAX_TAGS
+from dida.protocols.wire.runs import CallInfo
+from dida.scheduler.ledger.lifecycle import Lifecycle
+from dida.scheduler.ledger.store.rows import (
+    ACTIVE,
+    CANCELLED,
+    COMPENSATING,
+    ENDED,
+    FAILED,
+    PARKED,
+    RUNNING,
+    WAITING,
+    Chunk,
+    Failure,
+    HeldSignal,
+    Job,
+    Segment,
+)
+from dida.scheduler.ledger.store.slices import for_each, in_order
+from dida.scheduler.ledger.workflows.builds import Builds
+from dida.scheduler.ledger.workflows.history import History
+from dida.scheduler.ledger.workflows.inbox import number_of
+
+TOO_LONG = (
+    f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
+)
+DEADLINE_TIMER, _OVERFLOW = -1, -2
+
+
+class Session(Struct, gc=False):
+    """How far a worker has replayed a flow."""
+
+    id: str
+    worker: str
+    build: str = ""
+    turns: int = 0
+    events: int = 0
+    commands: int = 0
+    unfinished: dict[int, Command] = {}
+    """The open calls that it has replayed, by number. After a retry, their runs have ended."""
+    outputs: list[Output] = []
+    """Those that wait until the replay has matched the history."""
+    has_hidden_error: bool = False
+    """True once the flow has received an error whose message is hidden."""
+
+
+class Flows:
+    """Starts flows, and records timeouts and the outcomes of calls as events in their histories."""
+
+    def __init__(self, jobs: Lifecycle) -> None:
+        self._jobs = jobs
+        self.histories: dict[str, History] = {}
+        self.builds = Builds(jobs, self.histories)
+        self.runnable: OrderedDict[Job, None] = OrderedDict()
+        self.sessions: dict[Job, Session] = {}
+        self.refusals: dict[Job, str] = {}
+        """Why a worker has refused the last turn of a flow."""
+        self.result_times: dict[Job, float] = {}
+        """For a call that is ending, the time that its flow has already seen for the result."""
+
+    def load(self) -> Iterator[None]:
+        """Index the stored histories and signals."""
+        table = self._jobs.table
+        for id in table[Segment]:
+            if id.endswith("/0"):
+                self.histories[id[:-2]] = History(table, id[:-2])
+                yield
+        yield from for_each((yield from in_order(table[HeldSignal].values(), number_of)), self._load_signal)
+
+    def _load_signal(self, row: HeldSignal) -> None:
+        if history := self.histories.get(row.id.rpartition("/")[0]):
+            history.inbox.load(row)
+        else:  # a leader of release 0.2, which knows no such rows, has dropped the run
+            self._jobs.table.remove(row)
+
+    def history(self, job: Job) -> History:
+        """Return a run's history, which is created if there is none."""
+        if job.id not in self.histories:
+            self.histories[job.id] = History(self._jobs.table, job.id)
+        return self.histories[job.id]
+
+    def now(self) -> float:
+        """Return the time for a new history entry, in seconds since 1970."""
+        return round(self._jobs.environment.wall(), 6)
+
+    def record(self, job: Job, event: Event) -> None:
+        """Append an event to a flow's history, which makes the flow runnable."""
+        self.history(job).append(event)
+        self.review(job)
+
+    def review(self, job: Job) -> None:
+        """Work out whether a flow needs a turn, and whether it is running or waiting. Neither is stored."""
+        if job.flow and job.phase in ACTIVE:
+            history = self.histories[job.id]
+            if (history.inbox or history.overdue) and history.seen == len(history.events):
+                self._admit(job, history)
+            if due := history.seen < len(history.events):
+                self.runnable[job] = None
+            if history.seen:
+                self._jobs.backlogs[job.queue].running.discard(job)
+            job.phase = RUNNING if due or job.id in self._jobs.families.children else WAITING
+
+    def _admit(self, job: Job, history: History) -> None:
+        """Give a flow the oldest held signal that it waits for. If there is none, its overdue waits may end."""
+        if signal := history.inbox.take(each.name for each in history.open.values() if each.kind == "wait"):
+            history.append(signal)
+            return
+        overdue, history.overdue = history.overdue, ()
+        self._jobs.timers.update((history.open[each].until, job.id, each) for each in overdue if each in history.open)
+
+    def launch(self, job: Job) -> None:
+        """Start the flow that is a run's current step, or continue it from its history."""
+        if not job.flow:
+            self._jobs.labels.on_end(job)
+            self.start(job)
+        self._jobs.timers.update(self._timers_of(job))
+        self.review(job)
+
+    def start(self, job: Job, input: Input | None = None, retry: bool = False) -> None:
+        """Give a flow an empty history. A restart passes its `input`. After a `retry`, earlier calls stay visible."""
+        history = self.history(job)
+        earlier = history.superseded() if retry or (history.start is None and input is None) else []
+        if retry:
+            self.supersede(job, job.stream_before)
+        job.stream_before = self._jobs.streams.last(self._jobs.families.root(job))
+        job.flow, job.generation, job.fresh, job.idle_retry = True, job.generation + 1, False, False
+        job.tried_builds = None
+        call = job.call if job.call and not job.steps else CallInfo()
+        start = Event(
+            "start",
+            self.now(),
+            value=input.text if input else "",
+            name="restart" if input else "",
+            id=f"{job.id}/{job.generation}",
+            semantics=self._jobs.environment.catalog.common_semantics(),
+            form=(input or call).form,
+            shape=(input or call).shape,
+        )
+        history.replace([*history.carried_over(), *earlier, start])
+        self._jobs.table.put(job)
+
+    def supersede(self, job: Job, after: int, event: int | None = None) -> None:
+        """Tell readers that items after an offset no longer count.
+
+        Those are the flow's own from that `event` on, or else all that it and its calls have emitted.
+        """
+
+        def is_void(chunk: Chunk) -> bool:
+            if event is not None:
+                return chunk.items.step == job.id and chunk.event >= event
+            return job.id in (chunk.run, chunk.items.step, *chunk.callers)
+
+        self._jobs.streams.supersede(self._jobs.families.root(job), job, after, is_void)
+
+    def record_outputs(self, job: Job, session: Session) -> None:
+        """Store what a flow has said in the turns since this was last called."""
+        if session.events < self.histories[job.id].reached[0]:
+            return  # what it has published so far is out of date
+        jobs, outputs, session.outputs = self._jobs, session.outputs, []
+        root, reached, patches = jobs.all.get(jobs.families.root(job)), (session.events, 0), {}
+        jobs.answers.trim(job.id)
+        for it in outputs:
+            if it.kind in ("emit", "gap") and root is not None and root.phase not in ENDED:
+                items = Items(0, values=it.values) if it.values else Items(0, "gap", missing=it.count)
+                jobs.streams.append(root.id, job, items, event=it.number)
+            elif it.kind == "publish":
+                for run, loss in jobs.answers.publish(job.id, it.name, it.values[0]):
+                    jobs.warn(jobs.all[run], [f"{jobs.all[run].operator} {loss}"])
+            elif it.kind == "tag":
+                self._tag(job, it.name, it.values[0])
+            elif it.kind == "reply":
+                jobs.answers.reply(job.id, it.name, it.values[0])
+            elif it.kind == "patch":
+                patches[it.name] = it.number
+            elif it.kind == "failed":
+                reached = it.number, it.count
+        self.histories[job.id].mark_reached(reached, patches)
+
+    def _tag(self, job: Job, name: str, value: str) -> None:
+        if len(tags := job.option("tags") | {name: value}) > MAX_TAGS:
+            self._jobs.warn(job, [f"{job.operator} has more than {MAX_TAGS} tags, and the newest are dropped"])
+        elif tags != job.option("tags"):
+            job.options = job.options | {"tags": tags}
+            self._jobs.table.put(job)
+
+    def input_of(self, job: Job) -> Input:
+        """Return the input of a flow's current history."""
+        start = self.histories[job.id].start
+        text = start.value if start and start.name else job.steps[-1].output if job.steps else job.input
+        return Input(text, start.form, start.shape) if start else Input(text)
+
+    def _timers_of(self, job: Job) -> list[tuple[float, str, int]]:
+        waits = [(each.until, job.id, number) for number, each in self.histories[job.id].open.items() if each.until]
+        return [*waits, (job.began + job.deadline, job.id, DEADLINE_TIMER)] if job.deadline else waits
+
+    def suspend(self, job: Job) -> None:
+        """Remove a flow's timers, and give it no more turns."""
+        for timer in (*self._timers_of(job), (0.0, job.id, _OVERFLOW)):
+            self._jobs.timers.discard(timer)
+        self.refusals.pop(job, None)
+        self.builds.forget(job)
+        self.runnable.pop(job, None)
+        self.sessions.pop(job, None)
+
+    def on_timer(self, job: Job, time: float, number: int) -> None:
+        """End the wait with that command number, or fail a flow that has reached its deadline or size limit."""
+        if number == _OVERFLOW:
+            self.fail(job, TOO_LONG)
+        elif number == DEADLINE_TIMER:
+            self.fail(job, f"did not end within the run's deadline of {job.deadline:g} s")
+        elif (history := self.histories[job.id]).inbox.has(history.commands[number].name, before=time):
+            history.overdue += (number,)
+            self.review(job)
+        else:
+            self.record(job, Event("timeout", self.now(), number))
+
+    def on_child_ended(self, parent: Job, child: Job) -> None:
+        """Record the result or error of a call in its parent's history."""
+        history, number = self.history(parent), child.command
+        if child.warnings:
+            self._jobs.warn(parent, child.warnings)
+        if parent.phase not in ENDED and [call.run for call in history.commands[number : number + 1]] == [child.id]:
+            if child.failure is None:
+                time = self.result_times.get(child) or self.now()
+                self.record(parent, Event("result", time, number, child.steps[-1].output))
+            elif parent.phase != COMPENSATING and number in history.open:
+                default = "Cancelled" if child.phase == CANCELLED else "RunFailed"
+                name, text = child.failure.error or (default, child.failure.reason)
+                self.record(parent, Event("error", self.now(), number, text, name, child.id))
+        if parent.flow and parent.phase in (*ACTIVE, PARKED) and self.is_full(parent):
+            self._jobs.timers.add((0.0, parent.id, _OVERFLOW))  # not at once: this may be in the middle of its turn
+        self.review(parent)
+
+    def is_full(self, job: Job) -> bool:
+        """Return True if a flow's history has outgrown its limit."""
+        return self.histories[job.id].bytes > MAX_BYTES
+
+    def fail(self, job: Job, why: str) -> None:
+        """End a flow without asking its code."""
+        job.failure = Failure(f"{job.operator} {why}")
+        self._jobs.end(job, FAILED)
+
+    def park(self, job: Job, why: str, kind: str = "") -> None:
+        """Give a flow no turns until it is retried or woken. Its children, timers and signals go on."""
+        if job.cancelling:
+            self.force_cancellation(job)
+            return
+        job.failure = Failure(f"{job.operator} {why}", kind=kind)
+        self.runnable.pop(job, None)
+        self.sessions.pop(job, None)
+        self._jobs.backlogs[job.queue].running.discard(job)
+        self._jobs.enter(job, PARKED)
+
+    def replay(self, job: Job) -> None:
+        """Have an open flow replayed from its start. A parked one is woken."""
+        if job.phase == PARKED:
+            job.failure = None
+            self._jobs.enter(job, RUNNING)
+        self.sessions.pop(job, None)
+        history = self.histories[job.id]
+        if history.seen == len(history.events):
+            history.mark_seen(0)
+        self.review(job)
+
+    def force_cancellation(self, job: Job) -> None:
+        """End a flow without its code. If that has not seen the cancellation, a retry must not deliver it."""
+        history = self.histories[job.id]
+        for number in range(history.seen, len(history.events)):
+            if history.events[number].kind == "cancel":
+                job.rewind, job.cleanup = (number, len(history.commands)), ()
+        self._jobs.end(job, CANCELLED)
+
+    def forget(self, job: Job) -> None:
+        """Delete the history of a run that is no longer kept."""
+        if history := self.histories.pop(job.id, None):
+            history.replace(())
+            history.inbox.clear()

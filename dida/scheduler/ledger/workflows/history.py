@@ -1,0 +1,340 @@
+"""A flow's history: its events and commands in the order in which the leader has recorded them.
+
+It is stored in segments that are written once. Everything else about a flow is worked out from it again when it is
+loaded, so a turn writes only what it adds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Literal
+
+import mmh3
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from dida.protocols.wire.flows import ENTRY_BYTES, SHOWN, Command, Event, Progress
+from dida.protocols.wire.sensitive import HIDDEN
+from dida.scheduler.ledger.store.rows import Entry, Marker, RecordedCommand, Segment
+from dida.scheduler.ledger.store.table import Table
+from dida.scheduler.ledger.workflows.inbox import MAX_CARRIED, Inbox
+
+MAX_EARLIER = 1000
+"""The most calls from before a retry that are kept only to be shown."""
+REMEMBERED_SIGNALS = 100
+"""The ids of read signals that survive a restart."""
+
+IsHidden = Callable[[str, str], bool]
+"""Tells from the name and the run of a call whether its arguments must not be shown."""
+
+_read_object = json.Decoder(dict[str, Raw]).decode
+
+
+def digest(text: str) -> str:
+    """Return a short text as it is, and a long one as its beginning and a hash."""
+    return text if len(text) <= SHOWN else f"{text[:SHOWN]}… {mmh3.hash64(text, signed=False)[0]:x}"
+
+
+def spellings(call: Command) -> Iterator[str]:
+    """Yield the digests under which a call may be recorded: its function may have gained parameters since."""
+    yield digest(call.value)
+    if call.call and call.call.form == "named" and call.value:
+        arguments = [str(each, "utf-8") for each in _read_object(call.value).values()]
+        if len(arguments) < 2:
+            yield digest(text := "".join(arguments))
+            yield digest(json.decode(text) if text.startswith('"') else text)
+
+
+def difference(
+    recorded: RecordedCommand, command: Command | None, is_hidden: IsHidden = lambda name, run: False
+) -> str:
+    """Return how a replayed command differs from the recorded one; empty if it does not."""
+    if command and (recorded.kind, recorded.name, recorded.target) == (command.kind, command.name, command.target):
+        same = (
+            recorded.value in spellings(command)
+            if command.kind in ("call", "owe")
+            else bool(recorded.value) == bool(command.value)
+        )
+        if same:
+            return ""
+    before = _said(
+        recorded, HIDDEN if _is_call(recorded) and is_hidden(recorded.name, recorded.run) else recorded.value
+    )
+    if command is None:
+        return f"the history has {before}, but the code now waits before that"
+    value = command.value if command.kind == "raise" else digest(command.value)
+    if _is_call(command) and is_hidden(command.name, ""):
+        value = HIDDEN
+    return f"the history has {before}, but the code now has {_said(command, value)}"
+
+
+def _is_call(it: RecordedCommand | Command) -> bool:
+    return it.kind in ("call", "owe")
+
+
+def _said(it: RecordedCommand | Command, value: str) -> str:
+    texts = {
+        "call": f"a call of {it.name}({value})",
+        "owe": f"the compensation {it.name}({value})",
+        "wait": f"a wait for {'request' if it.request else 'signal'} {it.name}" if it.name else "a sleep",
+        "take": f"a rejected signal ({value})" if value else "a received signal",
+        "raise": value,
+    }
+    return texts.get(it.kind, f"the cancellation of command {it.target}" if it.target >= 0 else f"a {it.kind}")
+
+
+class History:
+    """The history of one run."""
+
+    __slots__ = (
+        "_run",
+        "_segments",
+        "_table",
+        "bytes",
+        "careful_until",
+        "carried",
+        "commands",
+        "events",
+        "inbox",
+        "names",
+        "open",
+        "overdue",
+        "patches",
+        "proposed",
+        "reached",
+        "seen",
+        "signals",
+        "spare",
+        "start",
+    )
+
+    reached: tuple[int, int]
+
+    def __init__(self, table: Table, run: str) -> None:
+        self._table = table
+        self._run = run
+        self.inbox = Inbox(table, run)
+        self._load()
+
+    def _load(self) -> None:
+        self._clear()
+        while segment := self._table[Segment].get(f"{self._run}/{len(self._segments)}"):
+            self._segments.append(segment)
+            self.seen, self.reached = segment.seen, max(self.reached, segment.reached, (segment.seen, 0))
+            self.patches |= segment.patches
+            for entry in segment.entries:
+                self._note(entry)
+            for number, defaults in segment.defaults.items():
+                self._note_defaults(number, defaults)
+
+    def _clear(self) -> None:
+        self._segments: list[Segment] = []
+        self.events: list[Event] = []
+        self.commands: list[RecordedCommand] = []
+        self.start: Event | None = None
+        self.seen = 0
+        """The number of events whose commands are all recorded. The flow is runnable exactly if there are more."""
+        self.reached = (0, 0)
+        self.patches: dict[str, int] = {}
+        """These two as in `Progress`. Unlike `seen`, they survive a retry."""
+        self.carried: tuple[str, ...] = ()
+        """The ids of signals that were read before a restart."""
+        self.open: dict[int, RecordedCommand] = {}
+        """The calls and waits that have not ended."""
+        self.overdue: tuple[int, ...] = ()
+        """The waits whose time is over, but for which the inbox had a signal that came in time."""
+        self.signals: dict[str, Event | str] = {}
+        """By id: the event until it is read; then why it was rejected, if it was."""
+        self.names: dict[str, str] = {}
+        """The name of each of those signals, by id. That of one from release 0.2 is lost at a restart."""
+        self.spare: dict[tuple[str, str], list[Marker]] = {}
+        """The calls that a retry has rewound. If the flow repeats one, it gets its result, or that run is retried."""
+        self.bytes = 0
+        self.proposed: int | None = None
+        """The first command that may still be withdrawn (`dida.scheduler.ledger.replay.atomic`)."""
+        self.careful_until = 0
+        """Until it has so many commands, the flow is given no event before that is recorded."""
+
+    def __iter__(self) -> Iterator[Entry]:
+        return (entry for segment in self._segments for entry in segment.entries)
+
+    @property
+    def segments(self) -> tuple[Segment, ...]:
+        """Its rows."""
+        return tuple(self._segments)
+
+    def append(self, entry: Entry) -> None:
+        """Record an entry."""
+        self._last().entries.append(entry)
+        self._note(entry)
+
+    def propose(self, entries: list[Entry]) -> Segment:
+        """Record entries in a segment of their own. Call it right after a flush, and flush again."""
+        self.proposed = len(self.commands)
+        for entry in entries:
+            self.append(entry)
+        return self._segments[-1]
+
+    def confirm(self) -> None:
+        """Note that the proposed entries are committed."""
+        self.proposed = None
+
+    def withdraw(self, segment: Segment) -> None:
+        """Remove the proposed entries. Their segment stays, because later ones may follow it."""
+        segment.entries, overdue = [], self.overdue
+        self._table.put(segment)
+        self._load()
+        self.overdue = overdue
+
+    def on_wrong_guess(self) -> None:
+        """Note that the flow may have seen an event that is not recorded, and so may have to be replayed.
+
+        The pause grows with the history, so all such replays together cost a bounded amount for each step.
+        """
+        length = len(self.commands)
+        self.careful_until = length + min(length // 2, 50) + length // 20 + 1
+
+    def mark_seen(self, events: int) -> None:
+        """Record that the flow has reacted to so many events."""
+        if events != self.seen:
+            if events < self.seen:
+                self._last().reached = self.reached
+            self.seen = self._last().seen = events
+            self.reached = max(self.reached, (events, 0))
+
+    @property
+    def progress(self) -> Progress:
+        """How far the flow has ever got."""
+        return Progress(self.reached, dict(self.patches))
+
+    def mark_reached(self, reached: tuple[int, int], patches: Mapping[str, int]) -> None:
+        """Record that the flow's outputs are stored up to that point, and from which events some patches apply."""
+        self.reached = self._last().reached = max(self.reached, reached)
+        self._last().patches.update(patches)
+        self.patches.update(patches)
+
+    def keep_defaults(self, number: int, defaults: str) -> None:
+        """Record the defaults that were generated for the value of an event."""
+        self._last().defaults[number] = defaults
+        self._note_defaults(number, defaults)
+
+    def _note_defaults(self, number: int, defaults: str) -> None:
+        self.events[number] = replace(self.events[number], defaults=defaults)
+        self.bytes += len(defaults)
+
+    def signal_id(self, key: str, name: str) -> str:
+        """Return the id of a signal with that idempotency key. Each name has its own keys."""
+        scoped, first = f"{key}\n{name}", self.inbox.signals.get(key)
+        is_taken = (first.name if first else self.names.get(key)) not in (None, "", name)
+        return scoped if is_taken or self.has_signal(scoped) else key
+
+    def has_signal(self, id: str) -> bool:
+        """Return True if a signal with that id has arrived."""
+        return id in self.signals or id in self.inbox.signals
+
+    def _last(self) -> Segment:
+        if not (self._segments and self._table.is_dirty(self._segments[-1])):
+            self._segments.append(Segment(f"{self._run}/{len(self._segments)}", [], self.seen))
+            self._table.put(self._segments[-1])
+        return self._segments[-1]
+
+    def _note(self, entry: Entry) -> None:
+        if isinstance(entry, Marker) and entry.spent:
+            return
+        self.bytes += ENTRY_BYTES + len(entry.value)
+        if isinstance(entry, Event):
+            self.events.append(entry)
+            self.open.pop(entry.target, None)
+            if entry.kind == "signal":
+                self.signals.setdefault(entry.id, entry)
+                self.names[entry.id] = entry.name
+            elif entry.kind == "start":
+                self.start = entry
+        elif isinstance(entry, RecordedCommand):
+            if entry.kind in ("call", "wait"):
+                self.open[len(self.commands)] = entry
+            if entry.kind == "call" and (spare := self.spare.get((entry.name, entry.value))):
+                del spare[0]
+            if entry.kind == "take":
+                self.signals[entry.name] = entry.value
+            if entry.kind == "drop" or (entry.kind == "take" and not entry.value):
+                self.open.pop(entry.target, None)
+            self.commands.append(entry)
+        elif entry.kind == "signal":
+            self.signals[entry.id], self.names[entry.id] = "", entry.name
+            self.carried += (entry.id,)
+        elif entry.kind != "compensation":
+            self.spare.setdefault((entry.name, entry.input), []).append(entry)
+
+    def replace(self, entries: Iterable[Entry]) -> None:
+        """Replace all entries. The flow has seen none of them."""
+        entries = list(entries)
+        for segment in self._segments:
+            self._table.remove(segment)
+        self._clear()
+        for entry in entries:
+            self.append(entry)
+
+    def carried_over(self) -> list[Entry]:
+        """Return what survives a restart: unread signals, and the latest ids, so that no signal counts twice."""
+        read = [id for id, signal in self.signals.items() if not signal][-REMEMBERED_SIGNALS:]
+        unread = [signal for signal in self.signals.values() if isinstance(signal, Event)]
+        if len(unread) > MAX_CARRIED and not self.inbox:
+            for signal in unread:
+                self.inbox.add(signal)
+            unread = []
+        return [*(Marker("signal", id, self.names.get(id, "")) for id in read), *unread]
+
+    def calls(self, first: int = 0) -> Iterator[tuple[int, Marker]]:
+        """Yield the calls from the command `first` on, each after its number, as they are kept for a retry."""
+        results = {event.target: event.value for event in self.events if event.kind == "result"}
+        for number, it in enumerate(self.commands[first:], first):
+            if it.kind == "call":
+                kind: Literal["result", "failure"] = "result" if number in results else "failure"
+                yield number, Marker(kind, it.run, it.name, results.get(number, ""), it.value)
+
+    def earlier(self) -> list[Marker]:
+        """Return the calls from before a retry that the flow has not made again."""
+        spent = [entry for entry in self if isinstance(entry, Marker) and entry.spent]
+        return [*spent, *(marker for markers in self.spare.values() for marker in markers)]
+
+    def superseded(self) -> list[Marker]:
+        """Return the calls and compensations that stay visible when a retry starts the flow over."""
+        undone = (entry for entry in self if isinstance(entry, Marker) and entry.kind == "compensation")
+        return [*undone, *_spent([*self.earlier(), *(marker for _, marker in self.calls())])]
+
+    def rewind(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> None:
+        """Go back to that point for a retry. The events before it have had their outputs, and patches keep applying."""
+        reached = min(self.reached, (events, 0)) if events < len(self.events) else self.reached
+        patches = {name: min(number, events) for name, number in self.patches.items()}
+        self.replace(self._rewound(events, commands, now, is_cleanup))
+        self.mark_reached(reached, patches)
+
+    def _rewound(self, events: int, commands: int, now: float, is_cleanup: Callable[[int], bool]) -> Iterator[Entry]:
+        """Yield the history without the failure at that point and what it caused.
+
+        Signals stay, and so do the results of all calls but the cleanup, which would have to happen again.
+        """
+        cause = self.events[events].target if events < len(self.events) else -1
+        notes = [entry for entry in self if isinstance(entry, Marker)]
+        yield from (marker for marker in notes if marker.kind in ("signal", "compensation"))
+        yield from (
+            replace(each, time=now, until=now + each.until - each.time) if number == cause and each.until else each
+            for number, each in enumerate(self.commands[:commands])
+        )
+        yield from self.events[:events]
+        for event in self.events[events:]:
+            if event.kind == "signal" or (event.kind == "result" and event.target < commands):
+                yield event
+        spent = [marker for marker in notes if marker.spent]
+        for number, marker in self.calls(commands):
+            if marker.kind == "result" and is_cleanup(number):
+                spent.append(marker)
+            else:
+                yield marker
+        yield from (marker for markers in self.spare.values() for marker in markers)
+        yield from _spent(spent)
+
+
+def _spent(calls: list[Marker]) -> Iterator[Marker]:
+    return (replace(marker, value=marker.value[: SHOWN + 1], spent=True) for marker in calls[-MAX_EARLIER:])
