@@ -48,7 +48,7 @@ def celery(bench: Bench) -> Iterator[Row]:
         setup = Setup(slots=2)
         ours = _dida(stack, setup)
         theirs = {DEFAULT: _redis(bench, stack, setup, DEFAULT)}
-        yield from rates("empty tasks", DEFAULT, 150, 0, (0.4, 0.55))
+        yield from rates("empty tasks", DEFAULT, 150, 0, (0.45, 0.55))
         sides = bench.in_turns(*(partial(each.measure, "latency", bench.scaled(80)) for each in ours + theirs[DEFAULT]))
         for call, most in (("delay()", 3.7), ("delay().get()", 3.9)):
             figures = [Figure.median([turn[call] for turn in side], "ms") for side in sides]

@@ -84,10 +84,11 @@ class System:
 
 def _call(name: str, arguments: Sequence[float | str], variables: dict[str, str]) -> dict[str, float]:
     command = [sys.executable, str(APPLICATION), name, json.dumps(arguments)]
-    return dict(json.loads(_output(command, APPLICATION.parent, environment(variables))))
+    return dict(json.loads(output_of(command, APPLICATION.parent, environment(variables))))
 
 
-def _output(command: Sequence[str], folder: Path, variables: dict[str, str]) -> str:
+def output_of(command: Sequence[str], folder: Path, variables: dict[str, str]) -> str:
+    """Run a command, and return what it prints. Raises LoadFailed."""
     done = subprocess.run(command, check=False, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
     if done.returncode:
         raise LoadFailed(done.stderr.strip().rpartition("\n")[2])
@@ -100,9 +101,10 @@ def _project(stack: ExitStack) -> Path:
     return folder
 
 
-def _start(
+def start_process(
     stack: ExitStack, command: Sequence[str], folder: Path, variables: dict[str, str]
 ) -> subprocess.Popen[bytes]:
+    """Start a process, which the stack stops."""
     with (folder / "output").open("a") as output:
         process = subprocess.Popen(
             command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output
@@ -133,7 +135,7 @@ class Project:
 
         state = self.folder / ".dida/system.json"
         command = [*DIDA, "up", "--quiet", *self.options]
-        process = _start(self._running, command, self.folder, self.setup.variables(self.folder))
+        process = start_process(self._running, command, self.folder, self.setup.variables(self.folder))
         self._running.callback(process.wait, peers.TIMEOUT)  # an old system may need long, and must not be killed
         self._running.callback(process.terminate)
         until("dida up is ready", ready, peers.TIMEOUT)
@@ -145,7 +147,7 @@ class Project:
 
     def run(self, *words: str) -> str:
         """Return the output of a `dida` command in this project."""
-        return _output([*DIDA, *words], self.folder, environment())
+        return output_of([*DIDA, *words], self.folder, environment())
 
     def stop(self) -> None:
         """Stop the system, if it is running."""
@@ -181,9 +183,11 @@ def on_redis(setup: Setup, *options: str) -> Iterator[System]:
         url = f"redis://127.0.0.1:{port}"
         variables = setup.variables(folder) | {"BENCH_BROKER": url}
         command = [peers.find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port), *options]
-        redis = _start(stack, command, folder, variables)
+        redis = start_process(stack, command, folder, variables)
         until("Redis listens", lambda: listens(port))
-        worker = _start(stack, [sys.executable, "-m", "celery", "-A", "celery_load", "worker"], folder, variables)
+        worker = start_process(
+            stack, [sys.executable, "-m", "celery", "-A", "celery_load", "worker"], folder, variables
+        )
         system = System(url, (redis.pid, worker.pid), setup.application_variables(folder))
         system.measure("warm", setup.slots)
         yield system

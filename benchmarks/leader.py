@@ -30,14 +30,18 @@ STEADY_RATE = 300
 KEEP_RUNS = 100
 """So few that each task displaces an earlier one from the ledger, as on a system that has been running for long."""
 MANY = 1000
+STANDBYS = ("sc2", "sc3")
+TASKS_BEFORE_PACKING = 1500
+"""Beyond the newest thousand, which stay unpacked."""
 
 
 class Cost(NamedTuple):
-    """Tasks per second, and the milliseconds of CPU for a task on the leader and on the busiest storage node."""
+    """Tasks per second, and the milliseconds of CPU for a task on the leader and the busiest other nodes."""
 
     rate: float
     leader: float
     storage: float
+    standby: float
 
 
 @frozen
@@ -54,9 +58,11 @@ class Simulated:
         """Send tasks at that rate, or else as fast as they are taken."""
         before = self._cpu()
         rate = self.crowd.call(self.crowd.send(tasks, rate))
-        time.sleep(0.3)  # the archive writes four times a second
+        has_standbys = STANDBYS[0] in self.system.nodes
+        time.sleep(1.5 if has_standbys else 0.3)  # the archive is written four times a second, and copied once
         each = {id: 1000 * (seconds - before[id]) / tasks for id, seconds in self._cpu().items()}
-        return Cost(rate, each.pop("sc1"), max(each.values()))
+        standby = max(each.pop(id, 0.0) for id in STANDBYS)
+        return Cost(rate, each.pop("sc1"), max(each.values()), standby)
 
     def idle(self, seconds: float) -> float:
         """Return the leader's milliseconds of CPU in a second without tasks."""
@@ -84,11 +90,27 @@ def simulated(workers: int = WORKERS) -> Iterator[Simulated]:
             yield it
 
 
+@contextmanager
+def simulated_cluster() -> Iterator[Simulated]:
+    """Start a system whose leader packs the ended tasks, and whose two standbys copy its archive."""
+    with (
+        chains(3, "--data", "sc1", workers=0, storage_options=("--membership", "majority"), disks=True) as system,
+        crowd(system.port, WORKERS, PROCESSES) as stand_ins,
+    ):
+        it = Simulated(system, stand_ins)
+        it.change([f"queue set {QUEUE}"])
+        for id in STANDBYS:
+            system.start_scheduler(id, "--data", id)
+        it.cost(TASKS_BEFORE_PACKING)
+        yield it
+
+
 def _saturation(bench: Bench, system: Simulated) -> Iterator[Row]:
     (turns,) = bench.in_turns(partial(system.cost, bench.scaled(4000)))
     for what, values, unit in (
         ("Celery's tasks at saturation", [turn.rate for turn in turns], "/s"),
         ("  leader's CPU per task", [turn.leader for turn in turns], "ms"),
+        ("  a standby's CPU per task", [turn.standby for turn in turns], "ms"),
         ("  busiest storage node's CPU per task", [turn.storage for turn in turns], "ms"),
     ):
         yield Row(group="scale", what=what, dida=Figure.median(values, unit))
@@ -118,7 +140,7 @@ def scale(bench: Bench) -> Iterator[Row]:
 
     bench.note(f"in scale, the workers and senders are simulated; the later rows have {STEADY_RATE} tasks a second")
     with simulated(workers=2) as plain:
-        with simulated() as usual:
+        with simulated_cluster() as usual:
             yield from _saturation(bench, usual)
         for things, lines in (("queues", _idle_queues()), ("schedules", _idle_schedules())):
             with simulated(workers=2) as large:

@@ -139,8 +139,8 @@ class Chains:
 
     port: int
     nodes: dict[str, NodeProcess]
-    start_scheduler: Callable[[str], NodeProcess]
-    """Starts a standby with that id."""
+    start_scheduler: Callable[..., NodeProcess]
+    """Starts a standby with that id, and with any further options."""
     _inputs: Iterator[int] = field(factory=count)
 
     def _run(self, operators: Iterable[str]) -> str:
@@ -236,8 +236,8 @@ def chains(
                 worker = start("dida-worker", f"w{number}", *code, *worker_options)
                 named += ["--worker", f"w{number}=http://127.0.0.1:{worker.port}"]
 
-            def start_scheduler(id: str) -> NodeProcess:
-                return start("dida-scheduler", id, *named, *cluster.members, *options).wait_ready()
+            def start_scheduler(id: str, *more: str) -> NodeProcess:
+                return start("dida-scheduler", id, *named, *cluster.members, *options, *more).wait_ready()
 
             scheduler = start_scheduler("sc1")
             for node in nodes.values():

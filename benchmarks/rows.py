@@ -30,6 +30,7 @@ from benchmarks.keys import keys
 from benchmarks.leader import scale
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
+from benchmarks.native import native
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.runners import pool, runners
@@ -364,6 +365,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "task": task,
     "backlog": ledger.backlog,
     "keys": keys,
+    "native": native,
     "scale": scale,
     "flows": ledger.flows,
     "one-node": ledger.one_node,

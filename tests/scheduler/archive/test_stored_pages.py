@@ -3,8 +3,9 @@
 from contextlib import ExitStack, closing
 
 import pytest
-from msgspec import convert, json
+from msgspec import json
 
+from dida.base.decoding import convert
 from dida.protocols.wire.history import DELETED, Entry, StoredEntry
 from dida.scheduler.archive import details, history
 from tools.harness.history import failure, order
