@@ -76,3 +76,7 @@ def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path
     closing.close_blobs(project("data = 'data'\n" + text), tmp_path, reporter)
     assert stat.S_IMODE(blobs.stat().st_mode) == after
     assert [line.partition(":")[0] for line in reporter.said] == said
+
+
+def test_insecure_network_counts_in_the_table_of_a_reserved_worker(project):
+    assert access_rules(project(NEW + "[workers.gpu]\nqueues = ['gpu']\ninsecure-network = true")) == ""

@@ -219,3 +219,12 @@ def test_a_poll_of_the_caller_hides_no_other_wait(leader):
     leader.hold(parent, child)
     leader.hold(child, parent, queued, is_bounded=True)
     assert "deadlocked" in leader.idle(30)[0]
+
+
+def test_a_run_that_two_steps_await_borrows_only_one_slot(leader):
+    first, second, shared = leader.fill()[:3]
+    other = leader.submit("b")
+    leader.hold(shared, is_queued=True)
+    leader.hold(first, shared)
+    leader.hold(second, shared, other)
+    assert other.phase == "running"

@@ -107,3 +107,12 @@ def test_a_waiter_is_not_interrupted_because_its_task_polls_it():
     leader.hold(child, leader.parent, is_bounded=True)
     leader.idle()
     assert not leader.is_hopeless(child)
+
+
+def test_no_run_starts_there_while_the_storage_has_no_room_for_results():
+    leader = Stopping()
+    child = leader.submit("b")
+    leader.ledger.follow_cluster = lambda: None
+    leader.ledger.jobs.halted = True
+    leader.is_hopeless(child)
+    assert child.phase == "queued"

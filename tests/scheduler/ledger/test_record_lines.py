@@ -211,3 +211,11 @@ def test_a_wait_for_a_change_frees_the_only_slot(it):
     assert it.conflict(first) == [first]
     it.jobs.on_wait(it.jobs.all[first], {"k": None})
     assert it.advance() == [second]
+
+
+def test_a_quick_conflict_does_not_shorten_the_turn_of_a_slow_step(it):
+    slow, second = it.line(2)
+    for seconds in (30.0, 0.1):
+        it.jobs.on_conflict(it.jobs.all[slow], {"k": OUTDATED}, (0, 0), seconds)
+        assert it.advance() == [slow]
+    assert [it.stall(45), it.stall(45)] == [[], [second]]

@@ -107,3 +107,17 @@ async def test_the_traceback_of_a_timeout_is_the_stack(tmp_path, options, kind, 
         stage.close()
     assert f"in hangs\n    {line}\n" in failed.traceback
     assert failed.traceback.splitlines()[-1].startswith("TimeoutError: did not return")
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_worker_reports_only_the_run_that_was_asked_for(joined):
+    from dida.worker.server.stacks import report_stacks
+
+    attempt = joined.execute("thread")
+    await until(joined.entered.is_set)
+    own = await report_stacks(Clock(), [joined.connection], joined.connection.request.meta.run)
+    other = await report_stacks(Clock(), [joined.connection], "another-run")
+    joined.released.set()
+    await attempt
+    assert "in block\n" in own.object["stacks"][0]["stack"]
+    assert other.object["stacks"] == []
