@@ -86,8 +86,6 @@ class AccountVisit(Visit):
 
     def refusal(self, request: Request) -> Error | None:
         needed = request.permission
-        if request.speaks_for or (request.only_from and Permission.ADMIN not in self.granted):
-            needed = Permission.NODE
         if needed in self.granted:
             return None
         if needed is Permission.NODE:

@@ -8,7 +8,7 @@ import pytest
 from dida.blobs.access import BLOB_GATEWAY
 from dida.blobs.fallback import FallbackStore
 from dida.blobs.files import AccessDenied, Directory
-from dida.client.driver import Driver
+from dida.client.connections.driver import Driver
 from dida.errors import Unavailable
 
 

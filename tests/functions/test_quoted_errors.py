@@ -1,6 +1,7 @@
 """A task that waits for a sensitive run gets its error, and does not pass the message on to lists."""
 
 import pytest
+from msgspec.structs import replace
 
 import dida
 from tests.functions import test_sensitive_errors
@@ -46,3 +47,25 @@ def test_the_message_stays_if_it_is_public_or_the_waiting_task_is_sensitive_too(
         d.call(inner, MARKER)
 
     assert MARKER in d.submit(order).outcome().reason
+
+
+@pytest.mark.parametrize("task", [refuse, refund])
+def test_a_workflow_that_release_0_6_left_without_a_mark_gets_it_on_loading(d, task):
+    @dida.flow
+    async def inner(flow) -> None:
+        await flow.call(task, MARKER)
+
+    @dida.flow
+    async def outer(flow) -> None:
+        await flow.call(inner)
+
+    run = d.submit(outer)
+    run.outcome()
+    scheduler = d.system.durable
+    for job in list(scheduler.ledger.jobs.all.values()):
+        job.failure = replace(job.failure, sensitive=False, reason_parts=None)
+        scheduler.ledger.table.put(job)
+    d.queues.set("any")  # this commits them
+
+    scheduler.crash()
+    assert scheduler.ledger.jobs.all[run.id].failure.sensitive == (task is refuse)

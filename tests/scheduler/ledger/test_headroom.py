@@ -3,7 +3,7 @@
 import pytest
 
 from dida.errors import Unavailable
-from dida.scheduler.ledger.capacity import RETRIES_WITHIN, Capacity
+from dida.scheduler.ledger.queueing.capacity import RETRIES_WITHIN, Capacity
 from tests.support.ledgers import StoredLedger
 
 

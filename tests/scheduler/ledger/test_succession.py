@@ -2,7 +2,7 @@
 
 import pytest
 
-from dida.scheduler.ledger.succession import TAKEOVER, Leader, Succession
+from dida.scheduler.ledger.leading.succession import TAKEOVER, Leader, Succession
 
 
 def leader(term, confirms_reads=True, **members):
