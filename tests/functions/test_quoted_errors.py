@@ -65,7 +65,7 @@ def test_a_workflow_that_release_0_6_left_without_a_mark_gets_it_on_loading(d, t
     for job in list(scheduler.ledger.jobs.all.values()):
         job.failure = replace(job.failure, sensitive=False, reason_parts=None)
         scheduler.ledger.table.put(job)
-    d.queues.set("any")  # this commits them
+    d.submit(refund, "").outcome()  # this commits them
 
     scheduler.crash()
     assert scheduler.ledger.jobs.all[run.id].failure.sensitive == (task is refuse)
