@@ -220,3 +220,19 @@ def test_a_change_to_the_documentation_repeats_the_format_check_of_its_code_bloc
     (command,) = [each.command for each in stages_of("0.7.0") if each.name == "documentation"]
     dry_run = subprocess.run([*command.split(), "-n"], cwd=check.ROOT, capture_output=True, text=True, check=True)
     assert re.search(r"ruff format .*--diff .*\bdocs\b", dry_run.stdout)
+
+
+def test_only_a_failed_stage_keeps_the_logs_of_its_nodes(project):
+    write_log = 'cd "$PYTEST_DEBUG_TEMPROOT"; mkdir test; echo why > test/s1.log; touch test/data'
+    project.check([stage("good", write_log), stage("bad", f"{write_log}; false")])
+    (kept,) = project.root.glob("build/release-check/*.nodes/test/*")
+    assert kept.read_text() == "why\n" and kept.parents[1].name.startswith("bad-")
+
+
+@pytest.mark.parametrize(
+    ("file", "also"),
+    [("tools/release/check.py", ""), ("tools/celery_suite.py", "celery"), ("tools/bugs/ledger.py", "bugs tie-break")],
+)
+def test_a_tool_repeats_only_the_stages_that_use_or_test_it(file, also):
+    repeated = {each.name for each in stages_of("0.7.0") if part_of(file) in each.reads}
+    assert repeated == {"newest-python", "test-release", "ci", "documentation", *also.split()}

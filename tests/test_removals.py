@@ -1,6 +1,7 @@
 """The edits by which `make bugs` takes rules out still fit the source, and their tests still exist."""
 
 from tools.bugs.removals import ROOT, read_all
+from tools.bugs.simulated import BUGS, is_affected
 
 
 def test_every_removal_fits_its_file_and_names_a_test():
@@ -12,3 +13,13 @@ def test_every_removal_fits_its_file_and_names_a_test():
         if f"def {name}(" not in (ROOT / path).read_text():
             stale.append(f"{removal.name}: its test is gone")
     assert not stale
+
+
+def test_a_change_selects_the_simulators_bugs_that_it_could_hide():
+    (bug,) = [each for each in BUGS if each.name == "ledger: a postponed step takes a new journal"]
+    changes = ["dida/scheduler/ledger/life/setbacks.py", "dida/testing/simulator/verdict.py", "dida/cli/main.py"]
+    assert [is_affected(bug, [name]) for name in changes] == [True, True, False]
+
+
+def test_every_bug_of_the_simulator_patches_something_that_exists():
+    assert [bug.name for bug in BUGS for owner, name, _ in bug.patches if not hasattr(owner, name)] == []

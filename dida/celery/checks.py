@@ -160,7 +160,7 @@ def _tasks(app: Any, tasks: list[Any]) -> Iterator[str]:
     for option, holders in operator_options(tasks).items():
         yield (
             f"the option {option} of {_named(holders)} does not change where or how a Celery task runs:"
-            f" for that, move the work to a function with @dida.operator({option}=...)"
+            f" for that, move the work to a function with @dida.task({option}=...)"
         )
     custom = [task for task in tasks if task.Strategy != Task.Strategy]
     if custom:

@@ -402,7 +402,7 @@ def definition_of(function: object) -> Definition:
                 adapted: Definition = adapter.load().definition_of(function)
                 return adapted
         name = getattr(function, "__name__", repr(function))
-        raise UserError(f"{name} is not an operator: decorate the function with @dida.operator")
+        raise UserError(f"{name} is not a task: decorate the function with @dida.task")
     return found
 
 

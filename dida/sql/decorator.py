@@ -45,7 +45,7 @@ def _check(db: Database, function: Any) -> None:
         raise TypeError(f"db.transaction takes its option by name: write @db.transaction(isolation={function!r})")
     # Any look at a lazy Celery task, even by isinstance, would finalize its application.
     if type(function).__module__ == "celery.local" or not inspect.isfunction(function) or hasattr(function, "__dida__"):
-        raise TypeError("db.transaction needs a plain function: put it below @shared_task, @task or @dida.operator")
+        raise TypeError("db.transaction needs a plain function: put it below @shared_task, @task or @dida.task")
     name = function.__name__
     if hasattr(function, MARK):
         raise TypeError(f"{name} has @db.transaction twice, but a step commits to one database: use a step for each")

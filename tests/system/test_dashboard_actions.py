@@ -199,7 +199,7 @@ def test_failed_runs_are_retried_singly_and_in_bulk(system, visit, tmp_path):
     page.get_by_text("Retried 2 runs.").wait_for()
     page.get_by_role("combobox", name="State", exact=True).select_option("done")
     page.get_by_text("3 of ").wait_for()
-    page.get_by_role("link", name="Operators").click()
+    page.get_by_role("link", name="Tasks").click()
     expect(page.get_by_role("row", name="upload")).to_contain_text("3 (50%)")
     expect(page.get_by_role("row").filter(has=page.get_by_text("current", exact=True))).to_contain_text("/s")
     check_accessibility(page)

@@ -15,12 +15,15 @@ def main() -> int:
     parser.add_argument("--simulator", action="store_true", help="run the simulator's bugs, which takes much longer")
     parser.add_argument("--like", default="", help="part of the names of the bugs to run (default: all)")
     parser.add_argument("--most", type=int, help="seeds within which the simulator must find each")
+    parser.add_argument("--since", default="", help="a commit: only the bugs whose rule or checker has changed since")
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
     options = parser.parse_args()
+    if options.since and not options.simulator:
+        parser.error("--since needs --simulator")
     if options.simulator:
         from tools.bugs import simulated
 
-        results = simulated.check(options.like, options.jobs, options.most)
+        results = simulated.check(options.like, options.jobs, options.most, options.since)
     else:
         results = removals.check(options.like, options.jobs)
     caught = missed = 0
@@ -30,7 +33,7 @@ def main() -> int:
         sys.stdout.write(f"{'caught' if is_caught else 'MISSED'}  {line}\n")
         sys.stdout.flush()
     sys.stdout.write(f"{caught} caught, {missed} missed\n")
-    return 1 if missed or not caught else 0
+    return 1 if missed or not (caught or options.since) else 0
 
 
 if __name__ == "__main__":

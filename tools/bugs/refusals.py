@@ -6,7 +6,7 @@ from typing import Any
 
 from dida import errors
 from dida.protocols.wire.messages import Error
-from dida.scheduler.core.requests import LedgerRequests
+from dida.scheduler.core.election import Election
 from dida.storage.replication import operations
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.ledger import TASKS
@@ -21,9 +21,9 @@ def _unavailable() -> Any:
     return Error(errors.UNAVAILABLE)
 
 
-def _only_if_leading(committed: Any, requests: LedgerRequests, *arguments: Any) -> Any:
-    reply = yield from committed(requests, *arguments)
-    requests._election.ledger()
+def _only_if_leading(hold: Any, election: Election, *arguments: Any) -> Any:
+    reply = yield from hold(election, *arguments)
+    election.ledger()
     return reply
 
 
@@ -31,6 +31,6 @@ REFUSAL_BUGS = tuple(
     Bug(f"refusals: {name}", patches, plan)
     for name, patches, plan in (
         ("an update that was passed on is unavailable", ((operations, "unknown_outcome", _unavailable),), FORWARDS),
-        ("a leader refuses what it has committed", around(LedgerRequests, "committed", _only_if_leading), LOST_REPLIES),
+        ("a leader refuses what it has committed", around(Election, "hold", _only_if_leading), LOST_REPLIES),
     )
 )

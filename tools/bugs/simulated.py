@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
 from dida.testing.simulator.scenario import plan_of
@@ -13,14 +14,17 @@ from tools.bugs.ledger import LEDGER_BUGS
 from tools.bugs.packs import PACK_BUGS
 from tools.bugs.refusals import REFUSAL_BUGS
 from tools.bugs.relay import RELAY_BUGS
+from tools.bugs.removals import ROOT
 from tools.bugs.replication import REPLICATION_BUGS
 from tools.bugs.scheduler import SCHEDULER_BUGS
 from tools.bugs.slowness import SLOWNESS_BUGS
 from tools.bugs.tasks import TASK_BUGS
 from tools.bugs.transactions import TRANSACTION_BUGS
+from tools.release.stages import git
 
 MOST = 2000
 """Seeds within which each must be found."""
+CHECKERS = ("dida/testing/simulator/", "tools/simulated_relay.py")
 BUGS = (
     *PACK_BUGS,
     *RELAY_BUGS,
@@ -71,9 +75,21 @@ def _measure(number: int, most: int) -> tuple[bool, str]:
     return True, f"{bug.name}: in {seeds} seeds, {finding[:110]}"
 
 
-def check(like: str, jobs: int, most: int | None) -> Iterator[tuple[bool, str]]:
+def is_affected(bug: Bug, changed: Collection[str]) -> bool:
+    """Return True if one of those files has a rule that the bug breaks, or may have the check that finds it."""
+    if any(name.startswith(CHECKERS) for name in changed):
+        return True
+    owners = [each for owner, _, _ in bug.patches for each in getattr(owner, "__mro__", [owner])]
+    files = {getattr(inspect.getmodule(owner), "__file__", None) for owner in owners}
+    return any(str(ROOT / name) in files for name in changed)
+
+
+def check(like: str, jobs: int, most: int | None, since: str = "") -> Iterator[tuple[bool, str]]:
     """Yield for each bug with that text in its name whether the simulator finds it, and a line about it."""
     chosen = [number for number, bug in enumerate(BUGS) if like in bug.name]
+    if since:
+        changed = git(ROOT, "diff", "--name-only", since, "--").splitlines()
+        chosen = [number for number in chosen if is_affected(BUGS[number], changed)]
     with ProcessPoolExecutor(jobs) as pool:
         for done in as_completed([pool.submit(_measure, number, most or MOST) for number in chosen]):
             yield done.result()

@@ -6,6 +6,7 @@ import argparse
 import fcntl
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
+from tempfile import mkdtemp
 
 from attrs import frozen
 
@@ -27,6 +29,7 @@ EXIT_TIMEOUT = 60.0
 """Seconds that an interrupted stage gets to end its own processes."""
 POLL_INTERVAL = 0.02
 SHOWN_LINES = 20
+NODE_LOG = re.compile(r"\.(log|output)(\.\d+)?$")
 NARROWING = re.compile(
     "MAKEFLAGS|MAKELEVEL|PYTEST_ADDOPTS|HYPOTHESIS_PROFILE|PYTHON"
     "|TESTS|TESTS_.*|DIDA_TEST_.*|DURABLE_RUNS|BUGS|CELERY|AGE|BACKLOG|ENGINE"
@@ -44,6 +47,8 @@ class Running:
     process: subprocess.Popen[bytes]
     started: float
     log: Path
+    temporary: Path
+    """The directory in which its tests keep their files."""
 
 
 class ReleaseCheck:
@@ -95,15 +100,18 @@ class ReleaseCheck:
                         _end(each.process)
                         running.remove(each)
                         self._record(each, passed=not is_stuck and each.process.returncode == 0)
+                        shutil.rmtree(each.temporary, ignore_errors=True)
         finally:
             for each in running:
                 _end(each.process)
+                shutil.rmtree(each.temporary, ignore_errors=True)
 
     def _start(self, stage: Stage, digest: str) -> Running:
         name = f"{stage.name}-{digest}"
         log = self._folder / f"{name}-{len(self._results.attempts(stage.name, digest)) + 1}.log"
         environment = {key: value for key, value in os.environ.items() if not NARROWING.fullmatch(key)}
         environment["PROGRESS"] = str(self._folder / f"{name}.json")
+        temporary = environment["PYTEST_DEBUG_TEMPROOT"] = mkdtemp(prefix="")  # the paths of sockets must stay short
         priority = ["nice", "-n", "19"] if stage.background else []
         commit = self._commit()
         _say(f"started  {stage.name}: {log.relative_to(self._root)}")
@@ -117,7 +125,7 @@ class ReleaseCheck:
                 stderr=subprocess.STDOUT,
                 process_group=0,
             )
-        return Running(stage, digest, commit, process, time.monotonic(), log)
+        return Running(stage, digest, commit, process, time.monotonic(), log, Path(temporary))
 
     def _record(self, ended: Running, *, passed: bool) -> None:
         name = ended.stage.name
@@ -131,6 +139,18 @@ class ReleaseCheck:
         if not passed:
             for line in ended.log.read_text(errors="replace").splitlines()[-SHOWN_LINES:]:
                 _say(f"    {line}")
+            self._keep_logs(ended)
+
+    def _keep_logs(self, failed: Running) -> None:
+        """Copy the logs of the nodes that a stage's tests have started, which pytest would soon delete."""
+        kept = failed.log.with_suffix(".nodes")
+        for path in failed.temporary.rglob("*"):
+            if NODE_LOG.search(path.name) and path.is_file():
+                copy = kept / path.relative_to(failed.temporary)
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(path, copy)
+        if kept.exists():
+            _say(f"    the logs of its nodes are in {kept.relative_to(self._root)}")
 
     def _commit(self) -> str:
         """Return the commit, with a note if the files differ from it."""

@@ -20,6 +20,24 @@ class Part(Enum):
     CODE = "code"
     TESTS = "tests"
     DOCUMENTATION = "documentation"
+    HARNESS = "harness"
+    """The benchmarks, and the tools that start nodes or put load on them."""
+    BUGS = "bugs"
+    CELERY_SUITE = "celery-suite"
+    OTHER_TOOLS = "other-tools"
+    """Only their own tests and the linter read these."""
+
+
+PREFIXES = {
+    Part.CODE: ("tools/release/stages.py", "tools/seeds.py"),
+    Part.TESTS: ("tests/",),
+    Part.BUGS: ("tools/bugs/",),
+    Part.CELERY_SUITE: ("tools/celery_",),
+    Part.OTHER_TOOLS: ("tools/release/", "tools/mutants.py", "tools/mutation/"),
+    Part.HARNESS: ("tools/", "benchmarks/"),
+}
+"""The first match counts."""
+TESTED = (Part.CODE, Part.TESTS, Part.HARNESS)
 
 
 @frozen
@@ -31,7 +49,7 @@ class Stage:
 
     name: str
     command: str
-    reads: tuple[Part, ...] = (Part.CODE, Part.TESTS)
+    reads: tuple[Part, ...] = TESTED
     background: bool = False
     """Whether it only computes, so that it can run beside the others on the CPU time that they leave."""
 
@@ -47,37 +65,39 @@ def stages_of(version: str) -> list[Stage]:
     seeds = seeds_of(version)
     code = (Part.CODE,)
     everything = tuple(Part)
+    all_tests = tuple(part for part in Part if part is not Part.DOCUMENTATION)
     return [
-        Stage("bugs", "make bugs"),
+        Stage("bugs", "make bugs", (*TESTED, Part.BUGS)),
         Stage("aged", "make chaos SCENARIO=aged"),
         Stage("upgrade", "make chaos SCENARIO=upgrade"),
         Stage("starved", "make chaos SCENARIO=starved"),
-        Stage("celery", "make celery", code),
-        Stage("newest-python", "make newest-python"),
+        Stage("celery", "make celery", (Part.CODE, Part.HARNESS, Part.CELERY_SUITE)),
+        Stage("newest-python", "make newest-python", all_tests),
         Stage("secured", "make secured STRICT=1"),
-        Stage("test-release", "make test-release STRICT=1"),
+        Stage("test-release", "make test-release STRICT=1", all_tests),
         Stage("ray", "make ray"),
         Stage("lowest", "make lowest"),
         Stage("newest-libraries", "make newest-libraries"),
         Stage("databases", "make databases"),
-        Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py"),
+        Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py", (*TESTED, Part.BUGS)),
         Stage("manifests", "make manifests", code),
         Stage("evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'"),
-        Stage("ci", ".ci/run"),
-        Stage("parity-5.5", "make parity-5.5", everything),
+        Stage("ci", ".ci/run", all_tests),
+        Stage("parity-5.5", "make parity-5.5", (*TESTED, Part.DOCUMENTATION)),
         # Other stages run some of these tests too, but this one runs all that read a page.
         # Ruff checks the format of the pages' code blocks.
         Stage("documentation", "make lint test-docs STRICT=1", everything),
-        Stage("simulator-bugs", "make bugs BUGS=--simulator", code, background=True),
         Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
     ]
 
 
 def part_of(name: str) -> Part:
     """Return the part that a file belongs to, given its path from the project's root."""
+    for part, prefixes in PREFIXES.items():
+        if name.startswith(prefixes):
+            return part
+
     folder = name.partition("/")[0]
-    if folder == "tests":
-        return Part.TESTS
     if folder in ("docs", "newsfragments") and not name.endswith(".py"):
         return Part.DOCUMENTATION
     if name.endswith(".md") and folder in (name, "examples"):

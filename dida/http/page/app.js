@@ -23,7 +23,7 @@ const PAGES = new Map([
   ["start", ["Start a run", start]],
   ["queues", ["Queues", queues]],
   ["schedules", ["Schedules", schedules]],
-  ["operators", ["Operators", operators]],
+  ["operators", ["Tasks", operators]],
   ["records", ["Records", records]],
   ["records/*", ["Record", record]],
   ["nodes", ["Nodes", nodes]],

@@ -21,7 +21,7 @@ export default function operators(main, { query, signal }) {
     const found = catalog.operators.filter((each) => each.operator.toLowerCase().includes(filter.value.toLowerCase()));
     return [
       h("p", { className: "quiet" }, current ? ["Deployment ", code(current), " is current."] : "Workers use their own folders.", ` Figures cover the last ${took(1000 * stats.window)}.`),
-      table(["operator:text", "workers", ...FIGURES, "actions:actions single"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No operators found."),
+      table(["task:text", "workers", ...FIGURES, "actions:actions single"], found.slice(0, MAX_ROWS).map((each) => row(each, byOperator.get(each.operator))), "No tasks found."),
       found.length > MAX_ROWS && note(`Showing ${MAX_ROWS} of ${count(found.length)}. Filter by name to see the others.`),
       section("Deployments", h("div", { className: "tools" }, action("Upgrade open flows…", "admin", () => upgradeFlows("v1/upgrades"))), table(["version", "deployed", "files:number", ...FIGURES, "actions:actions"],
         deployments.map((each) => [[code(each.version), each.current && tag("current")], time(each.deployed), count(each.files), ...figures(byVersion.get(each.version)),

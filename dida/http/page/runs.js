@@ -28,7 +28,7 @@ function filterForm(query, oninput) {
   return h("form", { className: "filters", onsubmit: (event) => event.preventDefault(), oninput }, Object.entries({
     "Search by id, name or text": h("input", { name: "text", size: 38, type: "search", placeholder: "run id, task id or name", value: query.get("text") }),
     State: choice("state", ["", "all"], ["going on", "in progress"], ...PHASES.map((phase) => [phase])),
-    Operator: text("operator"),
+    Task: text("operator"),
     Queue: text("queue"),
     ...(query.has("application") && { Application: text("application") }),
     ...(query.has("cause") && { Cause: text("cause") }),

@@ -62,7 +62,7 @@ export default async function start(main, { query, signal }) {
 
   rebuild(copy.text);
   main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
-    h("label", {}, "Operator", operator), about,
+    h("label", {}, "Task", operator), about,
     copy.isLost && h("p", { className: "message warning" }, `${like.sensitive ? "That run's input is hidden" : "The archive has only the beginning of that run's input"}. Enter the input again.`),
     copy.args && h("label", { className: "inline" }, same, "Use the same arguments"), place, rawChoice,
     h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },

@@ -6,7 +6,7 @@ import { shownOf } from "./masking.js";
 import { stalled } from "./stream.js";
 import { note, section, state, table, timeline, value } from "./ui.js";
 
-const COLUMNS = ["#", "operator", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"];
+const COLUMNS = ["#", "task", "state", "worker", "attempt:number", "timeline:bars", "duration:number", "output:text"];
 
 export default function steps(run) {
   const all = (run.steps ?? []).map((step) => ({ ...step, phase: "done" }));

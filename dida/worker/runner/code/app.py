@@ -286,7 +286,7 @@ class AppCode:
         marks = [inspect.getattr_static(value, mark, None) for mark in ("__dida__", *MARKS)]
         is_own = issubclass(type(value), FunctionType) and value.__module__ == module.__name__ and name[0] != "_"
         if is_own and not any(marks) and len(self.hints) < MAX_HINTS:
-            self.hints[name] = f"{name} in {self._file_of(module)} is not an operator: add @dida.operator"
+            self.hints[name] = f"{name} in {self._file_of(module)} is not a task: add @dida.task"
         if isinstance(definition := marks[0], Definition) and _is_stray_wrapper(value, definition):
             self._wrapper_warnings.append(
                 f"{name} in {self._file_of(module)} wraps {definition.name}, but sending it runs {definition.name}"

@@ -210,7 +210,7 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
             raise _Refused(f"{name} in {file} {problem}") from None
     manifest = code.manifest()
     if not (manifest.operators or check):
-        raise _Refused(f"{APP} modules: they have no operators: mark a function with @dida.operator")
+        raise _Refused(f"{APP} modules: they have no tasks: mark a function with @dida.task")
     if check:
         _check_inputs(code, check, dict(code.files))
     warnings = [] if only else code.warnings()
