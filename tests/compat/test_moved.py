@@ -46,6 +46,18 @@ def test_classes_in_pickles_and_stored_errors_keep_their_modules():
     assert [each.__module__ for each in classes] == [f"dida.{name}" for name in modules.split()]
 
 
+@pytest.mark.parametrize("path", ["project_system.NotRunning", "membership.Removed", "operations.NoOther"])
+def test_errors_that_a_client_raises_keep_their_stored_names(path):
+    module, _, name = f"dida.client.{path}".rpartition(".")
+    kind = getattr(import_module(module), name)
+    assert kind.__module__ == module
+
+
+@pytest.mark.parametrize("name", ["dida.client.storage_client", "dida.client.worker_certificate"])
+def test_a_moved_module_logs_under_its_former_name(name):
+    assert import_module(name)._log.namespace == name
+
+
 @pytest.mark.parametrize("own", ["flows/api.py", "runner/attempt.py", "functions/flows/api.py", "base/records.py"])
 def test_a_cause_leaves_out_didas_frames_under_either_name(own):
     trace = f'  File "/app/shop.py", line 1, in pay\n  File "/src/dida/{own}", line 2, in call\nKeyError: 1'

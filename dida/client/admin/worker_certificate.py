@@ -37,7 +37,7 @@ TIMEOUT = 3.0
 MAX_REFUSALS = 3
 """The rounds in a row after which a running worker takes a refusal as final."""
 
-_log = Logger()
+_log = Logger("dida.client.worker_certificate")
 
 
 class FolderFull(UserError):

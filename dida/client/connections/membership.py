@@ -14,6 +14,7 @@ from dida.base import decoding
 from dida.base.addresses import Address
 from dida.client.connections.sockets import CONNECT, TLS_MISMATCH, Connection, Connections
 from dida.client.requests.servers import KnownServers
+from dida.compat import stored_as
 from dida.errors import (
     DidaError,
     Forbidden,
@@ -44,6 +45,7 @@ RETRY_AFTER = 10.0
 """Seconds after which a client tries again to renew a certificate that is still valid."""
 
 
+@stored_as("dida.client.membership")
 class Removed(Forbidden):
     """The cluster has revoked this machine's key."""
 

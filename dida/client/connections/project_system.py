@@ -17,6 +17,7 @@ from dida.base.text import decode_text, escape_controls
 from dida.client.effects import Call
 from dida.client.requests.discovery import Nodes
 from dida.client.storage.replicas import ReplicaDirectory
+from dida.compat import stored_as
 from dida.errors import DidaError, Unavailable, UserError
 from dida.machine.project.files import CONFIG, StateFolder
 from dida.machine.project.locate import Location
@@ -24,6 +25,7 @@ from dida.machine.project.locate import Location
 T = TypeVar("T")
 
 
+@stored_as("dida.client.project_system")
 class NotRunning(Unavailable, UserError):
     """`dida.connect()` has found no system for its project. Earlier releases raised a plain UserError."""
 

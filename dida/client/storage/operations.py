@@ -27,6 +27,7 @@ from dida.client.effects import Pause as Pause
 from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
 from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
 from dida.client.storage.verbs import arguments_of
+from dida.compat import stored_as
 from dida.errors import DidaError, Unavailable
 from dida.protocols.wire.grammar import MAX_LINE, epoch_in, structure
 from dida.protocols.wire.messages import (
@@ -227,6 +228,7 @@ class ReadOperation(ClientOperation[Record]):
         raise next(iter(self._lacking.values()))
 
 
+@stored_as("dida.client.operations")
 class NoOther(Unavailable):
     """There is no other living replica."""
 

@@ -79,7 +79,7 @@ from dida.protocols.wire.messages import (
 WATCH_SECONDS = 5.0
 """Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
 
-_log = Logger()
+_log = Logger("dida.client.storage_client")
 _T = TypeVar("_T")
 
 
