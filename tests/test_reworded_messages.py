@@ -33,7 +33,7 @@ from dida.protocols.wire.sensitive import for_viewer
 from dida.scheduler.core.election import Election
 from dida.scheduler.ledger import ledger
 from dida.scheduler.ledger.leading.problems import problems_of, status_members
-from dida.scheduler.ledger.life import jobs
+from dida.scheduler.ledger.life import parts
 from dida.scheduler.ledger.replay import turns
 from dida.scheduler.ledger.steps import settlement
 from dida.scheduler.ledger.store.rows import Postponed
@@ -133,7 +133,7 @@ def sender_to(answer):
 
 @pytest.mark.parametrize("expects_workers", [False, True])
 def test_a_sender_creates_the_queue_of_its_task(monkeypatch, expects_workers):
-    monkeypatch.setattr(jobs, "NO_QUEUE", OTHER_WORDS)
+    monkeypatch.setattr(parts, "NO_QUEUE", OTHER_WORDS)
     monkeypatch.setattr(ledger, "QUEUE_IS_UNDECLARED", OTHER_WORDS)
     leader = Leader(has_worker_token=expects_workers)
     leader.live(0, w1=None)
@@ -154,7 +154,7 @@ def test_a_sender_creates_no_queue_after_another_refusal():
 
 
 def test_a_relay_creates_the_queue_of_a_task(monkeypatch):
-    monkeypatch.setattr(jobs, "NO_QUEUE", OTHER_WORDS)
+    monkeypatch.setattr(parts, "NO_QUEUE", OTHER_WORDS)
     leader = Leader(has_worker_token=False)
     runs = tuple(Run("", ("a",), id=OUTBOX_KEY + queue, queue=queue) for queue in ("mail", "default"))
 

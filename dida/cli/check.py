@@ -88,7 +88,8 @@ def _check_project(file: Path) -> None:
         warn(f"note: {doubt}")
     if project.app:
         _suggest_settings(project, project.app, found, file)
-    _note_open_access(project, file)
+    if file.name == CONFIG:  # no system starts from any other file
+        _note_open_access(project, file)
     say(f"{file}: ok")
 
 

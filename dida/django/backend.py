@@ -29,9 +29,9 @@ from dida.functions.origin import on_direct_call, sql_body
 from dida.functions.warnings import collector
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.hidden_errors import HIDDEN
 from dida.protocols.wire.run_ids import is_whole_id
 from dida.protocols.wire.runs import is_outbox_run
-from dida.protocols.wire.sensitive import HIDDEN
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:

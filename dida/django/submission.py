@@ -24,7 +24,6 @@ from dida.functions.origin import with_origin
 from dida.protocols.wire.arguments import format_arguments
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
-from dida.sql.sender import envelope_for, new_key
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -60,6 +59,8 @@ class OutboxSubmission:
 
     def __init__(self, task: Any, args: Any, kwargs: Any, backend: str, outbox: Any) -> None:
         call = _call_of(task, args, kwargs, backend)
+        from dida.sql.sender import envelope_for  # most senders have no outbox
+
         self._outbox = outbox
         members = {**current_options(), **_run_options(call), "call": _call_info(task, call)}
         self._envelope = envelope_for(call.encode(), operator_name(task), members, creates_queue=True)
@@ -96,6 +97,8 @@ class Submission:
     def on_deferred(self) -> None:
         """Note that it waits for a commit. The caller may store the result's id before its run is known."""
         if "unique" in self._task_options:
+            from dida.sql.sender import new_key
+
             self._request_id = new_key()
             self._has_key = True
             update(self.result, id=handle_for(self._request_id))

@@ -21,7 +21,6 @@ from dida.errors import (
 )
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, Revoke
 from dida.protocols.wire.history import DeleteRuns
-from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT
 from dida.protocols.wire.messages import (
     Error,
     Ok,
@@ -42,8 +41,8 @@ AGAIN = 0.2
 """The least time that a scheduler gets to accept a run, in seconds."""
 STANDBY_LOOK = 3.0
 """The same where there may be a standby, so that a silent leader is noticed soon."""
-LAST_REPLY = 0.5
-"""The seconds for a refusal that a scheduler sends at the deadline. Without it, the outcome would be unknown."""
+LAST_REPLY = 0.7
+"""The least seconds for a reply. A scheduler waits half a second for a leader before it refuses a run."""
 ANSWERED = frozenset({"delivered", "hopeless"})
 """Members of a `timed-out` that is the leader's answer, and not the lack of one. Only a test's system says the last."""
 _REPEATABLE_CHANGES = (Cancel, ChangeQueue, ChangeSchedule, DeleteRuns, Revoke)
@@ -119,8 +118,8 @@ class LeaderCalls(Discovery):
 
     def _reply_timeout(self, request: Request, ends: float) -> float:
         """Return the seconds for a reply. A send waits only briefly for one beyond the user's deadline."""
-        if self.has_explicit_deadline and isinstance(request, Run) and not request.wait:
-            return min(request.deadline + GRACE, max(0.0, ends - self._now()) + LAST_REPLY)
+        if self.has_explicit_deadline and self.deadline >= GRACE and isinstance(request, Run) and not request.wait:
+            return min(request.deadline + GRACE, max(LAST_REPLY, ends - self._now()))
         return request.deadline + GRACE
 
     def _ask_as_scheduler(self, ask: Ask) -> Call[Reply]:
@@ -186,6 +185,8 @@ def check_limits_known(talk: LeaderCalls, change: ChangeQueue) -> Call[None]:
     """Raise BadRequest if the leader is too old for a limit that the request sets. Removing one needs nothing."""
     if not change.sharing_limit:
         return
+    from dida.protocols.wire.live import NEEDS_UPGRADE, SHARING_FORMAT  # senders do without
+
     status = (yield from talk.ask_leader(Status())).object
     if status.get("leading") is False and status.get("format", 0) >= SHARING_FORMAT:
         yield from talk.ask_leader(ListQueues())  # a standby answers `status` itself, but redirects this

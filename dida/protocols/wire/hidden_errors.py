@@ -6,16 +6,13 @@ and drop the rest.
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 HIDDEN = "(hidden)"
 """Takes the place of a value."""
 FAILED_COMPENSATION = "; a compensation failed"
 """Continues the reason of a flow."""
-QUOTED = 20
-"""A text quotes a message if it has so many of its first characters, since either may have been cut."""
 
 _FAILED_CALL = re.compile(r"(?:\S+ )?failed(?: at [^:]+ line \d+)?: \S+ raised [^\s:]+")
 _SEPARATOR = re.compile(r":\s|\n")
@@ -32,18 +29,6 @@ _BETWEEN = re.compile(
     r"| +(\+-)?\+-{16}( (\d+|\.\.\.) |-{4})-{16}"
 )
 _GAP = re.compile(r" … [\d,]+ characters more … ")
-
-
-def quotes_any(text: str, messages: Iterable[str]) -> bool:
-    """Return True if a text has one of those messages."""
-    return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED]))
-
-
-def _spellings(text: str) -> set[str]:
-    """Return a text as it is, and as `repr` and JSON escape it. `repr` escapes apostrophes only in some strings."""
-    escaped = repr(f'{text}"')[1:-2]
-    in_json = (json.dumps(text, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
-    return {text, escaped, repr(text)[1:-1], *in_json}
 
 
 def hide_reason(reason: str) -> str:

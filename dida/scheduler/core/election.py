@@ -332,11 +332,10 @@ class Election:
 
     def check_upgraded(self, feature: str) -> None:
         """Raise BadRequest if another scheduler is too old for a feature, and NotLeading while that is not known."""
-        if self.environment.upgraded:
-            return
         if self.has_older:
             raise BadRequest(NEEDS_UPGRADE.format(feature), object={HAS_OLDER_SCHEDULER: True})
-        raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
+        if not self.environment.upgraded:
+            raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")
 
     def check_format(self, feature: str, on_workers: bool) -> None:
         """Do the same for a feature of format 4, which the workers may have to understand too."""

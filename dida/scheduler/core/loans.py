@@ -90,7 +90,9 @@ class Loans:
         return loan.depth if loan else 0
 
     def expire(self) -> None:
-        """Forget the loans whose slot has been returned."""
+        """Forget the loans whose slot has been returned, and the offers of steps that have ended."""
+        for waiter in [each for each in self.offers if not self._waits.is_open(each)]:
+            del self.offers[waiter]
         for loan in list(self._by_borrower.values()):
             if not self._is_in_use(loan):
                 self._remove(loan)

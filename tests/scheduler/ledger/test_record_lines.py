@@ -7,7 +7,7 @@ from dida.base.versions import Version
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.leading.problems import MANY_LOST_TURNS, problems_of
-from dida.scheduler.ledger.life import jobs
+from dida.scheduler.ledger.life import setbacks, transitions
 from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN, TURNS_IN_A_ROW
 from dida.scheduler.ledger.store.rows import Failure, Postponed
@@ -117,7 +117,7 @@ def test_a_new_leader_keeps_the_line_in_order(it):
 
 def test_a_leader_without_lines_runs_a_stored_step_again(it, monkeypatch):
     _, second = it.line(2)
-    monkeypatch.setattr(jobs, "is_conflict", lambda awaited: False)
+    monkeypatch.setattr(transitions, "is_conflict", lambda awaited: False)
     it.fail_over()
     it.jobs.waiters.on_version("k", Version(1, 1))
     assert it.advance() == [second]
@@ -136,7 +136,7 @@ def test_a_step_that_keeps_losing_its_turn_lets_the_others_go_first(it):
 
 
 def test_a_step_that_can_never_commit_is_reported_and_fails_in_the_end(it, monkeypatch):
-    monkeypatch.setattr(jobs, "MAX_CONFLICTS", MANY_LOST_TURNS + 1)
+    monkeypatch.setattr(setbacks, "MAX_CONFLICTS", MANY_LOST_TURNS + 1)
     (run,) = it.line(1)
     for _ in range(MANY_LOST_TURNS):
         assert not problems_of(it.ledger, ())

@@ -29,6 +29,9 @@ class _Disk:
     def start(self) -> None:
         pass
 
+    def last_discarded_at(self) -> float:
+        return float("-inf")
+
     def write(self, persist: Persist) -> None:
         self.mark = persist.mark
 

@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from dida.protocols.wire.flows import Event
-from dida.protocols.wire.hidden_errors import hide_reason, quotes_any
+from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.store.rows import Job, PendingCompensation
 from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.quotations import quotes_any
 
 
 class Sensitivity:

@@ -1,0 +1,21 @@
+"""Recognizes the message of an error in another text."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+QUOTED = 20
+"""A text quotes a message if it has so many of its first characters, since either may have been cut."""
+
+
+def quotes_any(text: str, messages: Iterable[str]) -> bool:
+    """Return True if a text has one of those messages."""
+    return any(spelling in text for message in messages for spelling in _spellings(message[:QUOTED]))
+
+
+def _spellings(text: str) -> set[str]:
+    """Return a text as it is, and as `repr` and JSON escape it. `repr` escapes apostrophes only in some strings."""
+    escaped = repr(f'{text}"')[1:-2]
+    in_json = (json.dumps(text, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
+    return {text, escaped, repr(text)[1:-1], *in_json}
