@@ -82,6 +82,8 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
         text = file.read_text().replace("reruns=5", "reruns=1")  # a failure would otherwise take many minutes
         # Two chords of 1,000 tasks get a minute, which is too little while all setups share the cores.
         text = re.sub(r"timeout=TIMEOUT(\) == (1000|499500)\n)", r"timeout=4 * TIMEOUT\1", text)
+        # Of 42 errbacks only the first is awaited. Await each, but keep the pause after it as short as it was.
+        text = text.replace("check_max = int(timeout / ", "check_max = int((timeout or TIMEOUT) / ")
         if file.name == "conftest.py":
             text += ONE_SHARD.format(shard, shards)
         if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
