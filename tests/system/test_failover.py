@@ -19,6 +19,7 @@ import dida
 from dida.protocols.wire.runs import ListRuns
 from tools import payments
 from tools.harness.clusters import StorageCluster
+from tools.harness.netcat import object_of
 from tools.harness.nodes import NodeProcess, free_port, until
 
 pytestmark = pytest.mark.system
@@ -214,6 +215,11 @@ def test_limits_and_schedules_hold_across_failovers(system, faults):
     # Delays on the way to the API can bunch calls together, but they cannot make a call early.
     for earlier, start in enumerate(sorted(call[2] for call in calls["slow"])):
         assert start - after >= (earlier - 1) / RATE
+    # The times at which the leaders started the runs have no such delays, so they show a burst after a failover.
+    with system.nodes[system.leader()].connect() as netcat:
+        slow = [run for run, queue in zip(runs, itertools.cycle(limits)) if queue == "slow"]
+        starts = [object_of(netcat.ask(f'result {run.id} {{"detail": true}}'))["began"] for run in slow]
+    assert most_at_once([(start, start + 1) for start in starts]) <= RATE + 1
 
     def has_every_tick():
         time.sleep((after + 0.4 - time.monotonic()) % 1)  # between two ticks, so that the next hides no lost one
