@@ -83,6 +83,8 @@ class Audit:
         """By key and value, when each result that was ever committed expires."""
         self.stranded: set[str] = set()
         """The steps that may have given up their slots, because only reserved workers could be reached."""
+        self._slotless: dict[tuple[int, Version | None], set[str]] = {}
+        """For each batch, the stranded steps that still had no worker when its leader first proposed it."""
         self._releases = releases
         self._progress = Progress()
         self._sharing = Sharing()
@@ -100,11 +102,18 @@ class Audit:
             leader = msgspec.json.decode(request.writes[LEADER] or "", type=Leader)
             self._clocks.setdefault(leader.life, self.world.schedulers[leader.url].machine.context.wall)
             self._releases.on_proposal(leader)
-            began = self._batches.setdefault((leader.term, request.checks[LEADER]), self.world.cluster.now)
+            batch = leader.term, request.checks[LEADER]
+            began = self._batches.setdefault(batch, self.world.cluster.now)
+            self._slotless.setdefault(batch, self._still_stranded(leader))
             row = request.writes[LEADER]
             earlier = self._proposed.setdefault(row, (request, began))
             if earlier and earlier[0].checks[LEADER] != request.checks[LEADER]:
                 self._proposed[row] = request, began  # that was a refused attempt at the previous batch
+
+    def _still_stranded(self, leader: Leader) -> set[str]:
+        """Return the stranded steps that have no worker. Any other step counts against its queue's concurrency."""
+        children = self.world.schedulers[leader.url].machine.runs.children
+        return {run.id for run in children.values() if run.unassigned and run.id in self.stranded}
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
@@ -160,7 +169,7 @@ class Audit:
             if job.operator not in FLOWS:
                 self._check_steps(old, job)
             if job.began not in (0, old.began):
-                self._check_start(job, proposed, before)
+                self._check_start(job, proposed, before, self._slotless[leader.term, request.checks[LEADER]])
         for schedule in table[Schedule].values():
             self._check_ticks(schedule)
         self.after_commit()
@@ -214,7 +223,7 @@ class Audit:
         late = len(updates) > self.failed[child]
         return f"{child} is recorded as failed after {self.failed[child]} updates, and made {updates}" if late else ""
 
-    def _check_start(self, job: Job, now: float, before: dict[str, Job]) -> None:
+    def _check_start(self, job: Job, now: float, before: dict[str, Job], slotless: set[str]) -> None:
         assert job.began >= job.not_before, f"{job.id} has started before its time"
         if job.undoing and job.input == "relay":
             running = [id for id in self.open if self.jobs[id].parent == job.parent and id != job.id]
@@ -241,9 +250,7 @@ class Audit:
                 earlier = [each for each in earlier if not _has_queued_again(before.get(each.id, each), each)]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
-            chains = sum(
-                each.phase == RUNNING and not each.flow and each.child not in self.stranded for each in earlier
-            )
+            chains = sum(each.phase == RUNNING and not each.flow and each.child not in slotless for each in earlier)
             assert chains < CONCURRENCY, f"{job.id} exceeds the concurrency"
             others = [each for each in others if each.queue_key == job.queue_key]
             # A run may also end within its first batch, and so pass its key on.
