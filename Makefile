@@ -321,6 +321,10 @@ lowest:
 	    tests/blobs tests/protocols/security tests/protocols/wire tests/services/test_traces.py tests/system/test_deployment.py \
 	    tests/system/test_engines.py::test_machines_that_share_no_temporary_directory --ignore-glob 'tests/compat/test_format[4-7].py' \
 	    --ignore tests/cli/test_debug.py --ignore tests/console/puppetmaster
+	@# The samples of these formats need SQLAlchemy and Celery. Celery comes last, since it needs a newer tzdata than DIDA does.
+	@"$(PYTHON)" -m tools.lowest $(EXTRAS),celery | grep -v '^tzdata' > build/lowest/constraints.txt
+	@build/lowest/bin/python -m pip install -q --disable-pip-version-check -c build/lowest/constraints.txt celery sqlalchemy
+	@build/lowest/bin/pytest -q -n $(JOBS) -m "not long" -W ignore::DeprecationWarning tests/compat/test_format[4-7].py
 
 # The development environment has Django 5.2, since Django 6 needs Python 3.12.
 django_python = $(or $(call first,python3.15 python3.14 python3.13 python3.12),$(error Django 6 needs Python 3.12 or newer: install it))
