@@ -4,10 +4,11 @@ import pytest
 
 from dida.errors import BadRequest, IdInUse
 from dida.protocols.wire.durable import ChangeQueue, ListTasks, Retry, Revoke
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.runs import TASK_ID, CallInfo, Cancel
 from dida.scheduler.ledger.ended import retention
 from dida.scheduler.ledger.life.aliases import run_id_for
-from dida.scheduler.ledger.store.rows import CANCELLED, QUEUED, Failure, Job
+from dida.scheduler.ledger.store.rows import CANCELLED, QUEUED, Failure, Job, Postponed
 from tests.support.ledgers import StoredLedger
 
 
@@ -306,3 +307,31 @@ def test_a_task_that_was_revoked_before_it_came_does_not_keep_its_key(it):
     it.answer(Revoke(("a",)))
     revoked, later = (it.submit(unique="key", tags={TASK_ID: name}) for name in "ab")
     assert (it.jobs.all[revoked].phase, it.advance()) == (CANCELLED, [later])
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("journal", ["untouched", "abandoned", "resumed"])
+def test_a_run_that_is_queued_for_its_next_attempt_keeps_its_input(it, journal, fails_over):
+    """With an untouched journal, only `began` shows that the input was used."""
+    it.answer(ChangeQueue("set", "default", concurrency=1))
+    first = it.submit("old", unique="key", debounce=1)
+    assert it.advance(1) == [first]
+    job = it.jobs.all[first]
+    if journal == "untouched":
+        it.jobs.postponed.reschedule(job, WaitKind.DATABASE, 5, "raised")
+    else:
+        it.jobs.on_postponed(job, Postponed(first, it.wall + 5, "raised"), 1, int(journal == "resumed"))
+
+    blocker = it.submit()
+    assert (it.advance(), it.advance(5)) == ([blocker], [])
+    if fails_over:
+        it.fail_over()
+        it.advance()
+    assert it.jobs.all[first].phase == QUEUED
+
+    second = it.submit("new", unique="key", debounce=1)
+    assert [it.jobs.all[run].input for run in (first, second)] == ["old", "new"]
+    it.finish(blocker)
+    assert it.advance(1) == [first]
+    it.finish(first)
+    assert it.advance() == [second]
