@@ -7,7 +7,7 @@ from msgspec import json
 
 from dida.base.decoding import convert
 from dida.protocols.wire.history import DELETED, Entry, StoredEntry
-from dida.scheduler.archive import details, history
+from dida.scheduler.archive import details, history, pages
 from tools.harness.history import failure, order
 
 NOW = 1.8e9
@@ -60,3 +60,14 @@ def test_a_damaged_detail_is_recognized():
         False,
         False,
     ]
+
+
+def test_a_page_ends_with_the_last_row_whose_size_was_counted(archives, monkeypatch):
+    """Otherwise a run of small rows would put the whole rest of the archive into one reply."""
+    monkeypatch.setattr(pages, "MAX_ROWS", 3)
+    source, target = archives
+    source.put([order(number, NOW + number) for number in range(7)])
+    page = json.decode(json.encode(source.changes("reader", {}, as_stored=True)))
+    assert (len(page["entries"]), page["more"]) == (3, True)
+    target.open()
+    assert len(copy(source, target)) == 7

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from dida.errors import BadRequest, DidaError
-from dida.protocols.wire.durable import Retry
+from dida.protocols.wire.durable import ChangeQueue, Retry
 from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.scheduler.ledger.ended import retention
 from dida.scheduler.ledger.store import table
 from dida.scheduler.ledger.store.effects import Release
-from dida.scheduler.ledger.store.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Row
+from dida.scheduler.ledger.store.rows import PARKED, TAGS, Failure, Key, PendingCompensation, Postponed, Row
 from tests.support.ledgers import StoredLedger, store
 
 
@@ -188,3 +188,26 @@ def test_ended_runs_hold_equal_values_once_and_keep_their_own(fails_over):
         assert value_of(first) is value_of(second)
     assert second.call == call
     assert first.call.summary == "1"
+
+
+def test_a_failure_that_reports_no_updates_keeps_the_journal_of_an_earlier_attempt():
+    """With a new journal, a retry would repeat those updates."""
+    it = StoredLedger(may_postpone=True)
+    job = it.jobs.all[it.submit()]
+    it.advance()
+    journal = job.child
+    it.jobs.on_postponed(job, Postponed(job.id, it.wall + 5, "raised"), 1, 2)
+    assert it.advance(5) == [job.id]
+    it.jobs.on_failure(job, Failure("raised"), 2, 0)
+    assert (job.child, job.updates) == (journal, 2)
+
+
+def test_a_run_that_queues_for_another_attempt_keeps_the_time_from_which_its_deadline_counts():
+    it = StoredLedger(may_postpone=True)
+    it.answer(ChangeQueue("set", "default", rate=1))
+    job = it.jobs.all[it.submit()]
+    assert it.advance(5) == [job.id]
+    began = it.wall
+    it.jobs.on_postponed(job, Postponed(job.id, it.wall + 5, "raised"), 1, 0)
+    assert it.advance(5) == [job.id]
+    assert job.began == began

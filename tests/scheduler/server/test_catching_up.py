@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec import json
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import Clock
@@ -13,8 +14,8 @@ from twisted.internet.task import Clock
 import dida
 from dida.base.addresses import Address
 from dida.protocols.wire.backups import BackupHistory
-from dida.protocols.wire.grammar import unstructure
-from dida.protocols.wire.history import DELETED, DeleteRuns, Entry, OperatorTimes
+from dida.protocols.wire.grammar import structure, unstructure
+from dida.protocols.wire.history import DELETED, DeleteRuns, Entry, OperatorTimes, StoredEntry
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.runs import ListRuns, Result
 from dida.scheduler.archive.history import Archive
@@ -429,3 +430,21 @@ def test_details_are_compressed_only_once_all_schedulers_can_read_them(it, monke
     monkeypatch.setattr(state, "leader", replace(state.leader, format=format))
     db = it.tick(it.archiver()).archive.open()
     assert db.execute("SELECT typeof(detail) FROM runs").fetchall() == [(kind,)]
+
+
+def test_a_damaged_detail_is_asked_for_again_instead_of_stored(it, monkeypatch):
+    async def ask(host, port, request, timeout):
+        page = json.decode(json.encode(it.leader.archive.changes(request.archive, request.cursors, request.stored)))
+        if request.stored:
+            entries = structure(page["entries"], list[StoredEntry])
+            page["entries"] = [replace(entry, detail="", compressed="ff") for entry in entries]
+        return Ok((), json.decode(json.encode(page)))
+
+    it.leader = it.tick(it.archiver())
+    (run,) = it.run(1)
+    it.tick(it.leader)
+    monkeypatch.setattr(it, "_ask", ask)
+    standby = it.archiver()
+    standby.archive.start_compressing()
+    Deferred.fromCoroutine(standby._pull(Address("leader", 1)))
+    assert standby.archive.get(run).detail == it.leader.archive.get(run).detail
