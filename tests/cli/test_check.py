@@ -17,7 +17,7 @@ def check(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def run(file, operators, config=""):
-        write(tmp_path, {"dida.toml": config})
+        write(tmp_path, {"dida.toml": f"{config}\n[access]"})
         write(tmp_path / "operators", operators)
         return CliRunner().invoke(main, ["check", file])
 
@@ -130,7 +130,7 @@ def test_direct_and_discarded_calls_in_a_flow_are_warnings(check, file):
 
 
 def test_a_project_in_a_directory_whose_name_is_not_utf8(tmp_path, monkeypatch):
-    write(folder := tmp_path / "caf\udce9", {"dida.toml": "", "operators/app.py": CHARGE})
+    write(folder := tmp_path / "caf\udce9", {"dida.toml": "[access]", "operators/app.py": CHARGE})
     monkeypatch.chdir(folder)
     assert CliRunner().invoke(main, ["check", "dida.toml"]).output == "dida.toml: ok\n"
 

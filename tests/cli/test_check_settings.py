@@ -63,7 +63,7 @@ def test_a_project_that_runs_but_cannot_be_deployed_gets_a_warning(check):
 
 
 def test_mutable_values_in_the_applications_context_variables_get_a_warning(check):
-    done = check(APP + 'setup = "shop:setup"')
+    done = check(APP + 'setup = "shop:setup"\n[access]')
     assert done.exit_code == 0
     first, second = done.stderr.splitlines()
     assert "'connection'" in first

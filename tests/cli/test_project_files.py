@@ -26,7 +26,7 @@ def dida(tmp_path, monkeypatch):
 
 def with_env_file(name):
     shutil.copy(INPUTS / name, name)
-    Path("dida.toml").write_text(f'{APP}env-file = "{name}"')
+    Path("dida.toml").write_text(f'{APP}env-file = "{name}"\n[access]')
 
 
 @pytest.mark.parametrize("command", [pytest.param("check dida.toml", marks=pytest.mark.system), "up"])
@@ -141,7 +141,7 @@ def test_such_a_directory_that_an_earlier_release_has_made_is_still_used(dida, n
 def test_check_without_a_file_checks_the_project_around(dida, tmp_path, monkeypatch):
     done = dida("check")
     assert (done.exit_code, "there is no dida.toml" in done.output) == (2, True)
-    write(tmp_path, {"dida.toml": APP, "deep/er/a": ""})
+    write(tmp_path, {"dida.toml": f"{APP}[access]", "deep/er/a": ""})
     assert dida("check").output == "dida.toml: ok\n"
     monkeypatch.chdir("deep/er")
     assert dida("check").output == "../../dida.toml: ok\n"

@@ -88,6 +88,7 @@ def test_responses_have_only_the_declared_members(url):
     for options in ({}, {"queue": "q", "queue_key": "a", "priority": 1}):
         slow = ask("POST /v1/runs", {"input": "2", "operators": ["Sleeps"], **options}, 202, Prefer="wait=0.1")["run"]
         ask(f"GET /v1/runs/{slow}")
+        ask(f"GET /v1/runs/{slow}/stack")
         ask(f"POST /v1/runs/{slow}/cancel")
         for last in ("Traced", "Fails"):
             run = ask("POST /v1/runs", {"input": "k", "operators": ["Writes", last], **options}, Prefer="wait=20")[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec import to_builtins
@@ -22,6 +23,7 @@ from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import Position
 from dida.scheduler.runs.run_index import listed, matches
+from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.archiving import Archiver
 from dida.scheduler.server.blobs import Sweeper
 from dida.scheduler.server.driver import Driver
@@ -83,6 +85,22 @@ class History:
             text = "it was deleted: if it had an idempotency key, start a new run with another one"
             raise NoSuchRun(entry.id, text, object={"deleted": True})
         return archived.answer(entry, request, self._ended.wall())
+
+    def may_be_deleted(self, run: RunView) -> bool:
+        """Return True for a plain run that a worker has reported again, which knows nothing of deletions."""
+        return self.archiver is not None and not run.durable and run.execution is not None and run.execution.adopted
+
+    async def unless_deleted(self, run: RunView) -> RunView:
+        """Return a current view of the run. Raises NoSuchRun if the archive has its tombstone."""
+        if self.archiver is None or not self.may_be_deleted(run):
+            return run
+        with suppress(Unavailable):  # the run is erased as soon as the archive works again
+            entry = await self.archiver.read(self.archiver.archive.get, run.id, False)
+            if entry and entry.ending == DELETED and entry.place >= archived.position(run.start, run.id)[0]:
+                raise NoSuchRun(run.id)
+        if (current := self._runs.shown(run.id)) is None:
+            raise NoSuchRun(run.id)
+        return current
 
     async def listing(self, request: ListRuns) -> dict[str, Any]:
         """Return the object of the reply to `runs`. While the archive cannot be written, it has the runs in memory."""

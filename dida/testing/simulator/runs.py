@@ -26,7 +26,7 @@ from dida.base.records import is_child
 from dida.errors import DidaError, NoSuchRun, Unreachable
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Adopt, Ended, Execute, adoption, aged
-from dida.protocols.wire.durable import Tree
+from dida.protocols.wire.durable import Signal, Tree
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import AboutLiveRun
@@ -295,6 +295,8 @@ class SimulatedRuns:
             return Ok((), scheduler.table.listing(request, scheduler.table.cursor(request.from_)))
         if isinstance(request, Cancel | Tree | AboutLiveRun) and (run := scheduler.table.shown(request.run)):
             return machine.on_request(run, request, request.deadline)
+        if isinstance(request, Signal) and machine.election.active and not scheduler.table.shown(request.run):
+            return _missing(scheduler, request.run)
         if isinstance(request, Tree | AboutLiveRun):
             return _missing(scheduler, request.run)
         return machine.requests.change(request) if machine.election.active else Ok()
