@@ -71,7 +71,9 @@ class WaitingClients:
         for job in open_runs:
             assert job.queue != NESTED_QUEUE or job.id not in text, f"{job.id} can end, but the status says: {text}"
         is_rest_done = all(job.queue in (DEADLOCKED, STALLED) for job in open_runs)
-        self._is_freed = is_rest_done and all(job.id in text for job in open_runs if job.began) and self._world.calm
+        # A step gives up its slot while it has no worker. If its child has run meanwhile, it holds nothing up.
+        blockers = [job for job in open_runs if job.began and not self._has_ended(f"{job.client_id}.child")]
+        self._is_freed = is_rest_done and all(job.id in text for job in blockers) and self._world.calm
         if not self._is_freed:
             self._world.cluster.at(2 * INTERVAL, self._watch)
 
@@ -93,8 +95,11 @@ class WaitingClients:
         return "done"
 
     def _may_go_on(self, child: str, queue: str) -> bool:
-        job = self._audit.jobs.get(self._runs[child])
-        return (job is not None and job.phase in ENDED) or (self._is_freed and queue == DEADLOCKED)
+        return self._has_ended(child) or (self._is_freed and queue == DEADLOCKED)
+
+    def _has_ended(self, id: str) -> bool:
+        job = self._audit.jobs.get(self._runs.get(id, ""))
+        return job is not None and job.phase in ENDED
 
     def _block(
         self, request: Execute, child: str, is_over: Callable[[], bool]

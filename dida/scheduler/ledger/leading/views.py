@@ -224,6 +224,8 @@ class Views:
             backlog = self._ledger.jobs.backlogs[job.queue]
             if job in backlog.returning:
                 return f"a free slot in queue {job.queue}"
+            if job not in backlog.queued:  # a loaded wait for a retry ends only at the term's first tick
+                return "the new leader to start runs"
             if not backlog.queued[job]:
                 return f"its delay, until {calendar.shown(job.not_before)}"
             return backlog.obstacle(job, self._ledger.environment.room(), self._ledger.environment.now())
