@@ -42,7 +42,7 @@ def shown_entry(db: sqlite3.Connection, entry: Entry) -> Entry:
 
 
 def shown_summary(db: sqlite3.Connection, id: str, summary: str) -> str:
-    """Do the same for its summary alone."""
+    """Return an entry's summary as anybody may read it."""
     if '"reason"' not in summary and '"last_error"' not in summary:
         return summary
     members = json.decode(summary)
