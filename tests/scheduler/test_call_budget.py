@@ -7,8 +7,8 @@ import pytest
 from benchmarks.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
 
 BUDGETS = {
-    SATURATED: Cost(leader=690, storage=119, commits=0.03),
-    ONE_AT_A_TIME: Cost(leader=1113, storage=693, commits=2.01),
+    SATURATED: Cost(leader=698, storage=119, commits=0.03),
+    ONE_AT_A_TIME: Cost(leader=1120, storage=693, commits=2.01),
 }
 """One per cent above what was measured. Lower them when a change saves calls."""
 

@@ -41,7 +41,7 @@ def test_a_package_brings_its_submodules_but_not_its_tests_or_scripts(loaded):
     code = loaded(files | {"mall_library.py": OPERATOR.format("shared") + CLASS.format("Step")}, "mall", "mall.a")
     assert sorted(code.files) == ["Own", "Step", "a", "b", "shared", "x", "y"]
     assert code.files["b"] == "mall/no_init/b.py"
-    with pytest.raises(NoSuchOperator, match=r"add @dida\.operator"):
+    with pytest.raises(NoSuchOperator, match=r"add @dida\.task"):
         code.find("helper")
 
 

@@ -419,8 +419,10 @@ async def test_the_scheduler_hears_where_the_run_goes_on(stage: Stage) -> None:
     write(stage, 'self.storage.write(f"key{meta.position}", "x")\nreturn f"out{meta.position}"')
     request = stage.request("Op@w1", "Op@w2", "Op@w1")
     assert isinstance(await stage.outcome(request), Ended)
+    await until(lambda: len(stage.told.completed) >= 2)  # each worker reports on its own connection
     stage.told.completed.clear()
     ended = await stage.outcome(again(request))
+    await until(lambda: len(stage.told.completed) >= 2)
     assert isinstance(ended, Ended)
     assert [each.output for each in ended.chain] == ["out0", "out1", "out2"]
     assert len(updates(stage)) == 3
