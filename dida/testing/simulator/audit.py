@@ -113,7 +113,7 @@ class Audit:
     def _still_stranded(self, leader: Leader) -> set[str]:
         """Return the stranded steps that have no worker. Any other step counts against its queue's concurrency."""
         children = self.world.schedulers[leader.url].machine.runs.children
-        return {run.id for run in children.values() if run.unassigned and run.id in self.stranded}
+        return self.stranded - {run.id for run in children.values() if not run.unassigned}
 
     def on_reply(self, request: Request, reply: Reply) -> None:
         if isinstance(reply, Ok) and isinstance(request, LedgerCommit | LedgerRead):
