@@ -33,7 +33,10 @@ MAKEFLAGS += --no-print-directory
 say = @printf '%-10s %s\n'
 # As an installation does it: a node starts in a quarter less time.
 compile = @$(BIN)/python -m compileall -q dida
-install = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps
+pip_install = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps
+# $(call install,LOCK) tries uv, which is several times faster. Only pip reads pip's settings, such as a mirror.
+install = $(BIN)/uv pip install -q --python $(BIN)/python --no-deps --require-hashes -r $(1) \
+    || { echo "uv has failed, so pip installs $(1)"; $(pip_install) --require-hashes -r $(1); }
 JOBS ?= auto
 # Without cached bytecode, every process would compile the tests, and in some environments the libraries too.
 unexport PYTHONDONTWRITEBYTECODE
@@ -254,7 +257,7 @@ secured: $(READY)
 ENGINE ?= dask
 engine: $(READY)
 	$(say) "engine" "getting $(ENGINE)"
-	@$(install) --require-hashes -r requirements/$(ENGINE).lock
+	@$(call install,requirements/$(ENGINE).lock)
 
 # $(call environment,INTERPRETER,REQUIREMENTS) makes build/TARGET anew, with pytest. uv lets one build at a time use the tree.
 define environment
@@ -413,18 +416,20 @@ $(RUNTIME): requirements/runtime.lock requirements/dev.lock
 	$(say) "set up" "installing DIDA into $(ENV)"
 	@test -n "$(version)" || { echo "$(PYTHON) is older than Python 3.11: say make PYTHON=/path/to/python" >&2; exit 1; }
 	@"$(PYTHON)" -m venv --clear $(ENV)
-	@$(install) --require-hashes -r requirements/runtime.lock
+	@sed -n '/^uv==/,/# via/p' requirements/dev.lock > $(ENV)/uv.lock
+	@$(pip_install) --require-hashes -r $(ENV)/uv.lock
+	@$(call install,requirements/runtime.lock)
 	@touch $@
 
 $(INSTALLED): $(RUNTIME) setup.py pyproject.toml
-	@$(install) --no-build-isolation --no-index --editable .
+	@$(pip_install) --no-build-isolation --no-index --editable .
 	$(compile)
 	@touch $@
 
 $(READY): $(INSTALLED)
 	$(say) "set up" "installing the development tools into $(ENV)"
-	@$(install) --require-hashes -r requirements/dev.lock
-	@$(BIN)/python -m pip check -qq
+	@$(call install,requirements/dev.lock)
+	@$(BIN)/uv pip check -q --python $(BIN)/python
 	@touch $@
 
 clean:
