@@ -66,7 +66,7 @@ help:
 demo: $(INSTALLED)
 	@$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
-QUICK := (essential or not system)
+QUICK := (essential or not (system or slow))
 # The checks run beside the tests, and their output follows that of the tests.
 test: $(READY)
 ifdef TESTS

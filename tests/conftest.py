@@ -31,6 +31,7 @@ pytest_plugins = [f"tests.support.{name}" for name in ("collecting", "examples",
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
+SLOW_DIRECTORIES = {ROOT / "tests" / "models", ROOT / "tests" / "testing" / "simulator"}
 GARBAGE_BUDGET = 0.01
 """CPU seconds of searches for garbage after which what the tests have left is no longer searched."""
 _searches: list[float] = []
@@ -71,13 +72,15 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the system tests and run their files first, so that no slow file is left for the end.
+    """Mark tests by their folder, and run the system tests first, so that no long file is left for the end.
 
     The other files are mixed in a fixed order. The tests of some folders mostly wait, and would leave the cores idle.
     """
     for item in items:
         if item.path.parent in SYSTEM_DIRECTORIES or "start_node" in item.fixturenames:
             item.add_marker("system")
+        if item.path.parent in SLOW_DIRECTORIES:
+            item.add_marker("slow")
         if item.get_closest_marker("smoke"):
             item.add_marker("long")
     slow = {item.path for item in items if item.get_closest_marker("system") or item.get_closest_marker("smoke")}

@@ -133,12 +133,14 @@ def test_open_chords_are_bounded(app, monkeypatch):
 
 
 @pytest.mark.parametrize("size", [10_000, 400_000])
+@pytest.mark.slow
 def test_a_chord_may_have_more_results_than_fit_the_ledger(app, echo, monkeypatch, size):
     monkeypatch.setattr(results, "BUDGET", 100_000)
     chord([echo.s("x" * size) for _ in range(12)], echo.s(), app=app).delay()
     assert echo.calls[12:] == [["x" * size] * 12]
 
 
+@pytest.mark.slow
 def test_a_chord_that_cannot_fit_fails_and_gives_its_room_back(app, echo, monkeypatch):
     monkeypatch.setattr(results, "BUDGET", 100_000)
     result = chord([echo.s(number) for number in range(135)], echo.s(), app=app).delay()

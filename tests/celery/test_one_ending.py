@@ -170,6 +170,7 @@ def test_exactly_one_of_the_callback_and_the_errback_runs(fault, backend, option
         always=[("chain", Shop.kill), ("link", Shop.pause), ("replace", Shop.kill), ("member", Shop.pause)],
     ),
 )
+@pytest.mark.slow
 def test_a_chord_that_was_half_sent_is_completed_once(fault, way):
     def check(shop, is_decided):
         total = shop.task(lambda numbers: shop.heard.append(sum(numbers)), "total")

@@ -93,6 +93,7 @@ def slowness():
 
 
 @pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.slow
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
     turns = attack(ATTACKS[name])
@@ -103,6 +104,7 @@ def test_nobody_is_stalled(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.slow
 def test_it_costs_little(name: str) -> None:
     """Whatever one client says, it takes a few times the memory of a line."""
     said = ATTACKS[name]

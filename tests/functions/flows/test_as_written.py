@@ -149,6 +149,7 @@ def test_a_map_that_cannot_fit_is_refused_before_its_first_call(dida_client, ite
     assert run.children().total == 0
 
 
+@pytest.mark.slow
 def test_a_backlog_of_signals_is_read_in_order_and_in_linear_time(d, monkeypatch):
     @dida.flow
     async def drain(flow, count: int, seen: int = -1) -> None:

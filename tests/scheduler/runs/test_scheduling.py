@@ -165,6 +165,7 @@ def mixed(seed: int, steps: int, operators: int = 240) -> list[list[float]]:
 
 @pytest.mark.parametrize("in_flight", [4, 8, 16])
 @pytest.mark.parametrize("steps", [1, 2, 4])
+@pytest.mark.slow
 def test_least_active_is_near_the_ideal(steps: int, in_flight: int) -> None:
     """Operators of 10 ms and 1 s, mixed by chance, take no more than 1.15 of the ideal, in whatever chains; in turn
     they take longer."""

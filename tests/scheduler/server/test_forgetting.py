@@ -179,6 +179,7 @@ def test_a_server_keeps_nothing_of_the_workers_that_it_certifies(tmp_path, worke
 
 
 @many_workers
+@pytest.mark.slow
 def test_nothing_grows_while_workers_come_and_go(cluster, workers, monkeypatch):
     now = time_of_day()
     monkeypatch.setattr("dida.scheduler.server.node.time_of_day", lambda: now)  # each new minute adds to the trends

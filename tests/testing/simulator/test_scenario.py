@@ -95,6 +95,7 @@ def test_plain_requests_take_the_fast_path() -> None:
     assert none.cluster.fast == 0
 
 
+@pytest.mark.essential
 def test_ordinary_seeds_run_the_ledger_through_failovers():
     """A fair share of the seeds has durable runs, and they meet takeovers, failures and compensations."""
     seeds = [seed for seed in range(100) if plan_of(seed).durable]
