@@ -1,4 +1,7 @@
-"""One machine and a cluster of the previous release, with DIDA_AGE ended tasks, are upgraded under load."""
+"""One machine and a cluster of the previous release, with DIDA_AGE ended tasks, are upgraded under load.
+
+They then move to the latest defaults.
+"""
 
 import copy
 import json
@@ -11,6 +14,7 @@ from contextlib import contextmanager
 import pytest
 
 from dida import __version__
+from dida.protocols.wire.defaults import LATEST
 from dida.protocols.wire.live import LEDGER_FORMAT
 from tests.support.machines import MARK, Machine
 from tests.system.test_aged import AGE, AGEING, python
@@ -34,10 +38,11 @@ data = "data"
 worker-nodes = 1
 {nodes}
 [app]
-defaults = "0.6"
+defaults = "{defaults}"
 celery = "orders:app"
 fork = true
 """
+PREVIOUS_DEFAULTS = PREVIOUS.version.removesuffix(".0")
 RESULTS_READ = 2000
 """How many of the old results are read after the upgrade, evenly spread over their age."""
 READ = """
@@ -74,8 +79,8 @@ class AgedProject:
         finally:
             machine.power_off()
 
-    def configure(self, machine, nodes):
-        (machine.folder / "dida.toml").write_text(CONFIG.format(ports=self.ports, nodes=nodes))
+    def configure(self, machine, nodes, defaults=PREVIOUS_DEFAULTS):
+        (machine.folder / "dida.toml").write_text(CONFIG.format(ports=self.ports, nodes=nodes, defaults=defaults))
 
 
 @pytest.fixture(scope="module")
@@ -145,9 +150,14 @@ def test_one_machine(aged, machines, journal):  # noqa: F811
         with chapter("upgrade"):
             upgrade(machine)
         await_more_orders()
+        with chapter("move to the latest defaults"):
+            aged.configure(machine, "storage-nodes = 1", LATEST)
+            machine("restart")
+        await_more_orders()
         with chapter("restart on what the new release has stored"):
             upgrade(machine)
         await_more_orders()
+        assert machine.nodes()["sc1"]["auth"] == "account"
     with chapter("check"):
         assert_nothing_is_lost(machine, aged)
 
@@ -169,6 +179,10 @@ def test_three_servers(aged, machines, journal):  # noqa: F811
             with chapter(f"upgrade {server.name}"):
                 upgrade(server)
             await_more_orders()
+        with chapter("move to the latest defaults"):
+            aged.configure(first, "[cluster]", LATEST)
+            first("deploy")
+        await_more_orders()
         for server in machines:
             with chapter(f"restart {server.name} on what the new release has stored"):
                 upgrade(server)

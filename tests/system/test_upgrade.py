@@ -15,9 +15,10 @@ from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 Release = namedtuple("Release", "commit version format")
-PREVIOUS = Release("2460b0fb", "0.6.0", 6)
-OLDER = Release("970f2a12", "0.5.0", 5)
+PREVIOUS = Release("0ca7c65a", "0.7.0", 7)
+OLDER = Release("2460b0fb", "0.6.0", 6)
 """The release before the previous one, from which test_aged_upgrade.py does not start."""
+OLDEST = Release("970f2a12", "0.5.0", 5)
 PROJECT = ROOT / "tests/support/upgrade"
 
 
@@ -146,6 +147,7 @@ def send(numbers):
 @pytest.mark.parametrize(
     ("release", "order"),
     [
+        (OLDEST.commit, "install restart down up"),
         (OLDER.commit, "install down up"),
         (OLDER.commit, "install restart down up"),
         (PREVIOUS.commit, "down install up"),
