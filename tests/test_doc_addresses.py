@@ -36,7 +36,7 @@ PUBLISHED = {
         """,
     "tutorial": "puppetmaster telnet web-shop",
 }
-"""The pages of all releases up to 0.7.0, by folder."""
+"""The pages of all releases up to 0.8.0, by folder."""
 
 
 def test_a_published_page_exists_or_redirects():

@@ -8,6 +8,7 @@ from queue import Queue
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import astuple
 
 from dida.base.text import escape_controls
 from dida.cli.main import main
@@ -17,7 +18,7 @@ from dida.client.requests.health import health_of
 from dida.errors import UserError
 from dida.machine.project.config import Project, load, looks_like_no_directory, resolved
 from dida.protocols.wire.app import App
-from dida.protocols.wire.defaults import LATEST, Defaults, defaults_of, what_would_change
+from dida.protocols.wire.defaults import LATEST, RELEASES, Defaults, defaults_of, what_would_change
 from dida.testing import local_client
 from dida.worker.runner.code.import_threads import lost_in_forks
 
@@ -42,8 +43,10 @@ def dida(*words):
 
 def test_the_upgrade_notes_have_a_row_for_each_difference():
     notes = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text()
-    tables = re.findall(r"\| with `defaults = .*\n.*\n((?:\|.*\n)+)", notes)
-    assert len("".join(tables).splitlines()) == len(Defaults.__struct_fields__)
+    levels = re.findall(r"(?m)^\| (\d+\.\d+) \|", notes)
+    assert len(levels) == len(Defaults.__struct_fields__)
+    for name, defaults in RELEASES.items():
+        assert sum(level <= name for level in levels) == sum(astuple(defaults)), name
 
 
 @pytest.mark.parametrize("value", ['"0.6"', "0.6"])

@@ -35,7 +35,7 @@ def test_system_settings_keep_their_values(released):
     table, project = released
     read = msgspec.json.decode(msgspec.json.encode(project))
     for key, value in table.items():
-        if key == "backup" or not isinstance(value, dict):
+        if key in ("access", "backup") or not isinstance(value, dict):
             assert read[key] == value
     for key, value in table.get("app", {}).items():
         if key == "labels":
