@@ -83,7 +83,8 @@ def _check_project(file: Path) -> None:
     for name, settings in declared.schedules.items():
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:
-                warn(f"warning: {file} [schedules.{name}]: there is no operator {operator}: {_hint(operator, found)}")
+                kind = "task" if found.app else "operator"
+                warn(f"warning: {file} [schedules.{name}]: there is no {kind} {operator}: {_hint(operator, found)}")
     for doubt in declared.doubts_about_queues(found.queues):
         warn(f"note: {doubt}")
     if project.app:
@@ -168,9 +169,10 @@ def _check_operators(file: Path) -> None:
 def _report(file: Path, found: Manifest) -> None:
     if found.operators:
         say(f"{file}: ok, {' '.join(found.operators)}")
+    elif found.app:
+        say(f"no tasks found in {file}: decorate a function with `@dida.task`, and list its module in {APP} modules")
     else:
-        listed = f", and list its module in {APP} modules" * found.app
-        say(f"no operators found in {file}: decorate a function with `@dida.operator`{listed}")
+        say(f"no operators found in {file}: decorate a function with `@dida.operator`")
 
 
 def _operators_of(project: Project, config: Path) -> Path:

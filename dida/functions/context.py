@@ -149,7 +149,7 @@ class Context(BaseContext):
         async def call() -> T:
             if inspect.iscoroutine(result := fn(*args, **kwargs)):
                 result.close()
-                raise InvalidValue(f"ctx.once({name!r}, …) got a coroutine function: make the operator an async def")
+                raise InvalidValue(f"ctx.once({name!r}, …) got a coroutine function: make the task an async def")
             return result
 
         value: T = finish(self._live.once(name, partial(fn, *args, **kwargs), call))

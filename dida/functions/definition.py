@@ -126,22 +126,22 @@ def declare(definition: Definition) -> Callable[..., Any]:
     is_declared = isinstance(earlier, Definition) and earlier.watched is function
     if not is_declared or type(earlier) is type(definition) is Definition:
         function.__dida__ = definition
-    watched: Any = _watched(function, definition.name)
+    watched: Any = _watched(function, "task" if definition.is_task else "operator", definition.name)
     watched.__dida__, definition.watched = definition, watched
     register(definition)
     return definition.watched
 
 
-def _note_direct_call(name: str) -> None:
+def _note_direct_call(kind: str, name: str) -> None:
     if (notify := on_direct_call.get()) is not None:
-        notify(name)
+        notify(kind, name)
 
 
-def _watched(function: Callable[..., Any], name: str) -> Callable[..., Any]:
+def _watched(function: Callable[..., Any], kind: str, name: str) -> Callable[..., Any]:
     """Return a function that does the same, and tells a flow that calls it directly."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        _note_direct_call(name)  # cloudpickle copies this function, and cannot copy a ContextVar
+        _note_direct_call(kind, name)  # cloudpickle copies this function, and cannot copy a ContextVar
         return function(*args, **kwargs)
 
     async def call_later(*args: Any, **kwargs: Any) -> Any:
@@ -174,9 +174,9 @@ def _starts_per_second(rate: object, name: str) -> float:
 
 def _check_name(name: str) -> None:
     if not is_function_name(name):
-        raise TypeError(f"invalid operator name {name!r}: use letters, digits and underscores, with dots between words")
+        raise TypeError(f"invalid task name {name!r}: use letters, digits and underscores, with dots between words")
     if name.startswith(RESERVED_PREFIXES):
-        raise TypeError(f"invalid operator name {name!r}: it could be taken for a built-in task, so begin it otherwise")
+        raise TypeError(f"invalid task name {name!r}: it could be taken for a built-in task, so begin it otherwise")
 
 
 def _seconds(duration: Duration, what: str) -> float:

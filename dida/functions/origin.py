@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 current_run: ContextVar[str] = ContextVar("current_run", default="")
 """The id of the run whose step executes in this context."""
-on_direct_call: ContextVar[Callable[[str], None] | None] = ContextVar("on_direct_call", default=None)
+on_direct_call: ContextVar[Callable[[str, str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
 atomic_body: ContextVar[Defaults | None] = ContextVar("atomic_body", default=None)
 """Has the project's defaults while the body of an atomic step runs."""

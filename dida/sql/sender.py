@@ -82,7 +82,7 @@ class Sender:
         from dida.functions.definition import call_info, encode_call, name_of  # the adapters do without
 
         if isinstance(fn, list | tuple):
-            raise UserError("submit takes one operator: use a flow to run several")
+            raise UserError("submit takes one task: use a flow to run several")
         name = name_of(fn)
         if on_direct_call.get() is not None:
             raise UserError(f"a flow would submit {name} again at every replay: write await flow.call(...)")
@@ -102,7 +102,7 @@ def new_key() -> str:
 def envelope_for(input: str, operator: str, members: Mapping[str, Any], creates_queue: bool = False) -> Envelope:
     """Return a request with a new key and these further members. It refuses what no scheduler would ever accept."""
     if not is_operator_name(operator):
-        raise BadRequest(f"{shown(operator)} is not the name of an operator")
+        raise BadRequest(f"{shown(operator)} is not the name of a task")
     whole = str.__str__(expanded(input))
     try:
         size = len(whole.encode())

@@ -158,4 +158,4 @@ def test_a_flow_that_calls_a_task_directly_is_found_without_running_it(tmp_path)
     folder.scan()
     (file,) = folder.files.values()
     (text,) = direct_calls_in(file, Names([file]))
-    assert "the flow outer calls the operator one directly" in text
+    assert "the flow outer calls the task one directly" in text

@@ -163,7 +163,7 @@ class Flow:
     def _name(self, target: Target) -> str:
         name = name_of(target)
         if not (isinstance(name, str) and is_operator_name(name)):
-            raise InvalidValue(f"{target!r} is not an operator: give a decorated function, a class or a name")
+            raise InvalidValue(f"{target!r} is not a task: give a decorated function, a class or a name")
         self._replay.targets[target] = None
         return name
 

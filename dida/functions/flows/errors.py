@@ -16,7 +16,7 @@ from dida.protocols.wire.flows import Command
 
 _LOOP_PACKAGES = ("asyncio", "anyio", "sniffio")
 _HIDDEN = ("dida.functions.flows", "dida.functions")
-_INSTEAD = "use flow.sleep, flow.gather or flow.first, and move I/O into an operator that you run with flow.call"
+_INSTEAD = "use flow.sleep, flow.gather or flow.first, and move I/O into a task that you run with flow.call"
 
 
 @stored_as("dida.flows.errors")

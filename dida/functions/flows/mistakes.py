@@ -35,16 +35,12 @@ class Mistakes:
         collector.set(partial(add_warning, self._warnings))
         on_direct_call.set(self._on_direct_call)
 
-    def _on_direct_call(self, operator: str) -> None:
+    def _on_direct_call(self, kind: str, name: str) -> None:
+        mistake = f"{_place(*_caller())} calls the {kind} {name} directly"
+        advice = f"use await flow.call({name}, …)"
         if self.strict:
-            raise InvalidValue(
-                f"{_place(*_caller())} calls the operator {operator} directly, so every replay would run it again:"
-                f" use await flow.call({operator}, …)"
-            )
-        text = (
-            f"calls the operator {operator} directly, so every replay runs it again: use await flow.call({operator}, …)"
-        )
-        add_warning(self._warnings, f"{_place(*_caller())} {text}")
+            raise InvalidValue(f"{mistake}, so every replay would run it again: {advice}")
+        add_warning(self._warnings, f"{mistake}, so every replay runs it again: {advice}")
 
     def tracked(self, method: str, begin: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine for a call, and remember the caller until it is awaited."""

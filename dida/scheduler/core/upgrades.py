@@ -105,9 +105,9 @@ class Upgrades:
         if not workers:
             raise Unavailable("no worker is there to replay the flow: start one")
         if name := catalog.missing(job.operators[len(job.steps) :], workers):
-            return f"the current code has no operator {name}"
+            return f"the current code has no task {name}"
         if name := catalog.missing(sorted(owed), workers):
-            return f"the current code has no operator {name}, which the flow has registered as a compensation"
+            return f"the current code has no task {name}, which the flow has registered as a compensation"
         return ""
 
     def _replay(self, ledger: Ledger, job: Job, code: str) -> Work[str | None]:

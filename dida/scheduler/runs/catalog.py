@@ -672,7 +672,7 @@ def meant(name: str, names: Collection[str], code: str = "") -> str:
     if code:
         return f"deployment {code} does not have it: run dida deploy again, or see dida tasks"
     if not names:
-        return "the workers have no operators: check their operators folder (--operators)"
+        return "the workers have no tasks: check the modules under [app], or their operators folder (--operators)"
     rest = f" and {len(names) - MAX_SHOWN} more" if len(names) > MAX_SHOWN else ""
     own_first = sorted(names, key=lambda each: (each.startswith(("celery.", "dida.")), each))
     return f"the workers have {', '.join(own_first[:MAX_SHOWN])}{rest}: add its file to their folder, or correct it"

@@ -640,7 +640,7 @@ class Workers:
                     return
                 worker.ping_at = self._now()  # it keeps its steps if it is back within RECOVERY_DELAY
                 if not worker.silent:
-                    hint = 'if an operator holds the GIL, give it isolation = "process"'
+                    hint = 'if a task holds the GIL, give it isolation = "process"'
                     _log.warn("{id} does not reply: it gets no operators until it does; " + hint, id=worker.id)
                     worker.lost_before, worker.lost = worker.lost, self._now()
             elif worker.silent:  # on the same connection, so it still has its steps

@@ -235,7 +235,7 @@ class Turns:
         if converting.seconds >= MAX_CONVERTING:
             return Turned(fatal=f"took over {MAX_CONVERTING:g} s to encode or decode values{where}: pass a dida.Blob")
         return Turned(
-            fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into an operator"
+            fatal=f"ran for {self._limit:g} s without waiting{where}: end the loop, or move the work into a task"
         )
 
 

@@ -151,7 +151,7 @@ class HeldSteps:
             names = sorted({self._latest, *running})
             _log.warn(
                 "this worker was unresponsive for {seconds:.0f} s while running {names}:"
-                ' if an operator holds the GIL, give it isolation = "process"',
+                ' if a task holds the GIL, give it isolation = "process"',
                 seconds=stalled,
                 names=", ".join(names[:10]),
             )

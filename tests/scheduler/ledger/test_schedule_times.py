@@ -145,7 +145,7 @@ def test_an_invalid_change_leaves_the_schedule_as_it_was(spec):
 
 
 def test_a_name_that_no_operator_can_have_is_refused():
-    with pytest.raises(BadRequest, match="'jobs/nightly' is not the name of an operator"):
+    with pytest.raises(BadRequest, match="'jobs/nightly' is not the name of a task"):
         StoredLedger().answer(ChangeSchedule("set", "s", operators=("a", "jobs/nightly"), every=1))
 
 

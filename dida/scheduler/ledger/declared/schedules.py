@@ -113,7 +113,7 @@ class Schedules:
             raise BadRequest("a schedule needs operators, and either cron or every")
         for name in spec.operators:
             if not is_operator_name(name):
-                raise BadRequest(f"{name!r} is not the name of an operator: see dida tasks")
+                raise BadRequest(f"{name!r} is not the name of a task: see dida tasks")
         if old is None and len(self._all) >= MAX_SCHEDULES:
             raise BadRequest(f"there are {MAX_SCHEDULES} schedules already: delete one")
         if spec.cron.startswith(calendar.CELERY) and self._jobs.environment.scheduler_format < PERIODIC_FORMAT:

@@ -350,7 +350,7 @@ class AppCode:
             if (target := self._targets.get(name)) is None:
                 sources = (each.source for each in reversed(self._integrations.values()))
                 modules = ", ".join(self.app.modules) or next(sources, "the application")
-                raise NoSuchOperator(self.hints.get(name) or f"there is no operator {name} in {modules}")
+                raise NoSuchOperator(self.hints.get(name) or f"there is no task {name} in {modules}")
             try:
                 self._found[name] = as_bound(target).checked() if isinstance(target, Definition) else target
             except UserError as problem:

@@ -25,10 +25,10 @@ def mistakes_in(file: Outline, names: Names) -> Iterator[str]:
 def direct_calls_in(file: Outline, names: Names) -> Iterator[str]:
     """Yield a message, with file and line, for each operator that one of the file's flows calls directly."""
     for flow, node in _flows_in(file):
-        for where, call in _direct_calls(node, file, names, {node}):
+        for where, call, kind in _direct_calls(node, file, names, {node}):
             operator = ast.unparse(call.func)
             yield (
-                f"{where.name} line {call.lineno}: the flow {flow} calls the operator {operator} directly, so it"
+                f"{where.name} line {call.lineno}: the flow {flow} calls the {kind} {operator} directly, so it"
                 f" runs again at every replay: write await flow.call({operator}, ...)"
             )
 
@@ -39,8 +39,8 @@ def _flows_in(file: Outline) -> Iterator[tuple[str, Function]]:
 
 def _direct_calls(
     function: Function, file: Outline, names: Names, seen: set[Function]
-) -> Iterator[tuple[Outline, ast.Call]]:
-    """Yield the calls of operators in a function, and in the plain functions of the folder that it calls."""
+) -> Iterator[tuple[Outline, ast.Call, str]]:
+    """Yield the calls of tasks and operators in a function and in the folder's plain functions, each with its kind."""
     local = _local_names(function)
     for call in (node for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.Call)):
         if local.intersection(dotted(call.func)[:1]):
@@ -50,7 +50,7 @@ def _direct_calls(
                 continue
             options = meaning[0].decorated.get(callee)
             if options and options["@"] != "dida.flow":
-                yield file, call
+                yield file, call, options["@"].removeprefix("dida.")
             elif not options and callee not in seen:
                 seen.add(callee)
                 yield from _direct_calls(callee, meaning[0], names, seen)
