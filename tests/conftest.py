@@ -10,7 +10,7 @@ import os
 import signal
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
+from dida.pytest_plugin import UNSEEN_FAILURES
 from tests.support.schedulers import System
 from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
@@ -108,6 +109,14 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
         pyfuncitem.obj = limited
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Keep the runs that these tests fail on purpose out of the summary."""
+    report = yield
+    report.sections = [(title, text) for title, text in report.sections if UNSEEN_FAILURES not in title]
+    return report
 
 
 @pytest.fixture(scope="session", autouse=True)
