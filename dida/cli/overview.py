@@ -45,11 +45,13 @@ def _work(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
         workers = d.ask(leader["url"], ListWorkers(detail=True, deadline=TIMEOUT)).object["workers"]
     except DidaError as problem:
         return {"tasks": f"unknown: {leader['id']} did not say ({plain(problem)})"}
-    running = sum(each["executing"] for each in workers)
+    on_workers = sum(node.get("waiting", 0) for node in nodes if node["role"] == "worker")
+    # The scheduler counts a step as executing from when it is sent, even while it waits for a thread.
+    running = max(0, sum(each["executing"] for each in workers) - on_workers)
     queues = _queues(d, leader)
     full = [each for each in queues or () if each.get("full_at")]
     lines = {
-        "tasks": f"{running} running, {_queued(queues, nodes)}, {_failed(d, leader)}",
+        "tasks": f"{running} running, {_queued(queues, on_workers)}, {_failed(d, leader)}",
         # An `async def` task takes a slot but no thread, so free threads would mislead beside a full queue.
         "workers": _free_slots(workers, with_slots=all(each.get("concurrency") for each in full)),
     }
@@ -73,13 +75,12 @@ def _limit_text(queue: Members) -> str:
     return f"queue {queue['name']} is full, at {limit} task{'s' * (limit != 1)} at once ({cause})"
 
 
-def _queued(queues: Sequence[Members] | None, nodes: Sequence[Members]) -> str:
+def _queued(queues: Sequence[Members] | None, on_workers: int) -> str:
     if queues is None:
         return "? queued"
     due = sum(each.get("due", each["queued"]) for each in queues)
     scheduled = sum(each.get("scheduled", 0) for each in queues)
     # Plain runs wait only on workers. Durable ones that wait there are also due, so a sum would count them twice.
-    on_workers = sum(node.get("waiting", 0) for node in nodes if node["role"] == "worker")
     return f"{max(due, on_workers)} queued" + (f", {scheduled} scheduled" if scheduled else "")
 
 

@@ -146,8 +146,15 @@ def test_a_storage_alone_has_no_tasks(system):
 def test_looking_starts_no_ledger(system):
     del system.nodes["sc1"]["leading"]
     system.answers[ListQueues] = AssertionError()
+    system.answers[ListWorkers] = {"workers": [worker(1, executing=4), worker(2)]}
     system.nodes["w1"]["waiting"] = 3
     assert said("tasks") == "2 running, 3 queued, 5 failed in the last 24 hours"
+
+
+def test_a_task_that_waits_for_a_thread_is_queued_and_not_running(system):
+    system.answers[ListWorkers] = {"workers": [worker(1, executing=37)]}
+    system.nodes["w1"]["waiting"] = 5
+    assert said("tasks").startswith("32 running, 5 queued")
 
 
 def test_what_is_refused_is_not_shown_as_zero(system):
