@@ -7,11 +7,9 @@ from collections.abc import Iterable
 from dida.errors import Unavailable, plain
 from dida.functions.transactions import describe_conflicts
 from dida.scheduler.ledger.ledger import Ledger
-from dida.scheduler.ledger.life.jobs import Jobs
-from dida.scheduler.ledger.queue_load import QueueLoad, is_waiting
+from dida.scheduler.ledger.queue_load import QueueLoad
 from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
-from dida.scheduler.ledger.queueing.queues import Backlog
-from dida.scheduler.ledger.store.rows import RUNNING, Job
+from dida.scheduler.ledger.store.rows import RUNNING
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_MISSING_WORKERS = 10
@@ -19,7 +17,6 @@ LATE_SENDING = 30.0
 """The seconds after which a periodic task that has not been sent is a problem."""
 MANY_LOST_TURNS = 20
 """An atomic step that has met a conflict in so many of its turns is a problem."""
-MAX_NOTES = 5
 
 
 class _WorkerWait(str):
@@ -29,7 +26,7 @@ class _WorkerWait(str):
 
 
 def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list[str]]:
-    """Return the members `problems`, `worker_waits` and `stalls` of the leader's status, or nothing if all is well.
+    """Return the members `problems` and `worker_waits` of the leader's status, or nothing if all is well.
 
     `worker_waits` repeats the problems that a client leaves out while it knows that a worker is restarting.
     """
@@ -38,8 +35,6 @@ def status_members(ledger: Ledger, steps: Iterable[RunRecord]) -> dict[str, list
     if problems:
         members["problems"] = [str(each) for each in problems]
         members["worker_waits"] = [str(each) for each in problems if isinstance(each, _WorkerWait)]
-    if stalls := stall_notes(ledger):
-        members["stalls"] = stalls
     return members
 
 
@@ -142,40 +137,3 @@ def _missing_workers(ledger: Ledger, steps: Iterable[RunRecord]) -> list[str]:
             text = f"runs in queue {job.queue} are waiting for {worker}: start one"
             problems.add(f"{text}, or they will fail" if will_fail else _WorkerWait(f"{text}, or cancel them"))
     return sorted(problems)[:MAX_MISSING_WORKERS]
-
-
-def stall_notes(ledger: Ledger) -> list[str]:
-    """Name the oldest task of each queue that stands still. That is only a note, since long tasks are legitimate."""
-    jobs = ledger.jobs
-    load = QueueLoad(jobs, ledger.turns)
-    now = ledger.environment.wall()
-    limit = ledger.environment.stalled_after
-    notes = []
-    for backlog in load.busy():
-        if backlog.settings.paused or now < backlog.last_end + limit:
-            continue
-        if load.figures(backlog)["late"] < limit:
-            continue
-        oldest = _oldest_running(jobs, [backlog])
-        if oldest is None and _lacks_shared_place(jobs, backlog):
-            oldest = _oldest_running(jobs, jobs.active)
-        if oldest is not None and now >= oldest.began + limit:
-            minutes = int((now - oldest.began) / 60)
-            notes.append(
-                f"runs in queue {backlog.settings.id} are waiting behind {oldest.operator}, which began {minutes:,}"
-                f" minutes ago: see dida show {oldest.id} --stack"
-            )
-    return notes[:MAX_NOTES]
-
-
-def _oldest_running(jobs: Jobs, backlogs: Iterable[Backlog]) -> Job | None:
-    running = (job for backlog in backlogs for job in backlog.running - backlog.in_line)
-    executing = (job for job in running if not job.flow and not is_waiting(jobs.tasks.execution_of(job)))
-    return min(executing, key=lambda job: (job.began, job.number), default=None)
-
-
-def _lacks_shared_place(jobs: Jobs, backlog: Backlog) -> bool:
-    """Return True if a queue waits for threads or processes, which other queues may be using."""
-    executions = filter(None, map(jobs.tasks.execution_of, backlog.running))
-    needs = filter(None, map(jobs.labels.need_of, backlog.set_aside()))
-    return any(each.queued is not None for each in executions) or not all(map(jobs.labels.has_place, needs))

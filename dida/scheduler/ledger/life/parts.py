@@ -219,8 +219,10 @@ class JobParts(ABC):
         self.unsaved[job] += 1
         if job.not_before:
             self.timers.discard((job.not_before, job.id))
-        self.backlogs[job.queue].remove(job)
-        self.backlogs[job.queue].last_end = job.ended
+        backlog = self.backlogs[job.queue]
+        if job.began and job not in backlog.exempt:
+            backlog.last_end = job.ended
+        backlog.remove(job)
 
     def enter(self, job: Job, phase: str) -> None:
         """Store a run's new phase, and announce it once that is committed."""

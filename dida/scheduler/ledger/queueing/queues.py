@@ -58,7 +58,7 @@ class Backlog:
         self.in_line: set[Job] = set()
         """The started runs that wait for their turn on a record (`dida.scheduler.ledger.steps.record_lines`)."""
         self.last_end = 0.0
-        """The time of day at which a run has last ended under this leader."""
+        """The time of day at which a run has last ended under this leader, unless it was exempt or had never begun."""
         self.last_turn: dict[Need | None, int] = {}
         """When it last got each kind of place (`dida.scheduler.ledger.queueing.rotation`)."""
         self.next_place: Need | None = None

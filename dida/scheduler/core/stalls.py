@@ -1,0 +1,111 @@
+"""Names the oldest task behind which runs have waited for minutes, while nothing in their queue has ended.
+
+That is only a note in the status, since long tasks are legitimate. Plain runs count as one more queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from typing import Literal, NamedTuple
+
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.ledger.life.jobs import Jobs
+from dida.scheduler.ledger.queue_load import QueueLoad, is_waiting
+from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.runs.run_record import RunRecord
+from dida.scheduler.runs.runs import Runs
+
+MAX_NOTES = 5
+
+_Place = Literal["thread", "process"]
+
+
+class _Task(NamedTuple):
+    """A task that a worker is executing. `began` is a time of day, and `queue` is None for a plain run."""
+
+    began: float
+    id: str
+    operator: str
+    queue: str | None
+    place: _Place
+
+
+def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironment) -> list[str]:
+    """Return a note for each queue that stands still. `ledger` is None unless this scheduler leads."""
+    now, limit = environment.wall(), environment.stalled_after
+    stalled: dict[str | None, set[_Place]] = {}
+    if ledger is not None:
+        for backlog in _stalled_queues(ledger, now, limit):
+            stalled[backlog.settings.id] = _lacking_places(runs, ledger.jobs, backlog)
+    if lacking := _lacking_for_plain_runs(runs, environment.now() - limit):
+        stalled[None] = lacking
+    if not stalled:
+        return []
+
+    tasks = list(_plain_tasks(runs, environment))
+    if ledger is not None:
+        tasks += _durable_tasks(runs, ledger.jobs)
+
+    notes = []
+    for queue, places in stalled.items():
+        own = [task for task in tasks if queue is not None and task.queue == queue]
+        holders = own or [task for task in tasks if task.place in places]
+        oldest = min(holders, key=attrgetter("began", "id"), default=None)
+        if oldest is not None and now >= oldest.began + limit:
+            waiting = "plain runs" if queue is None else f"runs in queue {queue}"
+            minutes = int((now - oldest.began) / 60)
+            notes.append(
+                f"{waiting} are waiting behind {oldest.operator}, which began {minutes:,} minutes ago:"
+                f" see dida show {oldest.id} --stack"
+            )
+    return notes[:MAX_NOTES]
+
+
+def _stalled_queues(ledger: Ledger, now: float, limit: float) -> Iterator[Backlog]:
+    load = QueueLoad(ledger.jobs, ledger.turns)
+    for backlog in load.busy():
+        if backlog.settings.paused or now < backlog.last_end + limit:
+            continue
+        if load.figures(backlog)["late"] >= limit:
+            yield backlog
+
+
+def _lacking_places(runs: Runs, jobs: Jobs, backlog: Backlog) -> set[_Place]:
+    """Return the kinds of place that a queue waits for. Runs outside it may be using them."""
+    places = _awaited_places(runs, filter(None, map(jobs.tasks.execution_of, backlog.running)))
+    for need in filter(None, map(jobs.labels.need_of, backlog.set_aside())):
+        if not jobs.labels.has_place(need):
+            places.add("process" if need.pool else "thread")
+    return places
+
+
+def _lacking_for_plain_runs(runs: Runs, since: float) -> set[_Place]:
+    """Return what plain runs have been waiting for since that time, if none has ended meanwhile."""
+    if runs.last_plain_end > since:
+        return set()
+    return _awaited_places(runs, (run for run in runs.open if run.parent is None and run.current_since <= since))
+
+
+def _awaited_places(runs: Runs, executions: Iterable[RunRecord]) -> set[_Place]:
+    return {_place_of(runs, each) for each in executions if each.queued is not None}
+
+
+def _place_of(runs: Runs, execution: RunRecord | None) -> _Place:
+    return "process" if execution is not None and runs.pools.is_needed_by(execution) else "thread"
+
+
+def _plain_tasks(runs: Runs, environment: LedgerEnvironment) -> Iterator[_Task]:
+    to_time_of_day = environment.wall() - environment.now()
+    for run in runs.open:
+        if run.parent is None and run.current is not None and not is_waiting(run):
+            yield _Task(run.current_since + to_time_of_day, run.id, run.current.operator, None, _place_of(runs, run))
+
+
+def _durable_tasks(runs: Runs, jobs: Jobs) -> Iterator[_Task]:
+    for backlog in jobs.active:
+        for job in backlog.running - backlog.in_line:
+            execution = jobs.tasks.execution_of(job)
+            if not job.flow and not is_waiting(execution):
+                yield _Task(job.began, job.id, job.operator, job.queue, _place_of(runs, execution))
