@@ -228,3 +228,12 @@ def test_a_run_that_two_steps_await_borrows_only_one_slot(leader):
     leader.hold(first, shared)
     leader.hold(second, shared, other)
     assert other.phase == "running"
+
+
+@pytest.mark.parametrize(("operator", "expected"), [("a", "a free thread"), ("b", "a free process of a worker")])
+def test_a_step_that_waits_on_its_worker_names_what_it_lacks(leader, operator, expected):
+    for worker in leader.workers.reachable:
+        leader.runs.catalog.on_pool(worker, 1, ["b"])
+    job = leader.submit(operator)
+    leader.hold(job, is_queued=True)
+    assert leader.machine.view_of(job).durable.waiting_for == expected

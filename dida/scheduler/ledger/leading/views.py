@@ -240,4 +240,7 @@ class Views:
             if label and not (child.label and self._ledger.environment.labelled_threads(label)):
                 return worker_with(label)
             return f"{worker_with(label)} that has {child.chain[0].operator}"
-        return "a free thread" if child is not None and child.queued is not None else ""
+        if child is None or child.queued is None:
+            return ""
+        need = self._ledger.jobs.labels.need_of(job)
+        return "a free process of a worker" if need is not None and need.pool else "a free thread"
