@@ -2,16 +2,22 @@
 
 import os
 import sys
+from unittest.mock import Mock
 
 import pytest
 
 from dida.errors import UserError
 from dida.machine.project.config import Project, load, resolved
 from dida.protocols.wire.app import App
+from dida.scheduler.runs.catalog import Catalog
+from dida.worker.core.effects import NotLoaded
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import AmbiguousOperator, NoSuchOperator
-from dida.worker.runner.code.source import file_variables
+from dida.worker.runner.code.source import CodeSource, file_variables
 from dida.worker.runner.code.watch import Watch
+from dida.worker.runner.finding import find_target
+from dida.worker.runner.process.launch import manifest_of
+from dida.worker.server.listing import names_in_manifest
 from tests.support.apps import write
 
 OPERATOR = "import dida\n@dida.operator\ndef {}(): ...\n"
@@ -141,3 +147,30 @@ def test_an_import_that_replaces_the_reactor_like_daphne_leaves_the_running_one(
         "mall",
     )
     assert sys.modules["mall"].reactor is sys.modules["twisted.internet.reactor"] is reactor
+
+
+@pytest.mark.parametrize(
+    ("declaration", "why"),
+    [
+        ("@dida.task\ndef bad(price: 'Decimal'): ...", "outside TYPE_CHECKING"),
+        ("@dida.flow\nasync def bad(flow, price: 'Decimal'): ...", "outside TYPE_CHECKING"),
+        ("@dida.task(timeout='2d')\ndef bad(): ...", "bad has timeout"),
+    ],
+)
+def test_a_task_with_an_invalid_declaration_waits_for_its_repair_and_spares_the_others(loaded, declaration, why):
+    code = loaded({"mall.py": OPERATOR.format("good") + declaration}, "mall")
+    with pytest.raises(NotLoaded, match=why):
+        find_target(code, "bad")
+
+    names = names_in_manifest(manifest_of(code, Mock(source=CodeSource(code.path))), (), ())
+    catalog, workers = Catalog(), {"w1": 0}
+    catalog.on_list("w1", names.operators, names.classes, names.unable, names.flows)
+    assert catalog.has_operator("good", "", workers)
+    assert not catalog.has_operator("bad", "", workers)
+    assert why in catalog.import_problem("bad", "", workers)
+
+
+def test_an_unforeseen_error_in_one_signature_does_not_stop_the_import(loaded):
+    text = "import dida\nclass Lazy:\n    def __repr__(self): 1/0\n@dida.task\ndef odd(rows=Lazy()): ..."
+    code = loaded({"mall.py": text}, "mall")
+    assert list(manifest_of(code, Mock(source=CodeSource(code.path))).operators) == ["odd"]

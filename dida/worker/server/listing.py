@@ -84,12 +84,17 @@ def names_in_folder(
 
 
 def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collection[str]) -> OperatorNames:
-    """List an application for a worker with these engines and labels."""
+    """List an application for a worker with these engines and labels.
+
+    An operator with an invalid declaration is listed like one in a file that does not compile.
+    """
     unable = _without_engine(found.engines, engines) | _without_label(found.labels, labels)
+    broken = {name: each["problem"] for name, each in found.details.items() if "problem" in each and name not in unable}
+    unable |= broken
     able = {name: file for name, file in found.operators.items() if name not in unable}
     return OperatorNames(
         able,
-        [],
+        list(broken),
         unable,
         found.hints,
         {},

@@ -8,6 +8,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial, reduce
 from importlib import import_module
 from types import FunctionType, ModuleType
@@ -33,6 +34,7 @@ from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.deployments import Manifest, PoolDefaults
 from dida.protocols.wire.options import TaskQueue
+from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.import_threads import fork_warning, lost_in_forks
 from dida.worker.runner.code.integration import Integration
 from dida.worker.runner.code.labelled import Unimported, label_of_module, scan
@@ -52,7 +54,7 @@ from dida.worker.runner.code.sensitive import is_named, sensitive_names, unmatch
 from dida.worker.runner.code.shared_variables import shared_variable_warnings
 from dida.worker.runner.imports import keeping_reactor
 from dida.worker.runner.log_levels import own_logs
-from dida.worker.runner.policy import Hooks
+from dida.worker.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
 
 
 class AppCode:
@@ -351,12 +353,35 @@ class AppCode:
                 sources = (each.source for each in reversed(self._integrations.values()))
                 modules = ", ".join(self.app.modules) or next(sources, "the application")
                 raise NoSuchOperator(self.hints.get(name) or f"there is no task {name} in {modules}")
-            try:
-                self._found[name] = as_bound(target).checked() if isinstance(target, Definition) else target
-            except UserError as problem:
-                file, line = self._where(target)
-                raise NoOperator(f"{file} line {line}: {problem}") from None
+            self._found[name] = self._checked(target) if isinstance(target, Definition) else target
         return self._found[name]
+
+    def _checked(self, definition: Definition) -> Definition:
+        """Return a function's definition as its module has bound it. Raises BrokenFile for an invalid hint or option.
+
+        Such a mistake would break the import if Python evaluated it there, so durable runs wait for its repair too.
+        """
+        try:
+            bound = as_bound(definition).checked()
+            policy_of(bound, DEFAULT_TIMEOUT)
+            return bound
+        except UserError as problem:
+            why = str(problem)
+        except StepFailed as problem:
+            why = f"{definition.name} {problem}"
+        file, line = self._where(definition)
+        raise BrokenFile(f"{file} line {line}: {why}")
+
+    def problems(self) -> dict[str, dict[str, Any]]:
+        """Return the `details` of those operators that have a `problem`."""
+        found = {}
+        for name in self.files:
+            with suppress(Exception):  # a default's repr may raise anything, and must not stop the other tasks
+                try:
+                    self.find(name)
+                except LoadingError as problem:
+                    found[name] = {"problem": str(problem)}
+        return found
 
     def hooks(self, target: Target) -> Hooks:
         """Return the application's hooks for an operator, together with those of its framework."""

@@ -106,14 +106,15 @@ def _take_role(code: AppCode, role: Role, launch: m.Launch) -> None:
 
 
 def manifest_of(code: Code, launch: m.Launch) -> Manifest:
-    """Return what the code has. A deployment's warnings are left out, since `dida deploy` prints them."""
+    """Return what the code has. A deployment's warnings and problems are left out, since `dida deploy` prints them."""
     if not isinstance(code, AppCode):
         return Manifest()
     try:
         warnings = [] if launch.source.deployment else code.warnings()
     except LoadingError as problem:
         warnings = [str(problem)]
-    return replace(code.manifest(), warnings=tuple(bounded_warnings(warnings)))
+    problems = {} if launch.source.deployment else code.problems()
+    return replace(code.manifest(), warnings=tuple(bounded_warnings(warnings)), details=problems)
 
 
 def clean_up() -> None:
