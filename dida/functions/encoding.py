@@ -35,6 +35,7 @@ from dida.functions.pydantic_types import (
     preparer,
     validator,
 )
+from dida.functions.unset_fields import unset_advice
 from dida.functions.warnings import warn
 
 _INVALID = (msgspec.ValidationError, ValueError)
@@ -206,7 +207,12 @@ class Codec:
         text = self._dump(value, what)
         if self._type is Any and (self._legacy or type(value) in SCALARS):
             return text
-        received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
+        try:
+            received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
+        except InvalidValue as problem:
+            if not self._legacy and (advice := unset_advice(value)):
+                raise InvalidValue(f"{problem.words[0]}; {advice}") from None
+            raise
         if not (self._legacy or self._equality_suffices and is_plain(value, received)):
             self._compare(value, received, what)
             if self.is_untyped and (change := _first_change(value, what)):

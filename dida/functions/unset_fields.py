@@ -2,7 +2,7 @@
 
 The description is a tree that mirrors the value. A container is a list with a node for each item, and a record is an
 object with a node for each field, in which an unset field has the suffix `?`. A part without unset fields is 0. The
-keys of dictionaries are left out, because they may be sensitive.
+keys of dictionaries are left out, because they may be sensitive, so a model's extra fields are a list under `*`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_model
+from dida.functions.comparison import records_in
 from dida.functions.json_text import SCALARS, to_json
 
 MAX_BYTES = 32 * 1024
@@ -25,6 +26,7 @@ MAX_BYTES = 32 * 1024
 TOO_MANY = "too many"
 """Stands for a longer description. The sender cannot refuse it, since a project with older defaults needs none."""
 _UNSET = "?"
+_EXTRA = "*"
 
 
 def describe_unset(value: Any) -> str:
@@ -64,6 +66,8 @@ def restore_unset(value: Any, description: str) -> None:
                     key += _UNSET
                     getattr(part, "model_fields_set", set()).discard(field.name)
                 waiting.append((getattr(part, field.name, None), node.get(key)))
+            if _EXTRA in node:
+                waiting.append((getattr(part, "model_extra", None), node[_EXTRA]))
 
 
 def in_received_order(sent: Any, received: Any) -> Any:
@@ -89,6 +93,26 @@ def in_received_order(sent: Any, received: Any) -> Any:
     return ordered
 
 
+def unset_advice(value: Any) -> str:
+    """Return what to do if a model in a refused value is valid only without its unset fields, or an empty string."""
+    for record in records_in(value):
+        if is_model(type(record)) and _is_valid(record, exclude_unset=True) and not _is_valid(record):
+            return (
+                f"the unset fields of {type(record).__name__} are sent with their defaults, which it refuses:"
+                " let it accept them, or send model_dump(exclude_unset=True) to a parameter that takes a dict"
+            )
+    return ""
+
+
+def _is_valid(model: Any, exclude_unset: bool = False) -> bool:
+    try:
+        text = model.model_dump_json(by_alias=True, round_trip=True, exclude_unset=exclude_unset, warnings=False)
+        model.model_validate_json(text)
+    except Exception:  # noqa: BLE001 - a validator is the user's code
+        return False
+    return True
+
+
 def _tree_of(value: Any) -> Any:
     if type(value) in SCALARS:
         return 0
@@ -106,6 +130,8 @@ def _tree_of(value: Any) -> Any:
             node[field.name + _UNSET] = inner
         elif inner:
             node[field.name] = inner
+    if is_model(type(value)) and (extra := _tree_of(value.model_extra)):
+        node[_EXTRA] = extra
     return node or 0
 
 

@@ -5,6 +5,7 @@ import functools
 import random
 import socket
 import sys
+import warnings
 from copy import copy
 from dataclasses import dataclass
 from typing import Annotated
@@ -375,3 +376,44 @@ def test_unset_fields_follow_the_items_that_a_validator_sorts(new):
 
     patches = [Patch(price=2), Patch(price=1, inStock=None)]
     assert new.call(update, patches=patches) == [{"price": 1, "stock": None}, {"price": 2}]
+
+
+class Catalogue(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Patch]
+
+
+def test_the_models_among_typed_extra_fields_keep_their_unset_fields(new):
+    @dida.task
+    def update(catalogue: Catalogue) -> dict:
+        return shown(catalogue)
+
+    catalogue = Catalogue(tea=Patch(price=3), mug=Patch(inStock=None))
+    assert new.call(update, catalogue) == {"tea": {"price": 3}, "mug": {"stock": None}}
+
+
+class NotNull(pydantic.BaseModel):
+    name: str = None
+    age: int = None
+
+
+class OneOf(pydantic.BaseModel):
+    name: str | None = None
+    age: int | None = None
+
+    @pydantic.model_validator(mode="after")
+    def has_one(self):
+        assert len(self.model_fields_set) == 1
+        return self
+
+
+@pytest.mark.parametrize("model", [NotNull, OneOf])
+def test_a_model_that_is_valid_only_without_its_unset_fields_is_refused_with_advice(new, model):
+    @dida.task
+    def update(patches: list[model]) -> None: ...
+
+    with pytest.raises(dida.InvalidValue, match=rf"unset fields of {model.__name__}.*exclude_unset=True"):
+        update.enqueue([model(age=1)])
+    for wrong in [model.model_construct(age="old")], Patch():
+        with pytest.raises(dida.InvalidValue) as refusal, warnings.catch_warnings(action="ignore"):
+            update.enqueue(wrong)
+        assert "unset" not in str(refusal.value)
