@@ -31,15 +31,20 @@ def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
     if access_table(project) is None or "://" in (project.blobs or ""):
         return
     path = Path(os.path.expanduser(project.blobs or own_blobs(project, root)))
+    close_directory(path, reporter, is_own=not project.blobs)
+
+
+def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
+    """Create a blob directory. If other accounts can read it, close the project's own, and warn of any other."""
     try:
-        path.mkdir(0o777 if project.blobs else PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+        path.mkdir(PRIVATE_DIRECTORY if is_own else 0o777, parents=True, exist_ok=True)
         mode = stat.S_IMODE(path.stat().st_mode)
     except OSError:  # the scheduler reports why it cannot use the directory
         return
     if not mode & stat.S_IRWXO:
         return
 
-    if not project.blobs:
+    if is_own:
         with suppress(OSError):  # it may belong to another account
             path.chmod(mode & ~stat.S_IRWXO)
             reporter.warn(f"note: the blobs in {path} are now closed to other accounts; its group keeps its access")

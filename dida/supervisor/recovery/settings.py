@@ -49,6 +49,11 @@ class Target:
         """The address of its scheduler; empty on one machine, where `dida up` chooses the ports."""
         return str(Address(self.name, self.cluster.ports.scheduler)) if self.cluster else ""
 
+    @property
+    def has_own_blobs(self) -> bool:
+        """True unless the blobs go to the place that the setting `blobs` names."""
+        return not self.project.blobs or self.project.blobs in self.replaced["blobs"]
+
 
 def target_of(folder: Path, manifest: Manifest, host: str | None, is_new: bool, keeps_identity: bool) -> Target:
     """Return the target in the project whose `.dida` is `folder`. It changes nothing, and raises UserError."""

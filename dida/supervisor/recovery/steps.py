@@ -21,6 +21,7 @@ from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.cluster.standing import Action, instead_of_survivor, standing_of
 from dida.machine.pcs.backups import system_name
+from dida.machine.project.access import access_table
 from dida.machine.project.config import CONFIG
 from dida.machine.project.files import StateFolder
 from dida.machine.project.state import claim, generation_of
@@ -38,6 +39,7 @@ from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Manifest, Repository
 from dida.supervisor.backup.summary import age, contents, counted
 from dida.supervisor.backups import current_plan
+from dida.supervisor.closing import close_directory
 from dida.supervisor.generations import node_folders
 from dida.supervisor.recovery import choice, identity
 from dida.supervisor.recovery.lost_blobs import LostBlobs
@@ -107,6 +109,8 @@ def from_backup(
         if target.blobs:
             is_in_data = Path(target.blobs) == target.data / "blobs" and not is_elsewhere(Path(target.blobs))
             place = str(new_data / "blobs") if is_in_data else target.blobs
+            if target.has_own_blobs and access_table(target.project) is not None:
+                close_directory(Path(place), reporter, is_own=True)
             absent = restoring.write_blobs(repository, manifest, place, progress, lost.by_name)
             reporter.say(f"blobs    are in {target.blobs}")
             lost.report(absent, reporter)

@@ -425,3 +425,19 @@ def test_pages_of_the_history_are_merged_unless_they_share_a_run(monkeypatch):
     pages = [[[id, 1, 0, 0, 0, [], "{}", "{}"] for id in page] for page in ("ab", "", "c", "d", "ed", "f")]
     merged = ["".join(entry.id for entry in entries) for entries in restoring._merged_pages(pages)]
     assert merged == ["abc", "d", "edf"]
+
+
+@pytest.mark.parametrize(
+    ("config", "flag", "is_private"),
+    [
+        ("[access]", "", True),
+        ("blobs = 'shared'\n[access]", "--new-cluster", True),
+        ("blobs = 'data/blobs'\n[access]", "", False),
+        ("", "", False),
+    ],
+)
+def test_recovered_blobs_are_as_closed_as_those_of_a_new_project(dest, config, flag, is_private):
+    back_up(dest, blobs=[b"good"], setup=Setup("shop", config))
+    dida(f"recover {dest.where} {flag}")
+    usual = Path("data").stat().st_mode & 0o777
+    assert Path("data/blobs").stat().st_mode & 0o777 == (0o700 if is_private else usual)
