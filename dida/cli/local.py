@@ -70,6 +70,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     from dida.cli.existing_project import warn_of_missing_config
     from dida.machine.pcs.data_root import check_data_root
     from dida.storage.disk import shrinking
+    from dida.supervisor.closing import warn_of_root
     from dida.supervisor.facts import require_startable
     from dida.supervisor.foreground.terminal import Terminal
     from dida.supervisor.pcs_process import end_leftovers, refuse_copy
@@ -84,6 +85,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     machine = MachineFolder(files.membership).read()
     project = settings(flags, machine)
     review(project, Path(CONFIG), CONSOLE)
+    warn_of_root(folder, CONSOLE)
     if machine is None:
         warn_of_missing_config(project)
     check_data_root(project.data)

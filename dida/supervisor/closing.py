@@ -50,3 +50,14 @@ def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
             reporter.warn(f"note: the blobs in {path} are now closed to other accounts; its group keeps its access")
             return
     reporter.warn(f"warning: other accounts may be able to read large arguments and results: run chmod o= {path}")
+
+
+def warn_of_root(folder: Path, reporter: Reporter) -> None:
+    """Warn if root starts the system of another account, whose `.dida` is `folder`, as with `sudo dida up`."""
+    with suppress(FileNotFoundError):
+        owner = folder.stat().st_uid
+        if os.geteuid() == 0 and owner != 0:
+            reporter.warn(
+                f"warning: {folder} belongs to another account, which cannot use the files that root creates now:"
+                f" before that account starts DIDA again, run chown -R {owner} on it and on the data directory"
+            )

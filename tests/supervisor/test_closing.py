@@ -2,6 +2,7 @@
 
 import stat
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -80,3 +81,11 @@ def test_others_lose_the_projects_own_blob_directory(project, reporter, tmp_path
 
 def test_insecure_network_counts_in_the_table_of_a_reserved_worker(project):
     assert access_rules(project(NEW + "[workers.gpu]\nqueues = ['gpu']\ninsecure-network = true")) == ""
+
+
+@pytest.mark.parametrize(("user", "owner", "warns"), [(0, 54321, True), (0, 0, False), (54322, 54321, False)])
+def test_root_is_warned_before_it_starts_the_system_of_another_account(reporter, monkeypatch, user, owner, warns):
+    monkeypatch.setattr(closing.os, "geteuid", lambda: user)
+    folder = Mock(**{"stat.return_value.st_uid": owner})
+    closing.warn_of_root(folder, reporter)
+    assert ["chown -R 54321" in line for line in reporter.said] == [True] * warns
