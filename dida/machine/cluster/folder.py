@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dida.base import decoding
+from dida.base.own_files import read_own
 from dida.errors import UserError
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.cluster import WITH_NODES, ClusterSettings, Enrolment, Role, Roster
@@ -88,7 +89,7 @@ class MachineFolder:
     def read(self) -> Machine | None:
         """Return the machine; None if it has not joined. Raises UserError."""
         try:
-            return decoding.decode((self.path / STATE).read_bytes(), type=Machine)
+            return decoding.decode(read_own(self.path / STATE), type=Machine)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, msgspec.DecodeError) as problem:

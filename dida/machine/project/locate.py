@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -11,6 +11,7 @@ from msgspec import Meta, Struct, structs
 
 from dida.base import decoding
 from dida.base.addresses import entry_address
+from dida.base.own_files import Unreadable, read_own
 from dida.errors import UserError
 from dida.machine.project.files import CONFIG, FOLDER, MEMBERSHIP, StateFolder
 from dida.protocols.security.client import TLS, entry_urls, has_token
@@ -70,7 +71,7 @@ class Location(Struct, frozen=True):
 
 
 def read_state(folder: Path) -> SystemState | None:
-    """Return the recorded system, if any. Raises UserError if the file is damaged."""
+    """Return the recorded system, if any. Raises UserError if the file is damaged or unreadable."""
     return _state_in(StateFolder(folder).system)
 
 
@@ -81,7 +82,7 @@ def recorded_system(folder: Path) -> SystemState | None:
 
 def _state_in(file: Path) -> SystemState | None:
     try:
-        return decoding.decode(file.read_bytes(), type=SystemState)
+        return decoding.decode(read_own(file), type=SystemState)
     except FileNotFoundError:
         return None
     except ValueError:
@@ -136,10 +137,18 @@ def _with_current_servers(urls: list[str], membership: Path) -> list[str]:
 def certificate_for(urls: Sequence[str], root: Path | None, profile: Path) -> str:
     """Return the certificate that `dida join` has saved for the cluster at these URLs; empty if there is none."""
     wanted = set(map(entry_address, urls))
-    for location in filter(None, (of_cluster(root), of_profile(profile))):
+    for location in filter(None, (_if_readable(of_cluster, root), of_profile(profile))):
         if wanted & set(map(entry_address, location.urls)):
             return location.tls
     return ""
+
+
+def _if_readable(find: Callable[[Path | None], Location | None], root: Path | None) -> Location | None:
+    """Skip the files of another account. A client that has a URL looks there only for a certificate of its own."""
+    try:
+        return find(root)
+    except Unreadable:
+        return None
 
 
 def preferred(certificate: str) -> str:
@@ -220,5 +229,5 @@ def _of_supervisor(root: Path | None) -> Location | None:
 
 def _own_certificate(root: Path) -> str:
     """Return the certificate of the project's user, if DIDA_TLS names only its directory."""
-    own = _of_supervisor(root)
+    own = _if_readable(_of_supervisor, root)
     return own.tls if own is not None and os.environ.get(TLS) == os.path.dirname(own.tls) else ""

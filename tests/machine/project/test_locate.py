@@ -1,7 +1,10 @@
 """The ways in which programs, commands and adapters differ when they look for their system."""
 
+from pathlib import Path
+
 import pytest
 
+from dida.errors import UserError
 from dida.machine.project.locate import locate, project_near
 
 
@@ -35,3 +38,15 @@ def test_an_adapter_prefers_the_project_that_has_run_to_a_deployed_copy(tmp_path
     (tmp_path / "copy").mkdir()
     (tmp_path / "copy/dida.toml").touch()
     assert project_near(str(tmp_path / "copy")) == tmp_path
+
+
+@pytest.mark.parametrize("name", ["system.json", "cluster/machine.json"])
+def test_another_account_needs_only_the_url_in_a_project_whose_files_it_may_not_read(tmp_path, monkeypatch, name):
+    def deny(path):
+        raise PermissionError(13, "Permission denied", str(path))
+
+    (tmp_path / ".dida" / name).parent.mkdir(exist_ok=True)
+    monkeypatch.setattr(Path, "read_bytes", deny)
+    assert locate(["own:1"], None, tmp_path, own_certificate=True).urls == ["own:1"]
+    with pytest.raises(UserError, match=f"{name} .*set DIDA_URL"):
+        locate([], None, tmp_path)
