@@ -10,6 +10,7 @@ from typing import BinaryIO, Protocol
 
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
+from dida.base.platforms import WINDOWS
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
 
@@ -178,12 +179,19 @@ class Directory:
             path = self._path(PARTIAL + os.urandom(8).hex())
             file = open(path, "xb", opener=self._opener)  # noqa: SIM115 - closing it may fail too
         try:
+            self._hand_over(file)
             yield _Draft(self, file)
         finally:
             with suppress(OSError):
                 file.close()
             with suppress(OSError):
                 os.unlink(file.name)
+
+    def _hand_over(self, file: BinaryIO) -> None:
+        """Give a blob of root to the account that has created the store, from which root's umask could hide it."""
+        if self._id and not WINDOWS and os.geteuid() == 0:
+            with suppress(OSError):  # root may lack that right, as on NFS
+                os.fchown(file.fileno(), os.lstat(self._path(MARKER)).st_uid, -1)
 
     def write(self, name: str, data: bytes) -> None:
         with self.draft() as draft:

@@ -242,3 +242,9 @@ def test_the_sweep_spares_results_without_delaying_their_erasure(store):
     age(store, 2 * GRACE)
     assert sweep(store.files, (), time_of_day(), GRACE, spared=digests_in(result)) == 0
     assert erase(store.files, dict.fromkeys(digests_in(result), time_of_day() - GRACE), ()) == 2
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+def test_a_blob_that_root_stores_belongs_to_the_account_of_the_system(store, tmp_path):
+    os.chown(tmp_path / files.MARKER, 54321, 54321)
+    assert (tmp_path / put(store, b"content").digest).stat().st_uid == 54321
