@@ -9,7 +9,10 @@ from dida.blobs.access import BLOB_GATEWAY
 from dida.blobs.fallback import FallbackStore
 from dida.blobs.files import AccessDenied, Directory
 from dida.client.connections.driver import Driver
-from dida.errors import Unavailable
+from dida.client.effects import Pause
+from dida.client.requests.conversation import Conversation
+from dida.errors import Unavailable, Unreachable
+from dida.protocols.wire.messages import Ok
 
 
 def test_the_rest_of_a_partly_read_file_is_not_uploaded():
@@ -44,3 +47,32 @@ def test_a_denied_call_goes_to_the_gateway(method):
     getattr(directory, method).side_effect = AccessDenied("permission denied")
     getattr(FallbackStore(directory, lambda: gateway), method)("reference")
     getattr(gateway, method).assert_called_once_with("reference")
+
+
+def use_gateway(problem, back_at):
+    """Return the time at which a call with a deadline of 10 s has used a gateway that fails until `back_at`."""
+    now = 0.0
+
+    def ask_leader(request):
+        yield from ()
+        return Ok((), {"location": "id@blobs", "gateway": "localhost:1"})
+
+    talk = Conversation(["localhost:2"], "session", lambda: now, 10.0)
+    talk.ask_leader = ask_leader
+    call = talk.with_blobs(Mock())
+    step = next(call)
+    while isinstance(step, Pause) or now < back_at:
+        now += getattr(step, "seconds", 0.0)
+        step = next(call) if isinstance(step, Pause) else call.throw(problem)
+    return now
+
+
+def test_a_call_waits_for_a_restarting_gateway_until_its_deadline():
+    assert 3 <= use_gateway(Unreachable("cannot connect"), back_at=3) < 10
+    with pytest.raises(Unreachable):
+        use_gateway(Unreachable("cannot connect"), back_at=11)
+
+
+def test_an_upload_that_has_begun_is_not_repeated():
+    with pytest.raises(Unavailable, match="lost"):
+        use_gateway(Unavailable("lost the connection"), back_at=3)

@@ -16,6 +16,7 @@ from dida.client.requests.leader_calls import LeaderCalls
 from dida.errors import (
     DidaError,
     InvalidValue,
+    Unreachable,
 )
 from dida.protocols.wire.grammar import MAX_LINE
 from dida.protocols.wire.runs import (
@@ -52,7 +53,16 @@ class BlobCalls(LeaderCalls):
             found = {}
         if not found.get("location") or (new_value and found.get("paused")):
             raise InvalidValue(NO_STORE)
-        return cast(T, (yield UseBlobs(found["location"], work, found.get("gateway", ""))))
+
+        ends = self._now() + self.deadline
+        pauses = self._backoff(ends)
+        while True:
+            try:
+                return cast(T, (yield UseBlobs(found["location"], work, found.get("gateway", ""))))
+            except Unreachable:  # The gateway may be restarting. Nothing was sent, so a file is still unread.
+                if self._now() >= ends:
+                    raise
+            yield next(pauses)
 
     def stored(self, input: object) -> Call[Any]:
         """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""

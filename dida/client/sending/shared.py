@@ -19,7 +19,7 @@ from dida.base.addresses import Address, is_loopback
 from dida.client.connections.project_system import StopWatcher, following, locate_running
 from dida.client.connections.sockets import SILENT_NODE
 from dida.client.connections.sync_driver import Driver
-from dida.client.effects import Ask, Call
+from dida.client.effects import Ask, Call, UseBlobs
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
 from dida.client.requests.conversation import Conversation
@@ -33,6 +33,7 @@ from dida.errors import (
     Unavailable,
     UnconfirmedUnavailable,
     UnknownOutcome,
+    Unreachable,
     UserError,
 )
 from dida.functions.warnings import collector
@@ -137,6 +138,14 @@ class _TimedDriver(Driver):
             call.problem = refusal if isinstance(refusal, Unavailable) else call.problem
             await self._on_failure(step, refusal, call)
         return reply
+
+    async def _use_blobs(self, step: UseBlobs) -> Any:
+        try:
+            return await super()._use_blobs(step)
+        except Unreachable as problem:  # it is tried again, and explains the timeout if that comes first
+            if call := _call.get(None):
+                call.problem = call.problem or problem
+            raise
 
     async def _on_failure(self, step: Ask, problem: DidaError, call: _Call) -> None:
         if isinstance(step.request, Run) and IN_DOUBT in problem.object and isinstance(problem, Unavailable):
