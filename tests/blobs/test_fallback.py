@@ -8,6 +8,7 @@ import pytest
 from dida.blobs.access import BLOB_GATEWAY
 from dida.blobs.fallback import FallbackStore
 from dida.blobs.files import AccessDenied, Directory
+from dida.blobs.references import MAX_ON_LINE
 from dida.client.connections.driver import Driver
 from dida.client.effects import Pause
 from dida.client.requests.conversation import Conversation
@@ -76,3 +77,18 @@ def test_a_call_waits_for_a_restarting_gateway_until_its_deadline():
 def test_an_upload_that_has_begun_is_not_repeated():
     with pytest.raises(Unavailable, match="lost"):
         use_gateway(Unavailable("lost the connection"), back_at=3)
+
+
+def test_an_input_that_fits_a_line_does_not_wait_for_the_gateway():
+    def ask_leader(request):
+        yield from ()
+        return Ok((), {"location": "id@blobs", "gateway": "localhost:1"})
+
+    talk = Conversation(["localhost:2"], "session", lambda: 0.0, 10.0)
+    talk.ask_leader = ask_leader
+    text = "x" * (MAX_ON_LINE + 1)
+    call = talk.stored(text)
+    call.send(next(call).work())
+    with pytest.raises(StopIteration) as returned:
+        call.throw(Unreachable("cannot connect"))
+    assert returned.value.value == text

@@ -42,10 +42,11 @@ def input_text(input: object) -> str:
 class BlobCalls(LeaderCalls):
     """The part of a conversation that uses the blob store, whose location the leader knows."""
 
-    def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False) -> Call[T]:
+    def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False, wait: bool = True) -> Call[T]:
         """Return the result of a function of the blob store. Raises InvalidValue if there is no store.
 
-        For a `new_value`, there is none until all workers know references.
+        For a `new_value`, there is none until all workers know references. A caller that can do without the store
+        need not `wait` for a gateway that is down.
         """
         try:
             found = (yield from self.ask_leader(FindBlobs())).object
@@ -60,7 +61,7 @@ class BlobCalls(LeaderCalls):
             try:
                 return cast(T, (yield UseBlobs(found["location"], work, found.get("gateway", ""))))
             except Unreachable:  # The gateway may be restarting. Nothing was sent, so a file is still unread.
-                if self._now() >= ends:
+                if not wait or self._now() >= ends:
                     raise
             yield next(pauses)
 
@@ -76,14 +77,18 @@ class BlobCalls(LeaderCalls):
         if not isinstance(text, Packed):
             return text
         whole = expanded(text) if (size := sum(each.size for each in text.contents)) < MAX_LINE else None
-        if whole is not None and size_on_line(whole) <= MAX_ON_LINE and not value_reference(whole):
-            return whole
+        on_line = None
+        if whole is not None and not value_reference(whole):
+            if size_on_line(whole) <= MAX_ON_LINE:
+                return whole
+            with suppress(errors.LineTooLong):
+                on_line = plain(whole)[0]
+
         try:
-            yield from self.with_blobs(lambda store: store.save(text.contents), new_value=True)
+            yield from self.with_blobs(lambda store: store.save(text.contents), new_value=True, wait=on_line is None)
         except DidaError as problem:
-            if whole is not None and not value_reference(whole):
-                with suppress(errors.LineTooLong):
-                    return plain(whole)[0]
+            if on_line is not None:
+                return on_line
             if isinstance(problem, InvalidValue):
                 raise errors.LineTooLong(f"the input has {size:,} bytes, but {problem}") from None
             raise
@@ -95,7 +100,7 @@ class BlobCalls(LeaderCalls):
             return (yield from self.with_blobs(lambda store: convert(store.load(output))))
         if f'"{PREFIX}' in output:
             with suppress(DidaError):  # so that the driver knows the store when a handle is opened
-                yield from self.with_blobs(lambda store: None)
+                yield from self.with_blobs(lambda store: None, wait=False)
         return convert(output)
 
     def output_of(self, outcome: Outcome, convert: Callable[[str], Any] = expanded) -> Call[Any]:
