@@ -7,6 +7,7 @@ from dida.base.private_names import PrivateName
 _BACKENDS = "celery.backends.base"
 _VIRTUAL = "kombu.transport.virtual.base"
 _SENT_ONCE = "sending the rest of a canvas only once after a crash"
+_WAITS = "noticing that a task waits for another"
 
 NAMES = (
     PrivateName("celery._state", "get_current_task", "recognizing what a task sends"),
@@ -33,7 +34,12 @@ NAMES = (
     PrivateName(_BACKENDS, "KeyValueStoreBackend._ensure_not_eager", "waiting for results"),
     PrivateName(_BACKENDS, "KeyValueStoreBackend._get_task_meta_for", "reading results under dida debug"),
     PrivateName(_BACKENDS, "KeyValueStoreBackend._call_task_errbacks", "holding back errbacks under dida debug"),
+    PrivateName(_BACKENDS, "SyncBackendMixin.wait_for_pending", _WAITS),
+    PrivateName(_BACKENDS, "SyncBackendMixin.iter_native", _WAITS),
+    PrivateName("celery.backends.asynchronous", "AsyncBackendMixin.wait_for_pending", _WAITS),
+    PrivateName("celery.backends.asynchronous", "AsyncBackendMixin.iter_native", _WAITS),
     PrivateName("celery.result", "AsyncResult._maybe_set_cache", "waiting for results"),
+    PrivateName("celery.result", "AsyncResult._get_task_meta", _WAITS),
     PrivateName("celery.result", "AsyncResult._cache", "waiting for groups", is_assigned=True),
     PrivateName(_VIRTUAL, "Channel._lookup", "routing tasks to their queues"),
     PrivateName(_VIRTUAL, "Channel._get", "refusing consumers"),

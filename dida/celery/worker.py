@@ -24,6 +24,7 @@ from celery.app.log import TaskFormatter
 from celery.utils.imports import symbol_by_name
 from kombu.serialization import prepare_accept_content
 
+from dida.celery import waits
 from dida.celery.bootsteps import Bootsteps
 from dida.celery.commands import run_command
 from dida.celery.settings import has_automatic_concurrency, is_solo, is_spawning, pool_defaults
@@ -110,6 +111,7 @@ class Worker(Lifecycle):
         app = self.app
         self.has_started = True
         trace.setup_worker_optimizations(app, self.hostname)
+        waits.install()
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=app.conf, options={})
         signals.worker_init.send(sender=self)
         self._set_up_logging()

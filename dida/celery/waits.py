@@ -1,0 +1,164 @@
+"""Tells the worker which tasks a step is waiting for, so that they can start in its slot, even during a stop.
+
+This wraps Celery's own methods, since the result backend may not be DIDA, and since only a result knows the earlier
+tasks of its canvas. Outside a step, nothing is reported.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cache, wraps
+from itertools import cycle, islice
+from typing import Any
+
+from celery.backends.asynchronous import AsyncBackendMixin
+from celery.backends.base import SyncBackendMixin
+from celery.result import AsyncResult, ResultSet
+
+from dida.celery.backend import Backend
+from dida.celery.client import SCHEME
+from dida.functions.origin import DescribeWait, awaiting_run
+from dida.protocols.clock import monotonic
+from dida.protocols.wire.chains import MAX_AWAITED
+
+Method = Callable[..., Any]
+EARLIEST = MAX_AWAITED // 2
+"""How many of a wait's unfinished tasks are always named. The others take turns."""
+
+_before_group: ContextVar[Any] = ContextVar("before_group", default=None)
+"""The parent of the group whose members are being awaited one by one. They do not know it themselves."""
+
+
+@cache
+def install() -> None:
+    """Wrap the methods that wait for a result, and the one that looks at its state."""
+    backends: tuple[Any, ...] = SyncBackendMixin, AsyncBackendMixin, Backend
+    for backend in backends:
+        backend.wait_for_pending = _around_wait(backend.wait_for_pending)
+        backend.iter_native = _around_iteration(backend.iter_native)
+    ResultSet.join = _around_join(ResultSet.join)
+    AsyncResult._get_task_meta = _around_look(AsyncResult._get_task_meta)
+
+
+class _Wait:
+    """One wait for a result. The backend must get its `options`, through which it reports at each interval."""
+
+    def __init__(self, result: Any, options: dict[str, Any]) -> None:
+        self.options = {**options, "on_interval": self._on_interval}
+        self._result = result
+        self._callers_callback = options.get("on_interval")
+        self._ends = None if options.get("timeout") is None else monotonic() + options["timeout"]
+        self._describe: DescribeWait | None = None
+        self._unfinished = deque(_tasks_of([_before_group.get(), result]))
+        self._later = cycle(list(self._unfinished)[EARLIEST:])
+
+    @contextmanager
+    def blocking(self) -> Iterator[None]:
+        """Mark a block in which the backend waits."""
+        with _sole_wait(self._result) as self._describe:
+            self._report()
+            yield
+
+    def _on_interval(self) -> None:
+        self._report()
+        if self._callers_callback is not None:
+            self._callers_callback()
+
+    def _report(self) -> None:
+        """Name the next tasks. Celery may not notice that one has ended, so none may go unnamed for ever."""
+        if self._describe is None:
+            return
+        while self._unfinished and self._unfinished[0]._cache is not None:
+            self._unfinished.popleft()
+
+        own = [self._result] if isinstance(self._result, AsyncResult) else []  # the first id identifies a timeout
+        tasks = [*own, *islice(self._unfinished, EARLIEST)]
+        tasks += islice(self._later, MAX_AWAITED - len(tasks))
+        left = None if self._ends is None else max(0.0, self._ends - monotonic())
+        self._describe(dict.fromkeys(task.id for task in tasks), left)
+
+
+def _tasks_of(results: list[Any]) -> list[Any]:
+    """Return the results of the unfinished tasks that lead to these results, in the order in which they run."""
+    found, seen, unvisited = [], set(), list(results)
+    while unvisited:
+        each = unvisited.pop()
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        if isinstance(each, ResultSet):
+            unvisited += [each.parent, *(each.results or ())]
+        elif isinstance(each, AsyncResult) and each._cache is None:
+            found.append(each)
+            unvisited.append(each.parent)
+    return found[::-1]
+
+
+@contextmanager
+def _sole_wait(result: Any) -> Iterator[DescribeWait | None]:
+    """Mark a wait, and hide those that it consists of. Yield None if there is nothing to tell the worker."""
+    if SCHEME not in str(result.app.conf.broker_write_url):  # the tasks of another broker go on during a stop
+        yield None
+        return
+
+    with awaiting_run.get()() as describe:
+        token = awaiting_run.set(nullcontext)
+        try:
+            yield describe
+        finally:
+            awaiting_run.reset(token)
+
+
+def _around_wait(original: Method) -> Method:
+    @wraps(original)
+    def wait_for_pending(backend: Any, result: Any, *args: Any, **options: Any) -> Any:
+        wait = _Wait(result, options)
+        with wait.blocking():
+            return original(backend, result, *args, **wait.options)
+
+    return wait_for_pending
+
+
+def _around_iteration(original: Method) -> Method:
+    """The caller's own work between two members is no wait."""
+
+    @wraps(original)
+    def iter_native(backend: Any, result: Any, *args: Any, **options: Any) -> Iterator[Any]:
+        wait = _Wait(result, options)
+        members = iter(original(backend, result, *args, **wait.options))
+        while True:
+            with wait.blocking():
+                member = next(members, None)
+            if member is None:
+                return
+            yield member
+
+    return iter_native
+
+
+def _around_join(original: Method) -> Method:
+    @wraps(original)
+    def join(group: Any, *args: Any, **kwargs: Any) -> Any:
+        token = _before_group.set(group.parent or _before_group.get())
+        try:
+            return original(group, *args, **kwargs)
+        finally:
+            _before_group.reset(token)
+
+    return join
+
+
+def _around_look(original: Method) -> Method:
+    @wraps(original)
+    def look(result: Any) -> Any:
+        if result._cache is not None:
+            return original(result)
+        with _sole_wait(result) as describe:
+            if describe is not None:
+                describe([result.id], 0)
+            return original(result)
+
+    return look
