@@ -97,6 +97,14 @@ def test_a_waiting_step_is_awaited_while_another_one_works():
     assert stop.ends_at() == 100 + DRAIN + 2
 
 
+def test_a_waiting_step_is_awaited_while_its_runs_begin_and_end_between_two_looks():
+    stop = Stop(attempt(awaited_runs=1))
+    for seconds in range(10, 101, 10):
+        assert stop.ends_at(seconds) == inf
+        stop.draining.on_step_accepted()
+    assert stop.ends_at() == 100 + DRAIN + 2
+
+
 def test_an_endless_step_is_interrupted_soon_after_the_last_task():
     stop = Stop(attempt(endless=True), attempt())
     assert stop.ends_at(100) == inf

@@ -144,6 +144,11 @@ class Draining:
         self._has_own_limit = not uses_default
         patience.watch(self._on_deadlock)
 
+    def on_step_accepted(self) -> None:
+        """During a shutdown, that is an awaited run. It may be too short for any look to see it working."""
+        if self._patience is not None:
+            self._patience.on_progress()
+
     def know(self, scheduler: Address) -> None:
         """Remember a scheduler that gives operators."""
         self._schedulers.pop(scheduler, None)

@@ -285,6 +285,8 @@ class WorkerNode(NodeCommands):
         reply, todo = self.state.on_execute(request, self._refusal(bool(request.parent and request.parent.lender)))
         if isinstance(todo, Execute):
             self._stats.count(todo)
+            if self.state.leaving:
+                self.departure.on_step_accepted()
             self._accepted.append(todo)
             if not self._beginning:
                 self._begin_accepted()

@@ -36,6 +36,7 @@ class Patience:
         self._attempts = attempts
         self._others_work = others_work
         self._watching: Deferred[None] | None = None
+        self._last_progress_at = 0.0
 
     @property
     def tasks(self) -> list[Connection]:
@@ -60,17 +61,21 @@ class Patience:
         self._watching = Deferred.fromCoroutine(self._await_deadlock())
         self._watching.addCallbacks(lambda _: on_deadlock(), lambda failure: failure.trap(CancelledError))
 
+    def on_progress(self) -> None:
+        """Note that the tasks have not waited in vain so far."""
+        self._last_progress_at = self._reactor.seconds()
+
     def stop(self) -> None:
         """Stop watching."""
         if self._watching is not None:
             self._watching.cancel()
 
     async def _await_deadlock(self) -> None:
-        last_hope = self._reactor.seconds()
-        while self._reactor.seconds() < last_hope + DRAIN:
+        self.on_progress()
+        while self._reactor.seconds() < self._last_progress_at + DRAIN:
             await deferLater(self._reactor, LOOK_INTERVAL)
             if not self.tasks or self.is_working or await self._others_work():
-                last_hope = self._reactor.seconds()
+                self.on_progress()
 
 
 async def others_work(me: str, leader: str, ask: Callable[[Address, Request], Awaitable[Reply]]) -> bool:
