@@ -61,6 +61,9 @@ RESTART_DELAY = 1.0
 """Seconds before the next try after the storage has refused the ledger."""
 RELEASE_TIMEOUT = 2.0
 """The seconds for which a stopping leader tries to hand over. After that, its standbys take it for dead."""
+LAST_COMMIT_TIMEOUT = 8.0
+"""The seconds for which a stopping leader without a standby tries to commit. It must end within 10 in all."""
+UNCOMMITTED = "stopping before the storage has taken the last changes: tasks that have just ended may run again"
 NO_STORAGE = "durable runs need a storage node: start the scheduler with --storage R=ID@URL"
 NEEDS_MAJORITY = "a standby needs storage with --membership majority: across machines it will not take over without"
 CANNOT_LEAD = "{0} cannot take over, because the ledger has format {1}: upgrade every scheduler"
@@ -237,12 +240,14 @@ class Election:
         self._storage_hosts |= living
         return Address.parse(url).host in self._storage_hosts - living
 
-    def release(self) -> Work[None]:
-        """Stop leading, and let a standby take over at once."""
+    def release(self, seconds: float = RELEASE_TIMEOUT) -> Work[None]:
+        """Stop leading, commit the last changes, and let a standby take over at once."""
         if self.state.ledger is not None:
             self.state.release()
             self.wake()
-            yield Wait(self.state, RELEASE_TIMEOUT)
+            yield Wait(self.state, seconds)
+        if self.state.has_uncommitted_changes:
+            self._tasks.perform(Log("warn", UNCOMMITTED))
 
     @property
     def unsure(self) -> bool:

@@ -46,7 +46,7 @@ from dida.scheduler.core.blobs import named_blobs, result_blobs
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.demand import due_runs, has_waiting_work
 from dida.scheduler.core.effects import NewRole, RunEnded
-from dida.scheduler.core.election import LEADER_CHANGED, MAX_NAMED, NotLeading
+from dida.scheduler.core.election import LAST_COMMIT_TIMEOUT, LEADER_CHANGED, MAX_NAMED, NotLeading
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.runs.run_record import RunRecord
@@ -181,10 +181,14 @@ class SchedulerNode(ClientVerbs):
         self._ticking.starttime = 0.0  # in step with whole seconds, to share a wake-up with the other timers
 
     def leave(self) -> Deferred[None] | None:
-        """Hand the lead over, while the connections to the storage still work."""
-        if self.machine.term is None or not self._other_schedulers():
+        """Commit the last changes and hand the lead over, while the connections to the storage still work."""
+        if self.machine.term is None:
             return None
-        return self.driver.run(self.election.release())
+        if self._other_schedulers():
+            return self.driver.run(self.election.release())
+        if self.election.state.has_uncommitted_changes:
+            return self.driver.run(self.election.release(LAST_COMMIT_TIMEOUT))
+        return None
 
     def stop(self) -> Deferred[None] | None:
         """Close the connections, fail the requests that wait, and save what is not on disk yet."""

@@ -108,6 +108,7 @@ class Leadership:
         """Set while an earlier leader may still believe that it leads. This effect announces the end of that."""
         self._leases_end = float("-inf")
         self._is_releasing = False
+        self._is_committing_changes = False
         self._url = url
         self._life = life
         self._environment = environment
@@ -132,6 +133,11 @@ class Leadership:
     def is_sole_leader(self) -> bool:
         """True if it is `certain`, and no other scheduler can be. Only then may it dispatch or fence a step."""
         return self.earlier_lease is None and self.certain
+
+    @property
+    def has_uncommitted_changes(self) -> bool:
+        """True if the end of this process would lose something, such as the outcome of a step."""
+        return self.ledger is not None and (self._is_committing_changes or bool(self.ledger.table.effects))
 
     def release(self) -> None:
         """Give up the lease now. `run` returns once the leader row says so."""
@@ -293,10 +299,12 @@ class Leadership:
 
     def _commit_batch(self, ledger: Ledger, began: float) -> Work[None]:
         writes, effects = ledger.table.flush()
+        self._is_committing_changes = bool(effects)
         if ledger.turns.proposals.open:
             effects += yield from self._write_with_steps(writes, ledger.turns.proposals)
         else:
             yield from self._write(writes)
+        self._is_committing_changes = False
 
         self._allow_for_stall(ledger, began, SLOW_COMMIT)
         for effect in effects:
