@@ -71,6 +71,7 @@ def stages_of(version: str) -> list[Stage]:
         Stage("aged", "make chaos SCENARIO=aged"),
         Stage("upgrade", "make chaos SCENARIO=upgrade"),
         Stage("starved", "make chaos SCENARIO=starved"),
+        Stage("senders", "make long TESTS=tests/system/test_sends_in_failovers.py"),
         Stage("celery", "make celery", (Part.CODE, Part.HARNESS, Part.CELERY_SUITE)),
         Stage("newest-python", "make newest-python", all_tests),
         Stage("secured", "make secured STRICT=1"),
