@@ -201,7 +201,8 @@ def test_a_check_under_nohup_outlives_its_terminal(project, signals):
             Part.DOCUMENTATION,
             "README.md docs/guide/sql.md docs/images/run.jpg examples/pi/README.md newsfragments/+a.md",
         ),
-        (Part.TESTS, "tests/conftest.py tests/compat/format7/README.md"),
+        (Part.TESTS, "tests/cli/test_check.py tests/compat/format7/README.md"),
+        (Part.SYSTEM_TESTS, "tests/conftest.py tests/support/machines.py tests/system/test_aged.py"),
         (Part.CODE, "Makefile docs/conf.py dida/stock/README.md examples/pi/pi.py requirements/dev.lock .ci/run"),
     ],
 )
@@ -236,3 +237,9 @@ def test_only_a_failed_stage_keeps_the_logs_of_its_nodes(project):
 def test_a_tool_repeats_only_the_stages_that_use_or_test_it(file, also):
     repeated = {each.name for each in stages_of("0.7.0") if part_of(file) in each.reads}
     assert repeated == {"newest-python", "test-release", "ci", "documentation", *also.split()}
+
+
+def test_a_quick_test_repeats_no_fault_scenario():
+    repeated = {each.name for each in stages_of("0.7.0") if part_of("tests/cli/test_check.py") in each.reads}
+    assert "ci" in repeated
+    assert not repeated & {"aged", "upgrade", "starved", "senders", "seeds"}

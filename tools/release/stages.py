@@ -19,6 +19,8 @@ class Part(Enum):
 
     CODE = "code"
     TESTS = "tests"
+    SYSTEM_TESTS = "system-tests"
+    """The tests that start whole systems, and what all tests share."""
     DOCUMENTATION = "documentation"
     HARNESS = "harness"
     """The benchmarks, and the tools that start nodes or put load on them."""
@@ -30,6 +32,7 @@ class Part(Enum):
 
 PREFIXES = {
     Part.CODE: ("tools/release/stages.py", "tools/seeds.py"),
+    Part.SYSTEM_TESTS: ("tests/system/", "tests/support/", "tests/conftest.py"),
     Part.TESTS: ("tests/",),
     Part.BUGS: ("tools/bugs/",),
     Part.CELERY_SUITE: ("tools/celery_",),
@@ -37,7 +40,8 @@ PREFIXES = {
     Part.HARNESS: ("tools/", "benchmarks/"),
 }
 """The first match counts."""
-TESTED = (Part.CODE, Part.TESTS, Part.HARNESS)
+SCENARIO = (Part.CODE, Part.HARNESS, Part.SYSTEM_TESTS)
+TESTED = (*SCENARIO, Part.TESTS)
 
 
 @frozen
@@ -68,10 +72,10 @@ def stages_of(version: str) -> list[Stage]:
     all_tests = tuple(part for part in Part if part is not Part.DOCUMENTATION)
     return [
         Stage("bugs", "make bugs", (*TESTED, Part.BUGS)),
-        Stage("aged", "make chaos SCENARIO=aged"),
-        Stage("upgrade", "make chaos SCENARIO=upgrade"),
-        Stage("starved", "make chaos SCENARIO=starved"),
-        Stage("senders", "make long TESTS=tests/system/test_sends_in_failovers.py"),
+        Stage("aged", "make chaos SCENARIO=aged", SCENARIO),
+        Stage("upgrade", "make chaos SCENARIO=upgrade", SCENARIO),
+        Stage("starved", "make chaos SCENARIO=starved", SCENARIO),
+        Stage("senders", "make long TESTS=tests/system/test_sends_in_failovers.py", SCENARIO),
         Stage("celery", "make celery", (Part.CODE, Part.HARNESS, Part.CELERY_SUITE)),
         Stage("newest-python", "make newest-python", all_tests),
         Stage("secured", "make secured STRICT=1"),
@@ -82,7 +86,9 @@ def stages_of(version: str) -> list[Stage]:
         Stage("databases", "make databases"),
         Stage("tie-break", "make long TESTS=tests/models/test_tie_break_model.py", (*TESTED, Part.BUGS)),
         Stage("manifests", "make manifests", code),
-        Stage("evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'"),
+        Stage(
+            "evaluate", "make evaluate EVALUATE='--quick --folder build/quick-evaluation'", (Part.CODE, Part.HARNESS)
+        ),
         Stage("ci", ".ci/run", all_tests),
         Stage("parity-5.5", "make parity-5.5", (*TESTED, Part.DOCUMENTATION)),
         # Other stages run some of these tests too, but this one runs all that read a page.
