@@ -1,14 +1,30 @@
-"""Users' text on its way in and out: decoding the files they write, and making their strings safe to display."""
+"""Text on its way in and out: reading and decoding a project's files, and making users' strings safe to display."""
 
 from __future__ import annotations
 
 import re
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from contextlib import suppress
+from pathlib import Path
 
 from dida.errors import UserError
 
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+class Unreadable(UserError):
+    """This account may not read one of the files in which DIDA records a project's system."""
+
+
+def read_own(file: Path) -> bytes:
+    """Return the content of a file in `.dida`. Raises Unreadable if that is not permitted, and any other OSError."""
+    try:
+        return file.read_bytes()
+    except PermissionError:
+        raise Unreadable(
+            f"cannot read {file} (permission denied): use the account that owns it; a client can set DIDA_URL instead,"
+            " and with TLS also DIDA_TOKEN"
+        ) from None
 
 
 def without_bom(data: bytes) -> bytes:

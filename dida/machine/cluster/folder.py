@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dida.base import decoding
-from dida.base.own_files import read_own
+from dida.base.text import read_own
 from dida.errors import UserError
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.cluster import WITH_NODES, ClusterSettings, Enrolment, Role, Roster

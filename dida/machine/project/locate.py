@@ -11,7 +11,7 @@ from msgspec import Meta, Struct, structs
 
 from dida.base import decoding
 from dida.base.addresses import entry_address
-from dida.base.own_files import Unreadable, read_own
+from dida.base.text import Unreadable, read_own
 from dida.errors import UserError
 from dida.machine.project.files import CONFIG, FOLDER, MEMBERSHIP, StateFolder
 from dida.protocols.security.client import TLS, entry_urls, has_token
