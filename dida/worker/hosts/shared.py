@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
@@ -78,6 +79,8 @@ class Runners(RunnerGroup):
             Forks(settings.reactor, partial(environment, source.python), source.python) if source.python else None
         )
         """For isolated steps, if the version has an interpreter of its own."""
+        self.repaired: set[str] = set()
+        """The operators that were invalid at the import, and have been found since."""
         self._read_files = read_files
         self._shared: RunnerProcess | None = None
         self._alone: dict[RunnerProcess, bool] = {}
@@ -272,6 +275,22 @@ class Runners(RunnerGroup):
         except Overdue:
             return {}
         return answer.members if isinstance(answer, m.Answered) and answer.members else {}
+
+    def invalid_operators(self) -> list[str]:
+        """Return those that have had a problem ever since the import."""
+        details = self.manifest.details if self.manifest else {}
+        return [name for name, each in details.items() if "problem" in each and name not in self.repaired]
+
+    async def recheck_operators(self) -> None:
+        """Look for the invalid operators again, since a lazy import may have defined the name in a hint meanwhile."""
+        seconds = self._settings.timeout
+        with suppress(StepFailed, Overdue):  # the next call tries again
+            runner = await self._started("_shared")
+            runner.used = self._reactor.seconds()
+            for name in self.invalid_operators():
+                answer = await self._ask(runner, partial(m.Find, name=name, file="", seconds=seconds), seconds)
+                if isinstance(answer, m.Found):
+                    self.repaired.add(name)
 
     # --- remote commands --------------------------------------------------------------------------
 

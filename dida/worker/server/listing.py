@@ -83,13 +83,16 @@ def names_in_folder(
     )
 
 
-def names_in_manifest(found: Manifest, engines: Collection[str], labels: Collection[str]) -> OperatorNames:
+def names_in_manifest(
+    found: Manifest, engines: Collection[str], labels: Collection[str], repaired: Collection[str] = ()
+) -> OperatorNames:
     """List an application for a worker with these engines and labels.
 
-    An operator with an invalid declaration is listed like one in a file that does not compile.
+    An operator with an invalid declaration is listed like one in a file that does not compile, unless it is `repaired`.
     """
     unable = _without_engine(found.engines, engines) | _without_label(found.labels, labels)
-    broken = {name: each["problem"] for name, each in found.details.items() if "problem" in each and name not in unable}
+    problems = {name: each["problem"] for name, each in found.details.items() if "problem" in each}
+    broken = {name: why for name, why in problems.items() if name not in unable and name not in repaired}
     unable |= broken
     able = {name: file for name, file in found.operators.items() if name not in unable}
     return OperatorNames(

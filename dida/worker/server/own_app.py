@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from dida.client.deploying.shipping import app_files
 from dida.errors import BadRequest, Unavailable, UserError
 from dida.machine.project.config import Project, load, located, resolved
+from dida.protocols.deadlines import Deadlines
 from dida.protocols.shortage import Lacking
 from dida.protocols.wire.app import APP, App, import_timeout_on_worker
 from dida.protocols.wire.deployments import Manifest, TryImport
@@ -29,12 +30,14 @@ from dida.worker.runner.code.source import CodeSource, search_path
 from dida.worker.runner.code.watch import Watch
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.process.inspection import Check, check_code
-from dida.worker.runner.threads import Threads
+from dida.worker.runner.threads import Threads, within
 from dida.worker.server.bundles import MAX_LIVE, ROOM_TIMEOUT
 from dida.worker.server.listing import OperatorNames, names_in_manifest
 
 RESCAN_EVERY = 5.0
 """Seconds between two looks at every file, for file systems that do not report changes."""
+RECHECK_WAIT = 0.25
+"""Seconds for which a listing waits for another look at invalid operators. A later outcome is in the next one."""
 TRIAL_MARGIN = 10.0
 """Seconds of a request's deadline that a trial import leaves for starting and ending its process."""
 
@@ -63,6 +66,7 @@ class Generation:
     runners: Runners
     users: int = 0
     used: float = 0.0
+    is_rechecking: bool = False
 
 
 def _configured(origin: AppOrigin) -> App:
@@ -92,6 +96,7 @@ class OwnApp:
         self._worker = worker
         self._settings = settings
         self._reactor: Any = settings.reactor
+        self._deadlines = Deadlines(self._reactor)
         self._origin = origin
         self._moment = moment
         self._checked_in: object = None
@@ -282,20 +287,30 @@ class OwnApp:
             current.runners.warm_up()
             current.users += 1
             try:
+                if current.runners.invalid_operators() and not (shadowed or current.is_rechecking):
+                    await within(self._deadlines, Deferred.fromCoroutine(self._recheck(current)), RECHECK_WAIT)
                 details = await current.runners.details() if detail else {}
             except StepFailed:
                 pass  # its problem is listed below
             finally:
                 self.leave(current)
-        names = names_in_manifest(
-            current.runners.manifest or self._manifest, self._settings.engines, self._settings.labels
-        )
+        manifest = current.runners.manifest or self._manifest
+        names = names_in_manifest(manifest, self._settings.engines, self._settings.labels, current.runners.repaired)
         loading = (current.runners.loading or current.runners.expects_import) and current.runners.manifest is None
         if problem := self._invalid or current.runners.problem:
             names.unable[APP] = problem
         # Under a deployment only a step tries the import again, so steps must not be held back.
         broken = not shadowed and (bool(self._invalid) or current.runners.is_broken)
         return evolve(names, details=details, loading=loading, broken=broken)
+
+    async def _recheck(self, generation: Generation) -> None:
+        generation.is_rechecking = True
+        generation.users += 1
+        try:
+            await generation.runners.recheck_operators()
+        finally:
+            generation.is_rechecking = False
+            self.leave(generation)
 
     def _rescan(self) -> None:
         def compare(stamps: object) -> None:
