@@ -30,7 +30,10 @@ def check_not_method_call(
         return
     if args and (args[0] is None or any(kind.__qualname__ == owner for kind in type(args[0]).__mro__)):
         return  # it was called through its class
-    if _is_static(function):
+    if not args and first.default is not first.empty:
+        return  # no argument takes its place
+    declared = _as_declared(function)
+    if isinstance(declared, staticmethod) or (first.name == "cls" and not isinstance(declared, classmethod)):
         return
 
     try:
@@ -42,9 +45,9 @@ def check_not_method_call(
     )
 
 
-def _is_static(function: Callable[..., Any]) -> bool:
-    """Return True if a function's class has it as a static method. A class inside a function cannot be looked up."""
+def _as_declared(function: Callable[..., Any]) -> object:
+    """Return a function as its class has it, such as a `staticmethod`. It is None for a class inside a function."""
     found: object = sys.modules.get(function.__module__)
     for name in function.__qualname__.split("."):
         found = inspect.getattr_static(found, name, None)
-    return isinstance(found, staticmethod)
+    return found

@@ -263,6 +263,23 @@ class Mailer:
     def send(self, count: int = 1) -> int:
         return count
 
+    @dida.task
+    def flush(self=None, count: int = 1) -> int:
+        return count
+
+    @classmethod
+    @dida.task
+    def purge(cls, count: int = 1) -> int:
+        return count
+
+
+def test_a_method_that_does_without_its_instance_takes_keywords(dida_client):
+    assert Mailer().flush.enqueue(count=5).value() == 5
+    assert Mailer().flush.enqueue().value() == 1
+    for method in (Mailer().flush, Mailer.purge):
+        with pytest.raises(dida.InvalidValue, match="is a method"):
+            method.enqueue(5)
+
 
 def test_a_method_is_refused_since_its_instance_is_not_sent(new):
     with pytest.raises(dida.InvalidValue, match="is a method"):
@@ -276,9 +293,14 @@ class Images:
     def of_class(cls, limit: int = 1) -> str:  # noqa: PLW0211
         return f"{limit} {cls}"
 
+    @dida.task
+    def undecorated(cls, limit: int = 1) -> str:  # noqa: N805
+        return f"{limit} {cls}"
+
 
 def test_a_static_method_may_call_its_first_parameter_cls(dida_client):
     assert Images.of_class.enqueue("cat").value() == "1 cat"
+    assert Images.undecorated.enqueue("cat").value() == "1 cat"
 
 
 def test_a_parameter_that_a_decorator_supplies_gets_advice(new):
