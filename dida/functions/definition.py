@@ -25,6 +25,7 @@ from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.origin import on_direct_call as on_direct_call
 from dida.functions.signature import Input, Signature, encode_untyped
+from dida.functions.warnings import warn
 from dida.protocols.wire.defaults import Defaults
 from dida.protocols.wire.options import ScheduleOptions, TaskQueue, to_members
 from dida.protocols.wire.runs import CallInfo
@@ -179,12 +180,15 @@ def _check_name(name: str) -> None:
         raise TypeError(f"invalid task name {name!r}: it could be taken for a built-in task, so begin it otherwise")
 
 
-def _seconds(duration: Duration, what: str) -> float:
-    """Return the value of an option that is a duration. Raises TypeError."""
+def _seconds(duration: Duration, option: str, name: str) -> Duration:
+    """Return the value of an option that is a duration. Raises TypeError, except for an invalid `timeout`."""
     try:
-        return as_seconds(duration, what)
+        return as_seconds(duration, f"{option} of {name}")
     except BadRequest as problem:
-        raise TypeError(problem.words[0]) from None
+        if option != "timeout":
+            raise TypeError(problem.words[0]) from None
+        warn(problem.words[0])  # release 0.7 imported its module, so only this task's runs may be held up
+        return duration
 
 
 def _task_queue(queue: object, priority: object, name: str) -> TaskQueue:
@@ -238,7 +242,7 @@ class Definition:
         _check_name(self.name)
         self.task_queue = _task_queue(self.options.pop("queue", None), self.options.pop("priority", None), self.name)
         for option in self.options.keys() & DURATION_OPTIONS:
-            self.options[option] = _seconds(self.options[option], f"{option} of {self.name}")
+            self.options[option] = _seconds(self.options[option], option, self.name)
         self.atomic = bool(self.options.get("atomic"))
         self.sql: Any = mark_of(function)
         """The mark of `@db.transaction` if this is an SQL step, and otherwise None."""

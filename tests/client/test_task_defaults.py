@@ -104,12 +104,19 @@ def test_an_atomic_task_with_a_queue_does_not_run_ahead_of_it():
 
 @pytest.mark.parametrize(
     "options",
-    [{"queue": "two words"}, {"queue": ""}, {"priority": "high"}, {"timeout": "soon"}, {"backoff": "5 parsecs"}]
+    [{"queue": "two words"}, {"queue": ""}, {"priority": "high"}, {"backoff": "5 parsecs"}]
     + [{"name": name} for name in ("mail..send", ".send", "1.5", "mail.send-now", "celery.chord", "dida.epilogue")],
 )
 def test_an_invalid_option_is_refused_where_it_is_written(options):
     with pytest.raises(TypeError, match=f"invalid .*{min(options)}"):
         dida.task(lambda: None, **{"name": "task", **options})
+
+
+def test_an_invalid_timeout_warns_where_it_is_written_and_its_task_does_not_run(dida_client):
+    with pytest.warns(dida.DidaWarning, match="invalid timeout of task 'soon'"):
+        task = dida.task(lambda: None, name="task", timeout="soon")
+    with pytest.raises(dida.Error, match="has timeout"):
+        task.enqueue().value()
 
 
 @pytest.mark.parametrize("duration", [300, timedelta(minutes=5), "5m"])

@@ -155,8 +155,10 @@ def test_an_import_that_replaces_the_reactor_like_daphne_leaves_the_running_one(
         ("@dida.task\ndef bad(price: 'Decimal'): ...", "outside TYPE_CHECKING"),
         ("@dida.flow\nasync def bad(flow, price: 'Decimal'): ...", "outside TYPE_CHECKING"),
         ("@dida.task(timeout='2d')\ndef bad(): ...", "bad has timeout"),
+        ("@dida.task(timeout='')\ndef bad(): ...", "bad has timeout"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:invalid timeout")
 def test_a_task_with_an_invalid_declaration_waits_for_its_repair_and_spares_the_others(loaded, declaration, why):
     code = loaded({"mall.py": OPERATOR.format("good") + declaration}, "mall")
     with pytest.raises(NotLoaded, match=why):
