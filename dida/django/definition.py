@@ -37,6 +37,7 @@ class TaskDefinition(Definition):
     """It takes the place, and the options, of a `@dida.operator` beneath `@task`. `worker` is this worker's id."""
 
     is_task = True
+    tolerates_invalid_hook = True
 
     def __init__(self, task: Any, worker: str, defaults: Defaults) -> None:
         super().__init__(task.func, {"name": operator_name(task)})

@@ -224,6 +224,8 @@ class Definition:
     """True for an adapter's operator, which acts on `StepLink.ending` itself."""
     on_failure: Callable[..., Any] | None = None
     """The operator or flow that is queued when a step has failed for good."""
+    tolerates_invalid_hook = False
+    """True beneath another decorator, where release 0.7 ran the task without checking its `on_failure`."""
     expected: tuple[type[BaseException], ...] = ()
     """The exceptions that mark a failure as expected."""
     rate: float = 0.0
@@ -301,13 +303,22 @@ class Definition:
     def checked(self) -> Definition:
         """Return this definition. Raises UserError if the function cannot be an operator."""
         _ = self.signature
-        if self.on_failure is not None:
-            hook = definition_of(self.on_failure)
-            try:
-                hook.signature.bind(encode_failure(Failure("", self.name)), FAILURE_FORM)
-            except InvalidValue:
-                raise UserError(f"{hook.name}, the on_failure of {self.name}, must take one dida.Failure") from None
+        if not self.tolerates_invalid_hook and (problem := self.hook_problem()):
+            raise UserError(problem)
         return self
+
+    def hook_problem(self) -> str:
+        """Return why its `on_failure` cannot be called, or an empty string."""
+        if self.on_failure is None:
+            return ""
+        hook = definition_of(self.on_failure)
+        try:
+            hook.signature.bind(encode_failure(Failure("", self.name)), FAILURE_FORM)
+        except InvalidValue:
+            return f"{hook.name}, the on_failure of {self.name}, must take one dida.Failure"
+        except UserError as problem:
+            return str(problem)
+        return ""
 
     def around(self, outer: Callable[..., Any]) -> Definition:
         """Return the definition that calls `outer`, which further decorators have made of the function."""
@@ -321,6 +332,7 @@ class Definition:
 
         other = copy(self)
         other.on_failure = self.on_failure  # `copy` leaves out what `__getstate__` does
+        other.tolerates_invalid_hook = True
         other.function = awaited if inspect.iscoroutinefunction(self.function) else outer
         return other
 

@@ -176,3 +176,17 @@ def test_an_unforeseen_error_in_one_signature_does_not_stop_the_import(loaded):
     text = "import dida\nclass Lazy:\n    def __repr__(self): 1/0\n@dida.task\ndef odd(rows=Lazy()): ..."
     code = loaded({"mall.py": text}, "mall")
     assert list(manifest_of(code, Mock(source=CodeSource(code.path))).operators) == ["odd"]
+
+
+def test_a_wrapped_task_runs_with_a_warning_if_its_hook_cannot_take_a_failure(loaded):
+    text = """
+        import dida, functools
+        def alert(error, task): ...
+
+        @functools.cache
+        @dida.task(on_failure=alert)
+        def charge(): ...
+    """
+    code = loaded({"mall.py": text}, "mall")
+    assert code.find("charge").name == "charge"
+    assert code.warnings() == ["alert, the on_failure of charge, must take one dida.Failure"]

@@ -454,6 +454,7 @@ class AppCode:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
         found += self._wrapper_warnings
+        found += self._hook_warnings()
         found += [text for text in database_library_warnings() if text not in found]
         for name, error in self._dead_modules.items():
             if name not in sys.modules:  # a later import may have succeeded
@@ -463,6 +464,13 @@ class AppCode:
         if is_forking(self.app) and (lost := self._threads_lost_in_forks()):
             found.append(fork_warning(lost))
         return [*found, *self._guarded("setup", partial(shared_variable_warnings, self._places))]
+
+    def _hook_warnings(self) -> Iterator[str]:
+        for target in self._targets.values():
+            if not isinstance(target, Definition) or target.on_failure is None:
+                continue
+            if as_bound(target).tolerates_invalid_hook and (problem := target.hook_problem()):
+                yield problem
 
     def suits_forking(self) -> bool:
         """Return True if the application's own worker forks, and forking would lose no thread. Raises LoadingError."""
