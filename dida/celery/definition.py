@@ -73,6 +73,7 @@ def offer_to_test(client: Client, applications: Iterable[Any], name: str) -> Non
 class TaskDefinition(Definition):
     """A task's own failures are final. Its `retries` are for a lost process, which the next attempt deals with."""
 
+    is_checked_at_import = False
     reads_ending = True
 
     def __init__(self, task: Any) -> None:

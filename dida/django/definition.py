@@ -44,6 +44,7 @@ class TaskDefinition(Definition):
         self.task = task
         self.has_default_timeout = not defaults.django_tasks_have_no_time_limit
         self.replaces: Definition | None = getattr(task.func, "__dida__", None)
+        self.is_checked_at_import = self.replaces is not None
         self._worker = worker
         if self.replaces is not None:
             for name in ("options", "label", "expected", "on_failure", "rate", "sensitive"):

@@ -220,6 +220,8 @@ class Definition:
     """True if `submit` makes its run durable unless the client's options say otherwise."""
     has_default_timeout = True
     """If False, only its own `timeout` or an explicit --operator-timeout limits an attempt."""
+    is_checked_at_import = True
+    """False for a framework's task that takes any hint and has none of DIDA's options, so it cannot be invalid."""
     reads_ending = False
     """True for an adapter's operator, which acts on `StepLink.ending` itself."""
     on_failure: Callable[..., Any] | None = None

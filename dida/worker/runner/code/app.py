@@ -375,7 +375,9 @@ class AppCode:
     def problems(self) -> dict[str, dict[str, Any]]:
         """Return the `details` of those operators that have a `problem`."""
         found = {}
-        for name in self.files:
+        for name, target in self._targets.items():
+            if isinstance(target, Definition) and not target.is_checked_at_import:
+                continue
             with suppress(Exception):  # a default's repr may raise anything, and must not stop the other tasks
                 try:
                     self.find(name)
