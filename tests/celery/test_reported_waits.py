@@ -2,9 +2,11 @@
 
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
+from unittest.mock import MagicMock
 
 import pytest
 from celery import Celery, uuid
+from celery.backends.asynchronous import AsyncBackendMixin
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, GroupResult, ResultSet
 
@@ -105,6 +107,24 @@ def test_the_caller_keeps_its_callback_and_its_timeout(app):
     with reports(limit=0), pytest.raises(ResultTimeout):
         app.AsyncResult(uuid()).get(0.05, interval=MOMENT, on_interval=lambda: calls.append(1))
     assert calls
+
+
+def test_a_wait_is_reported_after_an_earlier_one_has_timed_out(app):
+    first, second = app.AsyncResult(uuid()), app.AsyncResult(uuid())
+    with reports(limit=0) as told:
+        for result in (first, second):
+            with pytest.raises(ResultTimeout):
+                result.get(MOMENT, interval=MOMENT)
+    assert told[-1][0] == [second.id]
+
+
+def test_waits_are_reported_on_a_backend_that_pushes_its_results_as_redis_does(app):
+    (result,) = chain_of(app, 1)
+    with reports() as told:
+        AsyncBackendMixin.wait_for_pending(MagicMock(), result)
+    with reports() as told_of_group:
+        list(AsyncBackendMixin.iter_native(MagicMock(), ResultSet([result], app=app)))
+    assert told == told_of_group == [([result.id], None)]
 
 
 def test_work_between_the_members_of_a_group_is_no_wait(app):
