@@ -106,3 +106,20 @@ def test_a_task_in_a_thread_is_not_blamed_for_a_full_pool(leader):
     leader.submit("b")
     (note,) = leader.notes_after(180)
     assert holder.id in note
+
+
+def test_a_plain_run_that_has_just_begun_is_not_named_before_an_older_durable_one(leader):
+    oldest = leader.send("b", is_durable=True)
+    leader.notes_after(180)
+    leader.send("b", is_durable=False)
+    leader.send("b", is_durable=False)
+    (note,) = leader.notes_after(180)
+    assert f"began 6 minutes ago: see dida show {oldest} --stack" in note
+
+
+def test_the_end_of_a_durable_step_is_no_progress_for_plain_runs(leader):
+    oldest, *_ = (leader.send("b", is_durable=False) for _ in range(3))
+    leader.notes_after(180)
+    leader.finish(leader.submit("a").id)
+    (note,) = leader.notes_after(10)
+    assert f"began 3 minutes ago: see dida show {oldest} --stack" in note

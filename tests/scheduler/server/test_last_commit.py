@@ -32,6 +32,7 @@ def test_an_outcome_outlasts_a_stall_of_the_storage(is_behind_a_heartbeat):
     assert not ended
     leader.release()
     assert ended
+    assert "may run again" not in str(leader.performed(Log))
     leader.restart()
     assert leader.ledger.jobs.all[job.id].phase == "done"
 
