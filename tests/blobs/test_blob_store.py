@@ -248,3 +248,12 @@ def test_the_sweep_spares_results_without_delaying_their_erasure(store):
 def test_a_blob_that_root_stores_belongs_to_the_account_of_the_system(store, tmp_path):
     os.chown(tmp_path / files.MARKER, 54321, 54321)
     assert (tmp_path / put(store, b"content").digest).stat().st_uid == 54321
+
+
+def test_root_stores_a_blob_although_it_may_not_give_it_away(store, monkeypatch):
+    def refuse(*arguments):
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "fchown", refuse)
+    assert put(store, b"content").digest in held(store)

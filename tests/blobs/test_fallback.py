@@ -8,7 +8,7 @@ import pytest
 from dida.blobs.access import BLOB_GATEWAY
 from dida.blobs.fallback import FallbackStore
 from dida.blobs.files import AccessDenied, Directory
-from dida.blobs.references import MAX_ON_LINE
+from dida.blobs.references import MAX_ON_LINE, PREFIX
 from dida.client.connections.driver import Driver
 from dida.client.effects import Pause
 from dida.client.requests.conversation import Conversation
@@ -50,17 +50,20 @@ def test_a_denied_call_goes_to_the_gateway(method):
     getattr(gateway, method).assert_called_once_with("reference")
 
 
-def use_gateway(problem, back_at):
-    """Return the time at which a call with a deadline of 10 s has used a gateway that fails until `back_at`."""
-    now = 0.0
-
+def conversation(now=lambda: 0.0):
     def ask_leader(request):
         yield from ()
         return Ok((), {"location": "id@blobs", "gateway": "localhost:1"})
 
-    talk = Conversation(["localhost:2"], "session", lambda: now, 10.0)
+    talk = Conversation(["localhost:2"], "session", now, 10.0)
     talk.ask_leader = ask_leader
-    call = talk.with_blobs(Mock())
+    return talk
+
+
+def use_gateway(problem, back_at):
+    """Return the time at which a call with a deadline of 10 s has used a gateway that fails until `back_at`."""
+    now = 0.0
+    call = conversation(lambda: now).with_blobs(Mock())
     step = next(call)
     while isinstance(step, Pause) or now < back_at:
         now += getattr(step, "seconds", 0.0)
@@ -80,15 +83,18 @@ def test_an_upload_that_has_begun_is_not_repeated():
 
 
 def test_an_input_that_fits_a_line_does_not_wait_for_the_gateway():
-    def ask_leader(request):
-        yield from ()
-        return Ok((), {"location": "id@blobs", "gateway": "localhost:1"})
-
-    talk = Conversation(["localhost:2"], "session", lambda: 0.0, 10.0)
-    talk.ask_leader = ask_leader
     text = "x" * (MAX_ON_LINE + 1)
-    call = talk.stored(text)
+    call = conversation().stored(text)
     call.send(next(call).work())
     with pytest.raises(StopIteration) as returned:
         call.throw(Unreachable("cannot connect"))
     assert returned.value.value == text
+
+
+def test_a_result_that_only_names_a_file_does_not_wait_for_the_gateway():
+    output = f'["{PREFIX}file:{"0" * 64}:1"]'
+    call = conversation().loaded(output, str)
+    next(call)
+    with pytest.raises(StopIteration) as returned:
+        call.throw(Unreachable("cannot connect"))
+    assert returned.value.value == output
