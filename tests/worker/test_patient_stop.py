@@ -4,10 +4,12 @@ from contextlib import nullcontext
 from contextvars import copy_context
 from math import inf
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import pytest_twisted
 from celery import Celery
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 
@@ -16,6 +18,7 @@ from dida.celery.backend import Backend
 from dida.celery.definition import TaskDefinition
 from dida.errors import TimedOut, Unavailable
 from dida.functions.origin import awaiting_run
+from dida.protocols.wire.chains import Parent
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.messages import DRAIN, Ok
 from dida.protocols.wire.runs import Drain, ListWorkers
@@ -223,6 +226,22 @@ async def test_a_worker_knows_while_its_step_waits_for_a_run(stage: Stage):  # n
     (waiting,) = worker.operators.attempts()
     stage.unblock()
     await until(lambda: not waiting.awaited_runs)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_stopping_worker_counts_a_run_that_it_takes_in_a_lent_slot_as_progress(stage: Stage, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(Versions, "manifest", Manifest(defaults="0.7"))
+    worker = stage.workers["w1"]
+    stage.operator(f"return str({stage.block()})")
+    worker.cmd_execute(lender := stage.request("Op@w1"))
+    await until(worker.operators.attempts)
+    left = worker.leave()
+
+    with patch.object(Patience, "on_progress") as on_progress:
+        worker.cmd_execute(replace(stage.request("Op@w1"), parent=Parent("r2", 1, lender=lender.meta.run)))
+    stage.unblock()
+    await left
+    on_progress.assert_called_once()
 
 
 def test_celery_says_when_it_waits_for_a_result():
