@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from dida.base.conflicts import OUTDATED
-from dida.protocols.wire.chains import Execute, Postponement
+from dida.protocols.wire.chains import Execute, Holding, Postponement
 from dida.protocols.wire.durable import ChangeQueue
 from tests.scheduler.core.test_running_ahead import run_ahead
 from tests.support.leaders import LeadingScheduler, failure_of
@@ -76,4 +76,18 @@ def test_a_turn_expires_at_the_leader_and_its_worker_is_told_when(leader):
     leader.tick(seconds / 2)
     assert second.phase == "waiting"
     leader.tick(seconds / 2)
+    assert second.phase == "running"
+
+
+def test_a_step_gets_a_whole_turn_after_it_has_waited_for_a_thread(leader):
+    first = leader.conflict(leader.submit("a"))
+    second = leader.conflict(leader.submit("a"))
+    request = leader.reply(leader.request_of(first))
+    seconds = request.parent.turn_seconds
+    for is_queued, pause in ((True, 2 * seconds), (False, seconds / 2)):
+        leader.report(Holding(request.assignment.worker, ((first.child, 60.0, is_queued),)))
+        leader.tick()
+        leader.tick(pause)
+        assert second.phase == "waiting"
+    leader.tick(seconds)
     assert second.phase == "running"

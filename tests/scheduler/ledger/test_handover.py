@@ -2,6 +2,8 @@
 
 import pytest
 
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.leading.leadership import POLL, TAKEOVER
 from dida.scheduler.ledger.store.table import LEADER
 from tests.scheduler.ledger.test_leadership import Scheduler, elected
@@ -45,6 +47,25 @@ def test_after_a_refusal_runs_are_accepted_at_once_and_start_when_the_lease_has_
     assert not leader.certain
     storage.run(TAKEOVER, standby)
     assert (job.phase, standby.is_sole_leader) == ("running", True)
+
+
+@pytest.mark.parametrize("limit", ["rate", "per_key_rate"])
+def test_a_rate_pauses_after_the_lease_since_the_last_leader_may_have_used_it_until_then(limit):
+    storage, leader, standby = elected()
+    leader.ledger.answer(ChangeQueue("set", "slow", **{limit: 0.5}))
+    storage.run(2, leader, standby)
+    standby._environment.room = lambda: 1
+    ping(standby, False, True)
+    storage.run(SOON, standby)
+    standby.ledger.answer(Run("in", ("a",), durable=True, queue="slow", queue_key="key"))
+    (job,) = standby.ledger.jobs.all.values()
+
+    while not standby.is_sole_leader:
+        storage.run(POLL, standby)
+    storage.run(1.5, standby)
+    assert job.phase == "queued"
+    storage.run(1, standby)
+    assert job.phase == "running"
 
 
 @pytest.mark.parametrize("url", ["b:1", "c:1"])

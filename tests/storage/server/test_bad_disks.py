@@ -192,8 +192,9 @@ def test_an_unreadable_file_stops_the_start_and_changes_nothing(tmp_path):
 
 @pytest.mark.parametrize(("age", "is_reported"), [(3500, True), (3700, False)])
 def test_discarded_updates_are_reported_for_an_hour_despite_a_restart(machine, tmp_path, age, is_reported):
-    machine.log.keep([{"key": "key", "version": "1.1", "value": "value"}])
-    os.utime(tmp_path / "orphans-1", (0, 0))
+    for name, written_at in (("orphans-1", -86_400), ("orphans-2", 0)):
+        machine.log.keep([{"key": "key", "version": "1.1", "value": "value"}])
+        os.utime(tmp_path / name, (written_at, written_at))
     machine.advance(age)
     machine.serve()
     status = {"id": "s1", "role": "storage", "url": "http://a:1", "state": "ready", "pid": 1}
