@@ -36,7 +36,7 @@ class RandomLedger(Aged):
         self.answer(ChangeQueue("set", "keyed", per_key=1))
         self.random = Random(seed)
         self.keys = {}
-        """The run of each idempotency key, and the time until which the key must hold."""
+        """The run of each idempotency key, and when the key was sent."""
 
     def play(self, name):
         """Apply one random event, and return the runs that start because of it."""
@@ -51,7 +51,7 @@ class RandomLedger(Aged):
 
     def send(self, name):
         run = self.submit(name, id=name, retry=True, **self.random.choice(OPTIONS))
-        self.keys[name] = run, self.wall + KEY_AGE
+        self.keys[name] = self.jobs.all[run], self.wall
 
     def end_step(self, name):
         job = self.pick(lambda job: job.phase == RUNNING and not job.flow)
@@ -91,7 +91,7 @@ class RandomLedger(Aged):
                 self.answer(Retry(job.id, id=name))
 
     def wait(self, name):
-        seconds = self.random.choice([10, 100, KEY_AGE / 3])
+        seconds = self.random.choice([10, 100, KEY_AGE / 3 - 300])
         self.now += seconds
         self.wall += seconds
 
@@ -106,9 +106,14 @@ class RandomLedger(Aged):
                 runs[job.id] = job.phase, job.input, job.steps, job.child, job.updates, job.cancelling, events, owed
         return runs
 
-    def lost_keys(self):
-        run_of = self.jobs.retention.run_of
-        return [key for key, (run, until) in self.keys.items() if self.wall < until and run_of(key) != run]
+    def unexpired_keys(self):
+        """Return the run of each key that must hold. Its age counts from the end of the run that it has started."""
+        runs = {}
+        for key, (job, sent) in self.keys.items():
+            since = (job.ended or self.wall) if job.client_id == key else sent
+            if self.wall < since + KEY_AGE:
+                runs[key] = job.id
+        return runs
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -128,4 +133,5 @@ def test_a_reloaded_ledger_goes_on_like_one_that_kept_running(seed):
 
         assert reloaded.open_runs() == steady.open_runs(), name
         assert all(job.phase in ENDED or job.id in reloaded.jobs.all for job in were_open), name
-        assert reloaded.lost_keys() == steady.lost_keys() == [], name
+        for key, run in steady.unexpired_keys().items():
+            assert reloaded.jobs.retention.run_of(key) == steady.jobs.retention.run_of(key) == run, name
