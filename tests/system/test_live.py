@@ -141,7 +141,7 @@ def test_a_flow_that_has_waited_across_a_deploy_is_upgraded(d, tmp_path):
         "the history has a call of price(1), but the code now has a call of price(2)"
         in tried[runs["differs"].id].reason
     )
-    assert "no operator refund, which the flow has registered as a compensation" in tried[runs["owes"].id].reason
+    assert "no task refund, which the flow has registered as a compensation" in tried[runs["owes"].id].reason
     assert {each.run: each for each in d.upgrade(all=True)} == tried
     assert len(d.upgrade(all=True)) == 2
     for run in runs.values():
