@@ -6,7 +6,7 @@ from tests.support.examples import examples
 
 
 def spread(*axes, always):
-    """Return all combinations of the axes' values, or in the profile of `make test` a tenth, with all of `always`."""
+    """Return all combinations of the axes' values, or in the profile of `make test` a quarter, with all of `always`."""
     cases = list(product(*axes))
     assert all(case in cases for case in always)
     cases.sort(key=lambda case: case not in always)
