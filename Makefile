@@ -32,7 +32,7 @@ MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
 # As an installation does it: a node starts in a quarter less time.
-compile = @$(BIN)/python -m compileall -q dida
+compile = @$(BIN)/python -m compileall -q -j 0 dida
 pip_install = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-deps
 # $(call install,LOCK) tries uv, which is several times faster. Only pip reads pip's settings, such as a mirror.
 install = $(BIN)/uv pip install -q --python $(BIN)/python --no-deps --require-hashes -r $(1) \
@@ -47,7 +47,7 @@ help:
 	$(say) "  demo" "kill a worker and a storage node in the middle of an order; KEEP=1 leaves the dashboard running"
 	$(say) "  docs" "build the documentation: build/site/index.html"
 	@echo "Develop"
-	$(say) "  test" "run the checks and the quick tests; TESTS='tests/protocols/wire -k words' runs only those tests"
+	$(say) "  test" "run the linters and the quick tests; TESTS='tests/protocols/wire -k words' runs only those tests"
 	$(say) "  test-all" "run the checks and all tests except the long ones"
 	$(say) "  unit" "run only the tests that start no processes"
 	$(say) "  check" "check formatting, lint, types, imports and the documentation"
@@ -67,7 +67,7 @@ demo: $(INSTALLED)
 	@$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
 QUICK := (essential or not (system or slow))
-# The checks run beside the tests, and their output follows that of the tests.
+# The linters run beside the tests, and their output follows that of the tests.
 test: $(READY)
 ifdef TESTS
 	@$(pytest) -m "not long" $(TESTS)
@@ -76,11 +76,14 @@ else
 endif
 
 .PHONY: quick-tests logged-check check-docs
+# Every worker would otherwise import these files, although none of their tests is quick.
+NOT_QUICK = $(shell grep -L essential $(addsuffix /test_*.py,tests/system tests/models tests/testing/simulator))
 quick-tests:
-	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(pytest) -m "not long and not release and $(QUICK)"
+	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(pytest) -m "not long and not release and $(QUICK)" \
+	    $(addprefix --ignore=,$(NOT_QUICK))
 
 logged-check:
-	@$(MAKE) lint check-docs > build/check.log 2>&1
+	@$(MAKE) lint > build/check.log 2>&1
 
 test-rest: $(READY)
 	@$(pytest) -m "(smoke or (not long and not $(QUICK))) and not release" $(TESTS)
@@ -349,7 +352,7 @@ newest-libraries: $(READY)
 	@$(BIN)/uv pip freeze -q --python build/$@ | grep -E '^(celery|kombu|django|django-tasks|sqlalchemy|psycopg)==' | xargs
 	@build/$@/bin/pytest -q -n $(JOBS) --fail-on-skip -m "smoke or not long" $(or $(TESTS),$(LIBRARY_TESTS))
 
-# The libraries have their locked versions, except NumPy, whose locked version would have to be compiled.
+# The libraries have their locked versions, except NumPy, whose locked version would have to be compiled. The slow tests run too.
 NEWEST := 3.15
 installed_newest = $(call first,python3.17 python3.16 python$(NEWEST))
 newest-python: $(READY)
@@ -357,7 +360,7 @@ newest-python: $(READY)
 	@mkdir -p build && grep -hoE '^[^ #]+==[^ ]+' requirements/dev.lock requirements/dask.lock | grep -v ^numpy= > build/$@.txt
 	$(call environment,$(or $(installed_newest),build/python$(NEWEST)/bin/python),-c build/$@.txt -e '.[$(EXTRAS)]' -e '.[test]' pip)
 	@build/$@/bin/python --version
-	@$(MAKE) quick-tests BIN=build/$@/bin STRICT=1
+	@$(MAKE) quick-tests BIN=build/$@/bin STRICT=1 QUICK='(essential or not system)' NOT_QUICK=
 	@build/$@/bin/python -m tools.demo
 
 build/python$(NEWEST)/bin/python:

@@ -21,6 +21,8 @@ from dida.protocols.clock import monotonic, sleep, time_of_day
 from dida.scheduler.server import blobs
 from tests.support.buckets import FakeS3, error
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("obstore")
 
 URL = "s3://media/a"
@@ -125,7 +127,6 @@ def test_a_refused_write_is_not_excused_by_an_earlier_one(s3, store, monkeypatch
 
 
 @pytest.mark.parametrize("request_of", ["lease", "part", "read"])
-@pytest.mark.slow
 def test_some_seconds_of_slow_down_are_waited_out(s3, store, request_of):
     began = []
 
@@ -166,7 +167,6 @@ def test_a_wrong_clock_is_named(s3, store):
 
 
 @pytest.mark.parametrize("content", [LARGE[: 4 * 2**20], LARGE], ids=["whole", "parts"])
-@pytest.mark.slow
 def test_a_transfer_on_a_slow_link_may_take_longer_than_a_request(s3, store, monkeypatch, content):
     monkeypatch.setattr(objects, "REQUEST_TIMEOUT", timedelta(seconds=1.5))
     monkeypatch.setattr(objects, "RETRY_TIMEOUT", timedelta(seconds=1))

@@ -24,6 +24,7 @@ from dida.testing import local_client
 from dida.testing.worker import _Died
 from tests.support.spread import spread
 
+pytestmark = pytest.mark.slow
 FOREIGN = "cache+memory://"
 
 
@@ -170,7 +171,6 @@ def test_exactly_one_of_the_callback_and_the_errback_runs(fault, backend, option
         always=[("chain", Shop.kill), ("link", Shop.pause), ("replace", Shop.kill), ("member", Shop.pause)],
     ),
 )
-@pytest.mark.slow
 def test_a_chord_that_was_half_sent_is_completed_once(fault, way):
     def check(shop, is_decided):
         total = shop.task(lambda numbers: shop.heard.append(sum(numbers)), "total")

@@ -12,6 +12,8 @@ from pydantic_ai.durable_exec.conformance import EngineRun
 import dida
 from dida.pydantic_ai import Durability
 
+pytestmark = pytest.mark.slow
+
 
 class ObservedContext(dida.AsyncContext):
     """Stands for the context of the current attempt, since the suite builds an agent before there is one."""

@@ -16,6 +16,7 @@ from dida.protocols.lines import LineServerFactory
 from tests.support.desk import Desk, Wire
 from tests.support.examples import FULL_EXAMPLES, examples
 
+pytestmark = pytest.mark.slow
 STALL = 0.1
 """CPU seconds for which nobody else is served, at most, on a machine that computes a million squares in 40 ms."""
 COST = 8 * 2**20
@@ -93,7 +94,6 @@ def slowness():
 
 
 @pytest.mark.parametrize("name", ATTACKS)
-@pytest.mark.slow
 def test_nobody_is_stalled(name: str) -> None:
     """Whatever one client says, the node looks at the others in between."""
     turns = attack(ATTACKS[name])
@@ -104,7 +104,6 @@ def test_nobody_is_stalled(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ATTACKS)
-@pytest.mark.slow
 def test_it_costs_little(name: str) -> None:
     """Whatever one client says, it takes a few times the memory of a line."""
     said = ATTACKS[name]

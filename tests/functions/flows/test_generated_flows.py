@@ -14,6 +14,8 @@ from dida.testing import local_client
 from tests.support.examples import examples
 from tests.support.flows import do, log, undo
 
+pytestmark = pytest.mark.slow
+
 
 def generate(random, names, depth=3):
     if not depth or random.random() < 0.15:

@@ -25,6 +25,8 @@ from dida.scheduler.runs.scheduling import POLICIES
 from dida.worker.core.steps import Steps
 from tests.support.examples import examples
 
+pytestmark = pytest.mark.slow
+
 
 @define(eq=False)
 class Worker:

@@ -24,6 +24,7 @@ from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node
 from tests.support.examples import examples
 
+pytestmark = pytest.mark.slow
 KEYS = ("a", "b", "c")
 STEPS, CALLS = 5, 3
 DEADLINE = 20.0

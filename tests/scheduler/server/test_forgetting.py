@@ -48,6 +48,7 @@ from tests.support.growth import table_sizes
 from tests.support.memory_network import MemoryNetwork
 from tests.support.schedulers import Silent
 
+pytestmark = pytest.mark.slow
 WAVE = examples(25)
 SERVER = {"id": "a-pcs", "role": "pcs", "url": "http://a:1", "state": "ready", "pid": 1, "servers": ["a"], "absent": []}
 
@@ -179,7 +180,6 @@ def test_a_server_keeps_nothing_of_the_workers_that_it_certifies(tmp_path, worke
 
 
 @many_workers
-@pytest.mark.slow
 def test_nothing_grows_while_workers_come_and_go(cluster, workers, monkeypatch):
     now = time_of_day()
     monkeypatch.setattr("dida.scheduler.server.node.time_of_day", lambda: now)  # each new minute adds to the trends

@@ -14,6 +14,7 @@ from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.keeping import open_folder
 from tests.support.fakes import refused, the_reactor, until
 
+pytestmark = pytest.mark.slow
 reactor = the_reactor()
 OPERATOR = """
 import os, time

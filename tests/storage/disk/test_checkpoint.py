@@ -27,6 +27,8 @@ from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
 from tests.support.simnet import Hand
 
+pytestmark = pytest.mark.slow
+
 
 def all_of(recovered: Recovered) -> dict[str, Any]:
     """What a restarted node has, in a form that can be compared."""
@@ -55,7 +57,6 @@ def all_of(recovered: Recovered) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("seed", "runs", "tellers", "faults"), [(1, "0", "0", 5), (4, "5", "0", 5), (1, "0", "4", examples(5))]
 )
-@pytest.mark.slow
 def test_steps_give_the_same_life(seed: int, runs: str, tellers: str, faults: int, tmp_path: Path) -> None:
     dice = Random(seed)
     positions = []

@@ -22,6 +22,7 @@ from dida.storage.replication.messages import Record
 from tests.support.lives import ME
 from tests.support.power_cuts import Disk, Moment
 
+pytestmark = pytest.mark.slow
 SEGMENT = 300
 DATA = "project/data/s1"
 

@@ -17,6 +17,7 @@ from dida.testing.simulator.verdict import quiet
 from tests.support.examples import examples
 from tests.support.simnet import TICK, Hand, Parted
 
+pytestmark = pytest.mark.slow
 SMALL = 16
 NODES = SMALL + examples(8)
 PERIODS = examples(20)
@@ -81,7 +82,6 @@ def test_a_group_of_sixteen_is_small() -> None:
 
 @pytest.mark.parametrize("victim", [1, 13])
 @pytest.mark.parametrize("all_to_all", [SMALL, NODES])
-@pytest.mark.slow
 def test_a_dead_member_is_removed_as_soon_as_in_a_small_group(victim: int, all_to_all: int) -> None:
     """Killed: after some round trips. Silent: after the time-out. The hub or not, asked by all or by the hub only."""
     config = Config(all_to_all=all_to_all)

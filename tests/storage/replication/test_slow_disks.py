@@ -6,6 +6,8 @@ from dida.protocols.wire.messages import Ok, UpdateIf
 from tests.storage.replication.test_disks import Disks
 from tests.support.examples import examples
 
+pytestmark = pytest.mark.slow
+
 
 def members(node):
     return [member.id for member in node.replica.context.view.members]

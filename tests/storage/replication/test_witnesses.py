@@ -14,6 +14,8 @@ from dida.testing.simulator.verdict import answers
 from tests.models.test_tie_break_model import Model
 from tests.storage.replication.test_disks import Disks
 
+pytestmark = pytest.mark.slow
+
 
 def status(cluster, number):
     node = cluster.all[number]
