@@ -69,8 +69,11 @@ class _Process:
 
     def own_calls(self) -> int:
         own = f"{Path(dida.__file__).parent}/"
-        entries = self.profile.getstats()
-        return sum(it.callcount for it in entries if cast(CodeType, it.code).co_filename.startswith(own))
+        return sum(
+            entry.callcount
+            for entry in self.profile.getstats()
+            if isinstance(entry.code, CodeType) and entry.code.co_filename.startswith(own)
+        )
 
 
 class _Wire:

@@ -2,8 +2,6 @@
 
 import sys
 
-import pytest
-
 from benchmarks.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
 
 BUDGETS = {
@@ -11,11 +9,14 @@ BUDGETS = {
     ONE_AT_A_TIME: Cost(leader=1120, storage=693, commits=2.01),
 }
 """One per cent above what was measured. Lower them when a change saves calls."""
+CHECKED = Cost._fields if sys.version_info[:2] == (3, 11) else ("commits",)
+"""Other versions of Python have other frames."""
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="other versions have other frames")
 def test_the_leader_and_the_storage_keep_to_their_budgets():
     with replaying() as replay:
         for backlog, budget in BUDGETS.items():
             cost = replay.measure(backlog)
-            assert all(0.7 * most < spent <= most for spent, most in zip(cost, budget, strict=True)), (cost, budget)
+            for name in CHECKED:
+                most = getattr(budget, name)
+                assert 0.7 * most < getattr(cost, name) <= most, (cost, budget)
