@@ -1,5 +1,7 @@
 """The edits by which `make bugs` takes rules out still fit the source, and their tests still exist."""
 
+import ast
+
 from tools.bugs.removals import ROOT, read_all
 from tools.bugs.simulated import BUGS, is_affected
 
@@ -13,6 +15,12 @@ def test_every_removal_fits_its_file_and_names_a_test():
         if f"def {name}(" not in (ROOT / path).read_text():
             stale.append(f"{removal.name}: its test is gone")
     assert not stale
+
+
+def test_a_removal_that_adds_lines_has_the_indentation_of_its_file():
+    for removal in read_all():
+        if "\n" in removal.new and "\n" not in removal.old:
+            ast.parse(removal.source(), removal.name)
 
 
 def test_a_change_selects_the_simulators_bugs_that_it_could_hide():
