@@ -67,9 +67,7 @@ class Activity:
         for step in run.steps:
             self.on_step(step.operator, run.code, step.ms, False, now)
         if phase == FAILED and run.failed_at is not None and not (run.awaited or run.postponement):
-            self.on_step(
-                run.chain[run.failed_at].operator, run.code, min(run.ms, 1000 * (now - run.current_since)), True, now
-            )
+            self.on_step(run.chain[run.failed_at].operator, run.code, run.current_step_ms(now), True, now)
         if run.parent is None:
             self.on_run(phase, run.ms, now)
 

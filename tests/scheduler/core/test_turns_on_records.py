@@ -6,7 +6,9 @@ from msgspec.structs import replace
 from dida.base.conflicts import OUTDATED
 from dida.protocols.wire.chains import Execute, Holding, Postponement
 from dida.protocols.wire.durable import ChangeQueue
+from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN
 from tests.scheduler.core.test_running_ahead import run_ahead
+from tests.scheduler.core.test_slow_steps import executions, wait
 from tests.support.leaders import LeadingScheduler, failure_of
 
 
@@ -91,3 +93,15 @@ def test_a_step_gets_a_whole_turn_after_it_has_waited_for_a_thread(leader):
         assert second.phase == "waiting"
     leader.tick(seconds)
     assert second.phase == "running"
+
+
+def test_the_time_with_a_lost_worker_does_not_lengthen_a_turn(leader):
+    job = leader.submit("a")
+    request = leader.reply(leader.request_of(job))
+    wait(leader, 100)
+    leader.workers.lost_at[request.assignment.worker] = leader.now()
+    wait(leader, 1)
+    request = leader.reply(executions(leader)[-1])
+    leader.tick(3)
+    leader.report(replace(failure_of(request), awaited={"key": OUTDATED}, epoch=request.epoch))
+    assert executions(leader)[-1].request.parent.turn_seconds == pytest.approx(TURN_MARGIN + 2 * 3, abs=0.5)

@@ -380,7 +380,8 @@ class Children:
             return
         failures = run.postponement.failures if run.postponement else 0
         attempts = (run.failed_attempt, failures) if run.failed_attempt > 1 else (0, 0)
-        self._ledger.jobs.on_conflict(job, run.awaited, attempts, run.ms / 1000)
+        seconds = run.current_step_ms(self._ledger.environment.now()) / 1000
+        self._ledger.jobs.on_conflict(job, run.awaited, attempts, seconds)
 
     def _postpone(self, job: Job, run: RunRecord, asked: Postponement, epoch: Epoch, updates: int) -> None:
         ledger = self._ledger
