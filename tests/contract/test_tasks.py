@@ -8,10 +8,8 @@ import pytest
 
 from tests.support.apps import System
 from tools.harness.nodes import ROOT, environment
-from tools.harness.secured import SECURED
 
 
-@pytest.mark.skipif(SECURED, reason="the project connects without TLS")
 @pytest.mark.essential
 def test_every_kind_of_task_keeps_the_contract(tmp_path):
     shutil.copytree(ROOT / "tests/support/three_kinds", tmp_path, dirs_exist_ok=True)
