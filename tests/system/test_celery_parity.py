@@ -118,7 +118,9 @@ def on_celery(tmp_path_factory):
     machine = Machine(tmp_path_factory.mktemp("celery"))
     port = free_port()
     url = f"redis://127.0.0.1:{port}"
-    return observe(machine, celery_worker(machine, port), broker=url, backend=url, worker_lost_wait=1)
+    # On a busy machine, Celery's worker would otherwise log an error for each process that starts slowly.
+    waits = {"worker_lost_wait": 1, "worker_proc_alive_timeout": 60}
+    return observe(machine, celery_worker(machine, port), broker=url, backend=url, **waits)
 
 
 @pytest.fixture(scope="module", params=POOLS)
