@@ -231,6 +231,7 @@ class Simulation:
             views = {n.name: n.replica.context.view_name if n.replica else None for n in nodes}
             self.wrong.append(f"no common view: {views}")
             return
+        self.runs.slowness.clear_storage_lags()
         clients.settle()
         cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered)
         self.wrong += [f"not answered at last: {event}" for event in clients.unanswered]

@@ -16,6 +16,7 @@ from dida import errors
 from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.scheduler.ledger.store.rows import Job
 from dida.testing.simulator.flows import root_of
+from dida.testing.simulator.node import Node
 from dida.testing.simulator.process import Process
 from dida.testing.simulator.scheduler import World
 from dida.worker.core.effects import Report
@@ -70,18 +71,24 @@ class Slowness:
 
     def _change(self) -> None:
         world, rng = self._world, self._rng
-        nodes = [node for cluster in world.clusters for node in cluster.nodes.values()]
         if world.calm:
             self._lags.clear()
-            for each in nodes:
-                each.lag = 0.0
+            self.clear_storage_lags()
             return
-        process, node = rng.choice([*world.workers.values(), *world.schedulers.values()]), rng.choice(nodes)
+        process, node = rng.choice([*world.workers.values(), *world.schedulers.values()]), rng.choice(self._nodes())
         self._lags[process.name], node.lag = rng.choice(LAGS), rng.choice(STORAGE_LAGS)
         world.cluster.say(f"{process.name} is LATE by {self._lags[process.name]} s, and {node.name} by {node.lag} s")
         if process.name not in world.workers and rng.random() < 0.3:
             self._pause(process, rng.choice(STALLS))
         world.cluster.at(rng.expovariate(1 / MEAN_SPELL), self._change)
+
+    def clear_storage_lags(self) -> None:
+        """Make the storage nodes quick again, without waiting for the end of their spell."""
+        for node in self._nodes():
+            node.lag = 0.0
+
+    def _nodes(self) -> list[Node]:
+        return [node for cluster in self._world.clusters for node in cluster.nodes.values()]
 
     def end(self) -> None:
         """Now and then, let all schedulers be away for longer than the default deadline of their steps."""

@@ -164,3 +164,8 @@ def test_a_change_of_the_view_does_not_wait_for_an_heir_that_has_restarted():
 
 def test_a_paused_scheduler_notices_a_death_after_the_last_report():
     assert Simulation(1440911, plan=plan_of(1440911, {"durable": "16"})).run() == []
+
+
+def test_no_storage_node_is_still_late_when_refusals_count_as_failures():
+    """In this seed two nodes stay late for so long that a hub cannot pass on its lease."""
+    assert Simulation(1083192445614).run() == []
