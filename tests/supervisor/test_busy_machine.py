@@ -3,23 +3,25 @@
 from types import SimpleNamespace
 
 import pytest
-from twisted.internet.defer import succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
 from dida.base.addresses import Address
 from dida.client.deploying import deployments
 from dida.client.requests.discovery import Discovery
 from dida.errors import TimedOut, Unavailable, UnknownOutcome, Unreachable
-from dida.machine.pcs import node_process
-from dida.machine.pcs.messages import NodeEntry, Output, Stop, Tell
+from dida.machine.pcs import client, node_process
+from dida.machine.pcs.messages import NodeEntry, Output, Start, Stop, Tell
 from dida.machine.pcs.planned_restarts import PlannedRestarts
 from dida.protocols import slowdown
+from dida.protocols.links import LineClient, LineClientListener
 from dida.protocols.progress import STRETCH, Activity
 from dida.protocols.wire.app import IMPORT_STRETCH, IMPORT_TIMEOUT, App
 from dida.protocols.wire.deployments import Deploy
-from dida.protocols.wire.messages import Ok, Status
+from dida.protocols.wire.messages import Ok, Status, expect_ok
 from dida.supervisor import call_back, control, progress
 from dida.supervisor.layout import Node
+from tests.support.desk import Wire
 from tests.support.reporter import RecordingReporter
 
 STORAGE = Node("storage", "s1", Address("localhost", 2))
@@ -265,3 +267,32 @@ def test_a_node_that_becomes_ready_does_not_hide_the_progress_of_a_slower_one(mo
 
     pcs.ask = ask
     assert pcs.control.await_ready([STORAGE, Node("storage", "s2", Address("localhost", 3))]) == []
+
+
+class SilentLink:
+    """A connection to a PCS that answers only when the test does."""
+
+    def __init__(self, clock, host, port):
+        self.connection = LineClient(clock, LineClientListener())
+        self.connection.makeConnection(Wire())
+
+    def ask_ok(self, request, timeout):
+        return self.connection.ask(request, timeout).addCallback(expect_ok)
+
+    def stop(self):
+        self.connection.connectionLost()
+        return succeed(None)
+
+
+def test_the_puppetmaster_outlasts_a_pcs_that_is_slow_to_start_nodes(statistics, monkeypatch):
+    statistics.write_text("100 900 1")
+    monkeypatch.setattr(client, "ReconnectingClient", SilentLink)
+    clock, troubles, outcomes = Clock(), [], []
+    pcs = client.Pcs(clock, Address("localhost", 1))
+    pcs.watch(SimpleNamespace(trouble=troubles.append))
+    Deferred.fromCoroutine(pcs.start(Start("worker", "w1", "http://localhost:2"))).addBoth(outcomes.append)
+    clock.pump([1] * 20)
+    pcs._link.connection.dataReceived(b"#2 ok 1001\r\n")
+    assert (outcomes, troubles) == ([1001], [])
+    clock.pump([1] * 10)
+    assert "does not answer any more" in troubles[0]

@@ -26,6 +26,7 @@ from dida.machine.pcs.messages import (
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.progress import Activity
+from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Request
 
@@ -105,7 +106,7 @@ class Pcs:
 
     async def ask(self, request: Request) -> Ok:
         """Return the `ok` to a request."""
-        return await self._link.ask_ok(request, request.deadline + 2 * GRACE)
+        return await self._link.ask_ok(request, request.deadline + stretched(2 * GRACE))
 
     async def start(self, request: Start) -> int:
         """Start a node; return its process id."""
