@@ -10,7 +10,7 @@ from typing import Any
 from dida.base.addresses import Address
 from dida.client.connections.sockets import CONNECT, Connections
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, TimedOut, Unavailable, Unreachable, plain
-from dida.machine.pcs.client import NodeTable, activity_in, stop_error
+from dida.machine.pcs.client import NodeTable, joint_activity, stop_error
 from dida.machine.pcs.draining import LOOK_INTERVAL
 from dida.machine.pcs.messages import (
     STOP_DEADLINE,
@@ -100,14 +100,10 @@ class Control:
             timeout = max(timeout, CONNECT)
 
     def _activity_of(self, ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
-        """Return the joint activity of nodes. `cpu_seconds` keeps the share of those that have become ready."""
         try:
-            reported = activity_in(self.ask(Status()))
+            return joint_activity(self.ask(Status()), ids, cpu_seconds)
         except DidaError:
             return Activity()
-        found = {id: reported[id] for id in ids if id in reported}
-        cpu_seconds |= {id: each.cpu_seconds for id, each in found.items()}
-        return Activity(sum(cpu_seconds.values()), any(each.runnable for each in found.values()))
 
     def _ask_patiently(self, request: Start | WatchNodes | Shutdown) -> dict[str, Any]:
         """Like `ask`, but outlast a stall of the PCS. A request to start a node is never delivered twice."""

@@ -9,7 +9,7 @@ Requests to nodes: `dida.console.puppetmaster.node_calls`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from typing import Any, Protocol
@@ -29,7 +29,7 @@ from dida.console.puppetmaster.nodes import ENDED, FAILED, PLANNED, READY, START
 from dida.console.puppetmaster.pcs_directory import PcsDirectory
 from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
 from dida.errors import DidaError, UserError, plain
-from dida.machine.pcs.client import Pcs, activity_in
+from dida.machine.pcs.client import Pcs, joint_activity
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
 from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
 from dida.protocols.slowdown import stretched
@@ -298,19 +298,26 @@ class Cluster:
             self._listener.trouble(text)
 
     async def _limit_start(self, node: Node) -> None:
-        """Return after the deadline, once the node's PCS sees it make no progress."""
+        """Return after the deadline, once the node's PCS sees none of its starting nodes make progress."""
         await deferLater(self.reactor, self.deadline)
-        seen: Activity | None = None
+        seen = Activity()
+        cpu_seconds: dict[str, float] = {}
         limit = (STRETCH - 1) * self.deadline
-        deadline = ProgressDeadline(lambda: seen or Activity(), PROGRESS_TIME, self.reactor.seconds(), limit)
-        while (seen := await self._activity_of(node)) is not None and not deadline.passed(self.reactor.seconds()):
+        deadline = ProgressDeadline(lambda: seen, PROGRESS_TIME, self.reactor.seconds(), limit)
+        while node.id in (status := await self._pcs_status(node)).get("activity", ()):
+            starting = [other.id for other in self.nodes if other.pcs is node.pcs and other.state == STARTING]
+            seen = joint_activity(status, starting, cpu_seconds)
+            if deadline.passed(self.reactor.seconds()):
+                return
             await deferLater(self.reactor, max(0.0, deadline.due - self.reactor.seconds()))
+        await self._pcs_status(node)  # if the node has just become ready, the watch reports that before this reply
 
-    async def _activity_of(self, node: Node) -> Activity | None:
+    async def _pcs_status(self, node: Node) -> Mapping[str, Any]:
+        """Return the status of the PCS that has started a node, which is empty if it does not answer."""
         if node.pcs is not None and node.pid and node.pcs.answers:
             with suppress(DidaError):
-                return activity_in((await node.pcs.ask(Status(deadline=PROGRESS_TIME))).object).get(node.id)
-        return None
+                return (await node.pcs.ask(Status(deadline=PROGRESS_TIME))).object
+        return {}
 
     def _too_late(self, node: Node) -> None:
         if node.answered.happened:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 from attrs import frozen
@@ -62,9 +62,15 @@ def stop_error(entry: NodeEntry, lines: list[str]) -> str:
     return f"{entry.role} {entry.id} did not stop cleanly ({entry.ended}){reason}; see {entry.log}"
 
 
-def activity_in(status: Mapping[str, Any]) -> dict[str, Activity]:
-    """Return the activity of each node that is slow to start or to stop, from the status of its PCS."""
-    return {id: Activity(*each) for id, each in status.get("activity", {}).items()}
+def joint_activity(status: Mapping[str, Any], ids: Iterable[str], cpu_seconds: dict[str, float]) -> Activity:
+    """Return the activity of nodes that start together, and may wait for each other, from the status of their PCS.
+
+    The status has only those that are slow to start, so `cpu_seconds` keeps the share of those that have become ready.
+    """
+    reported = status.get("activity", {})
+    found = {id: Activity(*reported[id]) for id in ids if id in reported}
+    cpu_seconds |= {id: each.cpu_seconds for id, each in found.items()}
+    return Activity(sum(cpu_seconds.values()), any(each.runnable for each in found.values()))
 
 
 class PcsListener(Protocol):
