@@ -296,3 +296,14 @@ def test_the_puppetmaster_outlasts_a_pcs_that_is_slow_to_start_nodes(statistics,
     assert (outcomes, troubles) == ([1001], [])
     clock.pump([1] * 10)
     assert "does not answer any more" in troubles[0]
+
+
+def test_a_pcs_that_reports_its_own_delay_has_answered(monkeypatch):
+    monkeypatch.setattr(client, "ReconnectingClient", SilentLink)
+    troubles = []
+    pcs = client.Pcs(Clock(), Address("localhost", 1))
+    pcs.watch(SimpleNamespace(trouble=troubles.append, table_changed=lambda pcs: None))
+    pcs._link.connection.dataReceived(b'#1 error unknown-outcome "no reply within the deadline"\r\n')
+    assert pcs.answers
+    pcs._link.connection.dataReceived(b'#2 ok {"number":1,"nodes":[]}\r\n')
+    assert troubles == []

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.addresses import HERE, Address
-from dida.errors import TIMED_OUT, DidaError
+from dida.errors import TIMED_OUT, UNKNOWN_OUTCOME, DidaError
 from dida.machine.pcs.messages import (
     NodeEntry,
     Output,
@@ -144,6 +144,8 @@ class Pcs:
                 reply = await self.ask(WatchNodes(number, deadline=WATCH_TIME))
                 table = grammar.structure(reply.object, NodeTable)
             except DidaError as problem:
+                if problem.code == UNKNOWN_OUTCOME:  # the PCS itself says that it is late
+                    continue
                 if self.answers:
                     listener.trouble(
                         f"the PCS at {self.address} does not answer any more ({problem}): "
