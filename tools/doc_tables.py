@@ -94,6 +94,7 @@ SHAPES: dict[str, tuple[type[Any], ...]] = {
         peer_messages.Transaction,
         peer_messages.Row,
         peer_messages.Prepared,
+        peer_messages.Counts,
         peer_messages.Grant,
         peer_messages.Ended,
         peer_messages.Record,

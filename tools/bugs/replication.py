@@ -289,7 +289,7 @@ def _unlocks_what_has_ended(self: Locks, home: str, oldest: int) -> None:
 CLEAR = Locks.clear
 
 
-def _fence_is_ignored(self: Membership, view: Any, now: float) -> None:
+def _fence_is_ignored(self: Membership, *rest: Any) -> None:
     self.context.note("goes on as if nothing had been")
 
 

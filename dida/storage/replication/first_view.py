@@ -17,6 +17,7 @@ from dida.storage.replication.detection import FOREVER
 from dida.storage.replication.joining import Joining
 from dida.storage.replication.messages import Join, Member, View, votes_of
 from dida.storage.replication.quorums import Voters, is_quorum
+from dida.storage.replication.sides import joiner_prevails
 
 PATIENCE = 2.0
 """Seconds after which a node reports which others it waits for."""
@@ -96,8 +97,10 @@ class FirstView:
         return {named.replica for named in self.joining.named if str(named.address) != self.context.me.url}
 
     def _is_outranked(self, others: Sequence[Join]) -> bool:
-        """Return True if another node has recovered a newer view than this one."""
+        """Return True if another node has recovered a newer view than this one, and does not give way."""
         mine = self._recovered_view
+        if any(each.counts is not None for each in others):
+            others = _contenders([self.joining.request(), *others])
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
 
     # --- a new group ----------------------------------------------------------------------------
@@ -139,21 +142,40 @@ class FirstView:
     # --- going on from the disks ----------------------------------------------------------------
 
     def _go_on_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
-        """With `available`: go on from the newest view that is present, in a new era if some members are missing."""
+        """With `available`: go on from the newest view that is present and gives way to no other.
+
+        It begins a new era if some members are missing, or if a higher view gives way.
+        """
         config = self.context.config
-        view = newest = _views_of(requests)[0]
-        wait, why = max(config.start_deadline, config.ping_timeout), "they were in the last view"
-        noted = max((each.noted for each in requests if each.noted is not None), key=lambda v: v.rank, default=newest)
+        contenders = _contenders(requests)
+        view = newest = _views_of(contenders)[0]
+        highest = _views_of(requests)[0]
+        is_takeover = highest.rank > newest.rank
+
+        wait, why = self._start_wait, "they were in the last view"
+        noted = max((each.noted for each in contenders if each.noted), key=lambda v: v.rank, default=newest)
         if noted.rank > newest.rank:
             view, wait, why = noted, config.older_deadline, "they kept running after this node shut down"
+        if is_takeover or any(each.kept_running for each in requests if each not in contenders):
+            wait = min(wait, self._start_wait)  # the side that gives way would be serving by now
         if not self._has_waited(view, requests, waited, wait, why):
             return None
+
         self.era = view.era
-        votes = votes_of(each.member for each in _holders_of(view, requests))
-        if missing := ", ".join(member.id for member in view.members if member.vote not in votes):
-            self.era = max(view.era, int(config.day + now)) + 1
-            self.context.note_once(f"forced start without {missing}: updates that only they have are discarded")
-        return self._lead(_holders_of(newest, requests))
+        missing = _members_without_state(view, requests)
+        if missing or is_takeover:
+            self.era = max(view.era, highest.era, int(config.day + now)) + 1
+        if ids := ", ".join(member.id for member in missing):
+            self.context.note_once(f"forced start without {ids}: updates that only they have are discarded")
+
+        holders = _holders_of(newest, requests)
+        if is_takeover:  # an older release would not lead this change, so it joins afterwards
+            holders = [each for each in holders if each.counts is not None] or holders
+        return self._lead(holders)
+
+    @property
+    def _start_wait(self) -> float:
+        return max(self.context.config.start_deadline, self.context.config.ping_timeout)
 
     def _go_on_with_quorum(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
         """With `majority`: go on from the newest view whose quorum is present.
@@ -213,16 +235,33 @@ class FirstView:
 
     def _has_waited(self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str) -> bool:
         """Return True if this node has waited long enough for the members of a view. If not, report for whom."""
-        votes = votes_of(each.member for each in _holders_of(view, requests))
-        if all(member.vote in votes for member in view.members):
+        lacking = _members_without_state(view, requests)
+        gone = [member.id for member in lacking if self._cannot_return(member, view, requests)]
+        awaited = [id for id in _missing(view, requests) if id not in gone]
+        if not lacking:
             # Other nodes may be serving, or may have gone on without these. They are heard by then.
             wait = LOOK_AROUND if self._absent(requests) else 0.0
+        elif len(gone) == len(lacking):
+            # Before they ended, they may have passed their state on to a node that is not in that view.
+            awaited = self._absent(requests)
+            wait = min(wait, self._start_wait if awaited else LOOK_AROUND)
+            why = "they may have later updates"
         if waited >= wait:
             self.awaited = ()
             return True
         then = f"it begins without them after {wait:g} s" if wait < FOREVER else "lost for good: dida data force"
-        self._wait_for(_missing(view, requests), f"{why} ({then})", waited)
+        self._wait_for(awaited, f"{why} ({then})", waited)
         return False
+
+    def _cannot_return(self, member: Member, view: View, requests: Sequence[Join]) -> bool:
+        """With `available`: return True if a member's state of that view no longer exists."""
+        if self.context.config.majority:
+            return False
+        if not member.folder:
+            is_back = any(each.member.replica == member.replica for each in requests)
+            return is_back or member.url in self.joining.stopped
+        on_its_disk = _views_of([each for each in requests if each.member.folder == member.folder])
+        return any(each.rank > view.rank for each in on_its_disk)
 
     def _absent(self, requests: Sequence[Join]) -> list[str]:
         """Return the ids of the named nodes that are not among these."""
@@ -244,6 +283,24 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
     """Return the views that these nodes have recovered, the newest first."""
     views = {each.recovered.name: each.recovered for each in requests if each.recovered is not None}
     return sorted(views.values(), key=lambda view: view.rank, reverse=True)
+
+
+def _contenders(requests: Sequence[Join]) -> list[Join]:
+    """Return the nodes that have recovered a view, except those that must give way to another of them."""
+    recovered = [each for each in requests if each.recovered is not None]
+    return [each for each in recovered if not _gives_way(each, recovered)] or recovered
+
+
+def _gives_way(request: Join, others: Sequence[Join]) -> bool:
+    if request.recovered is None or request.counts is None:
+        return False
+    return any(joiner_prevails(other, request.recovered, request.counts) for other in others)
+
+
+def _members_without_state(view: View, requests: Sequence[Join]) -> list[Member]:
+    """Return the members of a view that have not come back with its state."""
+    votes = votes_of(each.member for each in _holders_of(view, requests))
+    return [member for member in view.members if member.vote not in votes]
 
 
 def _holders_of(view: View, requests: Sequence[Join]) -> list[Join]:

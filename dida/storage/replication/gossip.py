@@ -39,7 +39,7 @@ from dida.storage.replication.entries import (
     Truncated,
 )
 from dida.storage.replication.executed import ReplyCache, after_of, answered, reply_words
-from dida.storage.replication.keys import LEDGER
+from dida.storage.replication.keys import HEARTBEAT_ROWS, LEDGER
 from dida.storage.replication.log import Log, Place
 from dida.storage.replication.messages import Fetch, Found, Gossip, Prepared, Range, Record, Row
 from dida.storage.replication.store import Entry, Store
@@ -95,6 +95,10 @@ class ReplicaState:
     """True if something has happened that a parked request may wait for."""
     final_counts: dict[str, int] = field(factory=dict)
     """Stream of a removed incarnation to how many of its updates survived; the newest ones."""
+    before_heartbeats: Timestamp = field(factory=dict)
+    """For each stream that ends with a scheduler's heartbeats, its length without them. Checkpoints lack this."""
+    certain: Timestamp = field(factory=dict)
+    """For each stream whose last commits were made without their coordinator, its length without them."""
     highest_deleted: int = 0
     """The highest number of a tombstone that is collected: the first version of a record has a higher one."""
     highest_deleted_row: int = 0
@@ -266,9 +270,13 @@ class ReplicaState:
         elif (prepared := self.prepared.get(key)) and (prepared.base is None or prepared.base < version):
             self._remove_prepared(key)
 
-    def _apply_rows(self, record: Record) -> None:
+    def _apply_rows(self, record: Record) -> bool:
+        """Apply a multi-key commit, and return its `is_heartbeat`, which this loop finds at no extra cost."""
         ts, entries, stored = record.ts, [], []
+        is_heartbeat = True
         for row in record.rows:
+            if row.key not in HEARTBEAT_ROWS:
+                is_heartbeat = False
             if not row.number:
                 self.checked[row.key] = {record.stream: record.seq}
                 continue
@@ -284,10 +292,12 @@ class ReplicaState:
         self.unsettled[(record.stream, record.seq)] = entries
         if stored or not record.key.startswith(LEDGER):
             self.recent.note(record, stored, self.value_ts)
+        return is_heartbeat
 
     def _apply(self, record: Record, now: float) -> None:
+        is_heartbeat = False
         if record.rows:
-            self._apply_rows(record)
+            is_heartbeat = self._apply_rows(record)
         elif not record.note:
             entry = Entry(record.number, record.replica, record.value, record.id, record.ts)
             if self.store.put(record.key, entry):
@@ -295,6 +305,10 @@ class ReplicaState:
                 self.recent.note(record, (record,), self.value_ts)
             if self.away:
                 self._note_change(record.key)
+        if is_heartbeat:
+            self.before_heartbeats.setdefault(record.stream, record.seq - 1)
+        elif record.stream in self.before_heartbeats:
+            del self.before_heartbeats[record.stream]
         if record.id is not None:
             self.executed.note(record.id, record.lowest, write_answer(record), now, record.key, record.journal)
         known = self.value_ts
@@ -767,13 +781,9 @@ class ReplicaState:
             stream = commit_stream(name[0])
             seq = base[stream] - sum(other[0] == name[0] for other in found[count + 1 :])
             self._apply_commit_or_write(replace(records[name], seq=seq), now)
+            self.certain.setdefault(stream, seq - 1)
         alive = set(live)
-        for stream in [stream for stream in base if incarnation_of(stream) not in alive]:
-            self.final_counts.pop(stream, None)
-            self.final_counts[stream] = base[stream]
-            self.recent.end(stream, base[stream])
-        while len(self.final_counts) > KEPT_FINAL_COUNTS:
-            del self.final_counts[next(iter(self.final_counts))]
+        self._end_streams(base, alive)
         kept = {s: n for s, n in base.items() if incarnation_of(s) in alive}
         self.log.restart(kept)
         self.forget_dependencies()
@@ -796,6 +806,23 @@ class ReplicaState:
         self._fetching.clear()
         self._fetch_next.clear()
         self.changed = True
+
+    def _end_streams(self, base: Timestamp, alive: Collection[str]) -> None:
+        """Keep the final counts of the streams whose incarnations are not in the new view."""
+        for stream in base:
+            if incarnation_of(stream) in alive:
+                self.certain.pop(stream, None)  # its coordinator has agreed to what was found prepared
+                continue
+            self.final_counts.pop(stream, None)
+            self.final_counts[stream] = base[stream]
+            self.recent.end(stream, base[stream])
+
+        while len(self.final_counts) > KEPT_FINAL_COUNTS:
+            forgotten, oldest = islice(self.final_counts, 2)
+            for counts in (self.final_counts, self.before_heartbeats, self.certain):
+                counts.pop(forgotten, None)
+            # The oldest stream stands for the forgotten ones, whose updates another side may lack.
+            self.before_heartbeats.pop(oldest, None)
 
 
 def with_found(have: Mapping[str, int], found: Iterable[Found]) -> Timestamp:

@@ -23,6 +23,7 @@ from dida.storage.replication.detection import FOREVER
 from dida.storage.replication.gossip import ReplicaState
 from dida.storage.replication.losses import beyond
 from dida.storage.replication.messages import Gossip, Join, Load, Member
+from dida.storage.replication.sides import are_unrelated
 from dida.storage.replication.snapshot import parts_of
 
 MAX_PROMISES = 500
@@ -167,8 +168,15 @@ class Joiners:
             state=joiner.part,
             last_view=joiner.request.last_view,
             for_witness=self.context.view is None,
+            unrelated=self._is_unrelated(joiner.request),
         )
         self.context.send(joiner.member, load)
+
+    def _is_unrelated(self, request: Join) -> bool:
+        view = self.context.view
+        if view is None or request.recovered is None or self.context.config.majority:
+            return False
+        return are_unrelated(view, request.recovered)
 
     def on_loaded(self, peer: str, message: Load, arrived: bool, now: float) -> None:
         """Process the reply to a part of a snapshot."""

@@ -14,15 +14,15 @@ from attrs import Factory, define, evolve, field
 from msgspec.structs import replace
 
 from dida.base.addresses import Address, StorageAddress
-from dida.base.timestamps import merged
 from dida.errors import BAD_REQUEST, UNAVAILABLE, UserError
 from dida.protocols.wire.messages import Error, Ok, Reply
+from dida.storage.replication import sides
 from dida.storage.replication.context import ReplicaContext
 from dida.storage.replication.detection import FOREVER, Detection
 from dida.storage.replication.entries import Copied
 from dida.storage.replication.gossip import ReplicaState
 from dida.storage.replication.joiners import Joiners
-from dida.storage.replication.losses import Losses, beyond
+from dida.storage.replication.losses import Losses
 from dida.storage.replication.messages import (
     NO_VIEW,
     Heard,
@@ -39,7 +39,7 @@ from dida.storage.replication.messages import (
 from dida.storage.replication.outputs import GivenUp, Send
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.servers import refusal_of_joiner
-from dida.storage.replication.snapshot import Snapshot
+from dida.storage.replication.snapshot import NOT_STORED, Snapshot
 from dida.storage.replication.streams import replica_of
 
 JOIN_AGAIN = 0.1
@@ -90,7 +90,8 @@ class Joining:
     """Without a view: the latest request of each other node without one, and when it came."""
     _unsure: tuple[str, ...] | None = None
     """The keys of recovered updates that no other node may have, or None if there are many."""
-    _urls: dict[str, None] = Factory(dict)
+    _urls: dict[str, str] = Factory(dict)
+    """The nodes that this one has met, each with the view from which it last sent a probe, if any."""
     _probed: float = -FOREVER
     _told: str = ""
     """The view in force at the node that answered last."""
@@ -237,6 +238,8 @@ class Joining:
         if mine is not None and mine.view is not None:
             request = replace(request, recovered=mine.view, complete=mine.complete, noted=mine.noted)
             request = replace(request, unsure=self._unsure)
+            if not context.config.majority:
+                request = replace(request, counts=sides.own_counts(mine.state))
         return request
 
     def _waiting(self) -> tuple[Member, ...]:
@@ -255,10 +258,17 @@ class Joining:
         if now - self._probed >= PROBE_AGAIN:
             self._probed = now
             inside = {m.url for m in self.context.view.members} if self.context.view is not None else set()
+            own_url = "" if self.context.config.majority else self.context.me.url
             for url in self._addresses():
                 if url not in inside:
-                    message = Heartbeat(**self.context.stamp())
+                    message = Heartbeat(**self.context.stamp(), url=own_url)
                     self.context.out.append(Send(url, "", message, self.context.config.call_timeout))
+
+    def on_probe(self, probe: Heartbeat) -> None:
+        """Probe the sender in turn. Each side gives way only by itself, and this one may not know of the other."""
+        if not self.context.config.majority and self._urls.get(probe.url) != probe.view:
+            self._remember_url(probe.url, probe.view)
+            self.probe_at_once()
 
     def next_due(self, now: float) -> float:
         """In a view: return when the next probe is due, or `now` while a node is joining."""
@@ -267,7 +277,11 @@ class Joining:
         return self._probed + PROBE_AGAIN if self.knows_others else FOREVER
 
     def remember(self, member: Member) -> None:
-        self._urls[member.url] = None
+        if member.url not in self._urls:
+            self._remember_url(member.url, "")
+
+    def _remember_url(self, url: str, view: str) -> None:
+        self._urls[url] = view
         if len(self._urls) > MAX_ADDRESSES:
             del self._urls[next(iter(self._urls))]
 
@@ -327,6 +341,13 @@ class Joining:
         stalled = {"stalled": True} if self.is_stalled else {}
         return Ok((), {"heard": list(view.members), "view": view.name, **stalled})
 
+    def must_step_down_for(self, request: Join) -> bool:
+        """Return True if the view in force has no updates of its own, and this joiner would lose some to it."""
+        view = self.context.view
+        if view is None or request.counts is None or self.context.config.majority:
+            return False
+        return sides.joiner_prevails(request, view, sides.side_counts(self.state)) and not self._refusal(request, view)
+
     def _meet(self, request: Join, now: float) -> Reply:
         """Answer a JOIN while this node has no view either."""
         member, me = request.member, self.context.me
@@ -361,7 +382,7 @@ class Joining:
         for other in view.members:
             if other.id == member.id and other.replica != member.replica:
                 owner = f"replica {other.replica} at {other.url}"
-                self.context.note(f"{member.url} wants the id {member.id}, which {owner} has")
+                self.context.note_once(f"{member.url} wants the id {member.id}, which {owner} has")
                 return f"{other.id} is already {owner}: give this node another id"
         return ""
 
@@ -447,7 +468,8 @@ class Joining:
         self.wanted_at = now
         if self.context.disk is not None:
             view = message.view if message.last else ""
-            self.context.disk.put(Copied(message.state, held, message.part == 0, view))
+            stored = {name: value for name, value in message.state.items() if name not in NOT_STORED}
+            self.context.disk.put(Copied(stored, held, message.part == 0, view))
         snapshot.take(message.state, held, now)
         self._parts += 1
         if message.last:
@@ -464,7 +486,7 @@ class Joining:
 
     def _use(self, snapshot: Snapshot, last_part: Load, now: float) -> None:
         if self.context.recovered_view:
-            self._report_discarded(snapshot, now)
+            self._report_discarded(snapshot, last_part.unrelated, now)
         if self.recovered_in_use is not None:
             self.snapshot_state = snapshot.install_beside(self.state, now)
         else:
@@ -476,13 +498,17 @@ class Joining:
         self.context.lineage = last_part.lineage
         self.joiners.clear()
 
-    def _report_discarded(self, snapshot: Snapshot, now: float) -> None:
+    def _report_discarded(self, snapshot: Snapshot, is_unrelated: bool, now: float) -> None:
         """Report the recovered updates that the snapshot lacks. The others have gone on without them."""
-        known = merged(snapshot.final_counts, snapshot.have)
-        lost = beyond(merged(self.state.final_counts, self.state.log.have), known)
-        if lost:
-            self.losses.discard(lost, now)
-            self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
+        if is_unrelated:
+            lost = sides.possibly_missing_from(snapshot.counts, sides.own_counts(self.state))
+        else:
+            lost = sides.missing_from(snapshot.counts, sides.logged_counts(self.state))
+        if not lost:
+            return
+        self.losses.discard(lost, now)
+        self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
+        if self.context.disk is not None:
             self.context.out.append(GivenUp(tuple(snapshot.lacks(self.state))))
 
 

@@ -12,6 +12,8 @@ AFTER_LEDGER = RESERVED + "m"
 """Sorts after every ledger key."""
 LOCK_ONLY = RESERVED + "t"
 ESCAPED = RESERVED + "u"
+HEARTBEAT_ROWS = frozenset({LEDGER + "leader", LEDGER + "Format/ledger"})
+"""The rows that a leading scheduler writes even if it has no work."""
 
 
 def stored_key(key: str, ledger: bool = False) -> str:

@@ -17,7 +17,8 @@ So a view that serves and a higher ballot that does not descend from it would bo
 ancestor, and would share a voter. Rule 1 forbids that if the voter promised first, and rule 2 if it served first.
 
 `detection` finds out which members are alive, `joining` brings other nodes in, `next_view` and `first_view` choose the
-members, and `view_change` is the leader's side of one change. The rest is here, since it all reads the same promise.
+members, `view_change` is the leader's side of one change, and `sides` says which of two rival views gives way. The rest
+is here, since it all reads the same promise.
 
 Sources: virtual synchrony (Birman and Joseph, 1987); ballots as in Paxos (Lamport, 1998).
 """
@@ -33,6 +34,7 @@ from dida.base.addresses import Address, StorageAddress
 from dida.base.timestamps import Timestamp, merged
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.protocols.wire.servers import ServerList
+from dida.storage.replication import sides
 from dida.storage.replication.context import ReplicaContext
 from dida.storage.replication.detection import FOREVER, STALL, Detection
 from dida.storage.replication.entries import Entered, Promised
@@ -41,10 +43,24 @@ from dida.storage.replication.gossip import ReplicaState, with_found
 from dida.storage.replication.joining import Joining
 from dida.storage.replication.leaving import Leaving
 from dida.storage.replication.losses import Losses, beyond
-from dida.storage.replication.messages import Alive, Flush, Found, Has, Heard, Install, Join, Level, Member, Range, View
+from dida.storage.replication.messages import (
+    Alive,
+    Counts,
+    Flush,
+    Found,
+    Has,
+    Heard,
+    Install,
+    Join,
+    Level,
+    Member,
+    Range,
+    View,
+)
 from dida.storage.replication.next_view import NextView
 from dida.storage.replication.outputs import CHANGING
 from dida.storage.replication.recovery import Recovered
+from dida.storage.replication.refusals import Refusals, name_clash
 from dida.storage.replication.servers import ServerChanges
 from dida.storage.replication.streams import successor
 from dida.storage.replication.view_change import ViewChange
@@ -64,6 +80,7 @@ class Membership:
     next_view: NextView = field(init=False)
     first_view: FirstView = field(init=False)
     servers: ServerChanges = field(init=False)
+    refusals: Refusals = field(init=False)
     _review_at: float = field(init=False, default=0.0)
     """When the speed of the disk is next compared with that of the others."""
     entered: bool = False
@@ -101,6 +118,7 @@ class Membership:
         self.next_view = NextView(self.context, self.detection, self.joining, self.leaving)
         self.first_view = FirstView(self.context, self.joining)
         self.servers = ServerChanges(self.context, self.detection)
+        self.refusals = Refusals(self.context)
 
     def follow(self, servers: ServerList, address_of: Callable[[str], Address]) -> None:
         """Take the list of servers that this node's machine has. `address_of` locates a server's storage node."""
@@ -189,6 +207,10 @@ class Membership:
     def on_join(self, request: Join, now: float) -> Reply:
         """Answer a node that has no view."""
         self._outsider_met = now
+        if self.joining.must_step_down_for(request):
+            # Outside the view nothing is written, so `first_view` can compare what all members really have.
+            why = f"{request.member.id} has updates that this node lacks, and it has none of its own"
+            self._start_over(why, 0, now, keep_state=True)
         return self.joining.on_join(request, now)
 
     def on_beat(self, peer: str, sent: float, alive: Alive | None, now: float) -> None:
@@ -419,7 +441,9 @@ class Membership:
         self._bound.discard(sender)  # a leader that installs another view has given its change up
         if self._enters(view, base, now):
             return Ok()
-        if mine is not None or view.member(self.context.incarnation) is not None:
+        if self._must_compare_with(view):
+            self._probe_members_of(view)
+        elif mine is not None or view.member(self.context.incarnation) is not None:
             self._give_way(sender, view, base, False, now)
         return self.context.other_view()
 
@@ -454,7 +478,9 @@ class Membership:
         self._enter(view, base, now)
         return True
 
-    def _give_way(self, peer: str, view: View, base: Timestamp, complete: bool, now: float) -> None:
+    def _give_way(
+        self, peer: str, view: View, base: Timestamp, complete: bool, now: float, counts: Counts | None = None
+    ) -> None:
         """End this incarnation: `peer` is in a view of higher rank, which this node cannot enter.
 
         It ends in order if it leaves, and that view has all that it has. With `majority` it does not end before all
@@ -466,7 +492,7 @@ class Membership:
         if (decided or self._bound <= {view.leader}) and self.leaving.succeeded(view, base):
             return
         if decided:
-            self.fence(view, now)
+            self.fence(view, now, counts)
         elif self._ballot is not None and any(m.component == peer for m in self._ballot.members):
             self._ballot.lost = True
             for member in self._ballot.members:  # they may go over to that view
@@ -522,6 +548,8 @@ class Membership:
         self.joining.enter()
         self.servers.enter()
         self._name_servers()
+        if self.next_view.least_era:
+            self.joining.probe_at_once()  # the rival takes writes until it hears of this view
         self._forget_change()
         self.promised = max(self.promised, (view.number, view.leader))
         context.serving = not follows_another
@@ -574,7 +602,9 @@ class Membership:
 
     # --- other views ----------------------------------------------------------------------------
 
-    def on_other_view(self, peer: str, view: View | None, base: Timestamp, complete: bool, now: float) -> None:
+    def on_other_view(
+        self, peer: str, view: View | None, base: Timestamp, complete: bool, now: float, counts: Counts | None = None
+    ) -> None:
         """Follow a peer's view, help it into this node's, or find out that this node was removed."""
         mine = self.context.view
         self._outsider_met = now
@@ -588,11 +618,46 @@ class Membership:
             return
         if view.name == mine.name:
             return
-        if view.rank > mine.rank:
+        if counts is not None and self._stands_against(view, counts, now):
+            if self.context.member(peer) is not None:
+                self.detection.bury(peer, now)  # a later incarnation has answered in its place
+        elif view.rank > mine.rank:
             if not self._enters(view, base, now):
-                self._give_way(peer, view, base, complete, now)
+                self._give_way(peer, view, base, complete, now, counts)
         elif peer:
             self._install_at(peer)
+
+    def _is_rival(self, view: View) -> bool:
+        mine = self.context.view
+        return mine is not None and not self.context.config.majority and sides.are_rivals(mine, view)
+
+    def _stands_against(self, view: View, counts: Counts, now: float) -> bool:
+        """Return True if rank does not decide between this view and a rival. Outrank one that must give way."""
+        if not self._is_rival(view):
+            return False
+        mine = self.context.view
+        assert mine is not None
+        for member in view.members:
+            self.joining.remember(member)
+        if clash := name_clash(mine, view):
+            self.refusals.report(clash, now)  # the loser would discard its state, and then could not join
+            return True
+        if view.rank < mine.rank or not sides.prevails(sides.side_counts(self.state), counts):
+            return False
+
+        ids = ", ".join(member.id for member in view.members)
+        self.context.note_once(f"keeps its records, since the view of {ids} has no updates of its own")
+        self.next_view.least_era = max(self.next_view.least_era, view.era + 1)
+        return True
+
+    def _must_compare_with(self, view: View) -> bool:
+        """Return True if this node has updates that it must not discard before it knows the counts of that view."""
+        return self._is_rival(view) and bool(sides.side_counts(self.state).total)
+
+    def _probe_members_of(self, view: View) -> None:
+        for member in view.members:
+            self.joining.remember(member)
+        self.joining.probe_at_once()
 
     def _install_at(self, peer: str) -> None:
         member = self.context.member(peer)
@@ -602,11 +667,11 @@ class Membership:
 
     # --- starting over --------------------------------------------------------------------------
 
-    def fence(self, view: View, now: float) -> None:
+    def fence(self, view: View, now: float, counts: Counts | None = None) -> None:
         """Ask to join as a new incarnation, because `view` has begun and this node cannot enter it.
 
         It was removed while it was alive, or taken in with a state that it no longer has, since both sides of a
-        partition gave it theirs.
+        partition gave it theirs. `counts` are those of `view`, if they are known.
         """
         context = self.context
         leaves = context.leaves
@@ -615,6 +680,8 @@ class Membership:
         stay = [m.component for m in context.others() if view.member(m.component) is not None]
         known = [self.state.table[incarnation] for incarnation in stay]
         lost = beyond(have, merged(context.base, *known)) + self.losses.alone
+        if context.view is not None:
+            lost = self._count_lost(lost, view, counts)
         if leaves and stay and not lost:
             self.leaving.taken_over(view, have)
             return
@@ -624,10 +691,23 @@ class Membership:
             lost = 0  # it keeps its state until it gets a snapshot, which shows what is lost
         for member in view.members:
             self.joining.remember(member)
+        if not context.config.majority:
+            self.joining.view_met = now  # otherwise a node without a member list would resume before it has asked
         what = "removed from the view" if context.view is not None else "taken in with a state that it no longer has,"
         text = self._start_over(f"{what} by {view.leader} (view {view.number})", lost, now)
         if leaves:
             self.leaving.removed(lost == 0, text)
+
+    def _count_lost(self, unconfirmed: int, view: View, counts: Counts | None) -> int:
+        """Return how many updates this member discards for another view, at most."""
+        began_apart = view.lineage not in ("", self.context.lineage)
+        if counts is None and began_apart:
+            counts = Counts({})
+        if counts is None:
+            return unconfirmed
+        if began_apart or self._is_rival(view):
+            return sides.possibly_missing_from(counts, sides.own_counts(self.state))
+        return min(unconfirmed, sides.missing_from(counts, sides.logged_counts(self.state)))
 
     def _review_stall(self, now: float) -> None:
         """Notice when the view cannot be changed, and step down if that may let the group go on.
@@ -660,13 +740,14 @@ class Membership:
         is_idle = now - self.joining.wanted_at > 2 * self.context.config.ping_timeout
         return is_idle and self.joining.is_witness and self.joining.has_unloaded_state
 
-    def _start_over(self, why: str, lost: int, now: float) -> str:
+    def _start_over(self, why: str, lost: int, now: float, keep_state: bool = False) -> str:
         """End this incarnation, and return the reason for its clients. With a disk, the next begins as after a restart.
 
-        It keeps its promise then. Without a disk it has no vote under its new name, so it may forget that.
+        It keeps its promise then. Without a disk it has no vote under its new name, so it may forget that. With
+        `keep_state`, its memory stands in for a disk.
         """
         context = self.context
-        if context.disk is None:
+        if context.disk is None and not keep_state:
             self.promised = (0, "")
         elif context.view is None:
             self.to_restore = self.joining.on_disk()
@@ -694,6 +775,7 @@ class Membership:
     def _forget_change(self) -> None:
         """Forget what was known about changing the view that this node has just left."""
         self._ballot = None
+        self.next_view.least_era = 0
         self._bound.clear()
         self._lacking = ()
         self._stalled_since = FOREVER

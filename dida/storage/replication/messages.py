@@ -17,7 +17,7 @@ from dida.base.permissions import Permission
 from dida.base.versions import MAX_REPLICA, Version
 from dida.protocols.wire.messages import FIRST, Concern, Counter, Epoch, Journal, Name, Request, Timestamp, UpdateId
 from dida.protocols.wire.servers import ServerList
-from dida.storage.replication.keys import LEDGER
+from dida.storage.replication.keys import HEARTBEAT_ROWS, LEDGER
 from dida.storage.replication.quorums import Voters
 
 Found = tuple[str, int, int]
@@ -107,6 +107,11 @@ class Record(Struct, frozen=True, array_like=True, gc=False):
     def note(self) -> bool:
         """True if the record changes nothing: it carries a part of a run's journal."""
         return self.journal is not None and self.journal.verb == "n"
+
+    @property
+    def is_heartbeat(self) -> bool:
+        """True for a commit in which a scheduler only shows that it leads."""
+        return HEARTBEAT_ROWS.issuperset(self.keys)
 
     @property
     def epoch(self) -> Epoch:
@@ -226,6 +231,17 @@ class View(Struct, frozen=True):
     def life_of(self, folder: str) -> Member | None:
         """Return the member whose data folder that is, in whichever life; None if there is none."""
         return next((m for m in self.members if m.folder == folder != ""), None)
+
+
+class Counts(Struct, frozen=True, omit_defaults=True):
+    """The updates that one side has, by stream. `dida.storage.replication.sides` compares them."""
+
+    total: Timestamp
+    """The length of each stream, including those that have ended."""
+    before_heartbeats: Timestamp = {}
+    """For a stream that ends with a scheduler's heartbeats, its length without them."""
+    certain: Timestamp = {}
+    """For a stream that ends with commits that its coordinator has not announced, its length without them."""
 
 
 def votes_of(nodes: Iterable[Member]) -> set[str]:
@@ -423,6 +439,8 @@ class Heartbeat(PeerMessage, frozen=True):
     """The seconds that the slowest of its latest syncs has taken."""
     slow: bool = False
     """True if its disk is so slow that it should be left out."""
+    url: str = ""
+    """In a probe under `available`, the sender's address. The receiver probes it in turn."""
 
 
 class Suspect(PeerMessage, frozen=True):
@@ -480,6 +498,8 @@ class Join(PeerMessage, frozen=True):
     """The seconds that the slowest of its latest syncs has taken."""
     witnesses: tuple[str, ...] = ()
     """The incarnations that it needs as witnesses."""
+    counts: Counts | None = None
+    """Under `available`, the updates of the recovered state."""
 
 
 class Load(PeerMessage, frozen=True):
@@ -492,6 +512,8 @@ class Load(PeerMessage, frozen=True):
     last_view: Rank | None = None
     """What the receiver has reported as its last view."""
     for_witness: bool = False
+    unrelated: bool = False
+    """True if the giver's view may know nothing of the commits that were open in the receiver's recovered view."""
 
 
 class Flush(PeerMessage, frozen=True):
@@ -626,6 +648,8 @@ class OtherView(Struct, frozen=True):
     base: Timestamp = {}
     complete: bool = False
     """True if it knows that all members have entered that view."""
+    counts: Counts | None = None
+    """Under `available`, the updates that the view has, if the sender is not a member."""
 
 
 class Promised(Struct, frozen=True):

@@ -28,6 +28,8 @@ class NextView:
     leaving: Leaving
     era: int = 0
     """That of the view whose members were chosen last."""
+    least_era: int = 0
+    """The era that the next view needs in order to outrank a rival that must give way."""
 
     def members(self, needed: bool, now: float) -> tuple[Member, ...] | None:
         """Return the members of the view after the one in force.
@@ -39,7 +41,7 @@ class NextView:
         assert view is not None
         if not self.detection.leads(now) or now - self.joining.entering < self.context.config.ping_timeout:
             return None
-        self.era = max(view.era, self.joining.remembered[0])
+        self.era = max(view.era, self.joining.remembered[0], self.least_era)
         dead = self.detection.dead(now)
         ready = self.joining.joiners.ready()
         returning = self.joining.joiners.returning()
@@ -54,7 +56,7 @@ class NextView:
         living_on = tuple(m for m in living if m.replica not in replaced)
         stay = self._who_stay(living_on, returning)
         goes = len(stay) < len(living_on) and (not self.context.stops or self.leaving.due(living, now))
-        if len(living) == len(view.members) and not (ready or needed or goes):
+        if len(living) == len(view.members) and not (ready or needed or goes or self.least_era):
             return None
         if not self.may_change((*stay, *returning)):
             return None

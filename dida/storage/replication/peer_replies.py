@@ -115,16 +115,26 @@ class PeerReplies:
         if error.code == OTHER_VIEW:
             other = grammar.structure(error.object, OtherView)
             helped = "" if isinstance(message, Install) else peer
-            self.membership.on_other_view(helped, other.view, other.base, other.complete, now)
+            self.membership.on_other_view(helped, other.view, other.base, other.complete, now, other.counts)
         elif error.code == CHANGING:
             halted = grammar.structure(error.object, Promised)
             self._note_complete(message, halted.complete)
             self.membership.on_changing(peer, halted.promised, now)
         elif isinstance(message, Heartbeat) and not peer:
-            self.membership.joining.on_slow(now)
+            if error.code in (errors.BAD_REQUEST, errors.FORBIDDEN):
+                self._report_refusal(url, error, now)
+            else:
+                self.membership.joining.on_slow(now)
         elif isinstance(message, Join) and error.code != errors.UNAVAILABLE:
-            self.context.note_once(f"{url} refuses this node: {' '.join(error.words)}")
+            self._report_refusal(url, error, now)
             self.membership.joining.on_joined(Heard(view=str(error.object.get("view", ""))), now)
+
+    def _report_refusal(self, url: str, error: Error, now: float) -> None:
+        text = f"{url} refuses this node: {' '.join(error.words)}"
+        if "view" in error.object:
+            self.membership.refusals.report(text, now)
+        else:
+            self.context.note_once(text)  # it is no storage node of this cluster, so nothing is split
 
     def _note_complete(self, message: PeerMessage, complete: bool) -> None:
         """Note that all members have entered the view of `message`, if the reply of a member says so."""

@@ -84,6 +84,7 @@ from dida.storage.replication.peer_replies import PeerReplies
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.requests import Requests
 from dida.storage.replication.room import SHORTAGE, Gauge, used, warns
+from dida.storage.replication.sides import side_counts
 from dida.storage.replication.store import Entry, Store
 
 ANOTHER_GROUP = (
@@ -243,11 +244,12 @@ class Replica:
             return []  # what it might agree to now is on no disk
         if message.cluster != self.config.cluster:
             text = f"this node belongs to cluster {self.config.cluster}, not {message.cluster}"
+            self.context.note_once(f"refuses replica {message.sender.partition(':')[0]}: {text}")
             self.context.answer(token, Error(errors.BAD_REQUEST, (text,)))
             return self._end_turn(now)
         if self.context.is_of_another_group(message):
             name = f"replica {message.sender.partition(':')[0]}"
-            self.context.note_once(f"{name} has the state of another group: {ANOTHER_GROUP}")
+            self.membership.refusals.report(f"{name} has the state of another group: {ANOTHER_GROUP}", now)
             text, view = f"this node is in another group: {ANOTHER_GROUP}", {"view": self.context.view_name}
             self.context.answer(token, Error(errors.BAD_REQUEST, (text,), view))
             return self._end_turn(now)
@@ -291,11 +293,22 @@ class Replica:
                 reply = Error(CHANGING, (), self.context.completeness())
             case _:
                 reply = self._in_view(token, message, now)
+        if member is None and reply is not None:
+            reply = self._meet_outsider(message, reply)
         if isinstance(message, Heartbeat) and reply is not None:
             self.context.answer_with_view(token, reply, now + self.config.ping_interval)
         elif reply is not None:
             self.context.answer(token, reply, soon=message.soon)
         return self._end_turn(now)
+
+    def _meet_outsider(self, message: PeerMessage, reply: Reply) -> Reply:
+        """Let this node and one outside its view compare their sides. Return the reply, with counts if needed."""
+        if isinstance(message, Heartbeat) and message.url:
+            self.joining.on_probe(message)
+        names_view = isinstance(reply, Error) and reply.code == OTHER_VIEW and "view" in reply.object
+        if self.config.majority or not names_view:
+            return reply
+        return Error(OTHER_VIEW, (), {**reply.object, "counts": side_counts(self.state)})
 
     def _in_view(self, token: Any, message: PeerMessage, now: float) -> Reply | None:
         """Process a message of the view that is in force."""
@@ -339,7 +352,9 @@ class Replica:
         return self._end_turn(now)
 
     def _is_elsewhere(self, message: PeerMessage, reply: Reply) -> bool:
-        """Return True if, with `majority`, the reply shows that a member is in another view: it counts as silent."""
+        """Return True if the reply is from another group or, with `majority`, view. The member counts as silent."""
+        if isinstance(reply, Error) and reply.code == errors.BAD_REQUEST and "view" in reply.object:
+            return True
         if not self.config.majority:
             return False
         if isinstance(reply, Error):
@@ -613,10 +628,17 @@ class Replica:
             "max_memory": self.config.max_memory or 0,
             "nearly_full": warns(state),
             "discarded": self.membership.losses.discarded,
-            **self.membership.losses.report(self.context.disk is not None, now),
+            **self._problems(now),
             **self._durability(),
             "notes": list(self.context.notes),
         }
+
+    def _problems(self, now: float) -> dict[str, list[str]]:
+        """Return the member of the status that makes the system `degraded`, if any."""
+        report = self.membership.losses.report(self.context.disk is not None, now)
+        if refusals := self.membership.refusals.problems(now):
+            report.setdefault("problems", []).extend(refusals)
+        return report
 
     def _durability(self) -> dict[str, Any]:
         """Return how many members have disks, and the ids of those whose disks this node waits for."""

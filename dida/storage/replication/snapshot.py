@@ -8,14 +8,17 @@ from typing import Any
 
 from attrs import define, field
 
-from dida.base.timestamps import Timestamp
+from dida.base.timestamps import Timestamp, merged
 from dida.storage.replication.batches import batches
 from dida.storage.replication.changes import Recent
 from dida.storage.replication.executed import ReplyCache, bytes_of_dumped
 from dida.storage.replication.gossip import ReplicaState
 from dida.storage.replication.log import Place, bytes_of
-from dida.storage.replication.messages import Record
+from dida.storage.replication.messages import Counts, Record
 from dida.storage.replication.store import Entry, Store
+
+NOT_STORED = ("before_heartbeats", "certain")
+"""The members of the last part that the receiver keeps only in memory."""
 
 
 def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = None) -> Iterator[dict[str, Any]]:
@@ -32,6 +35,8 @@ def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = No
         "value_ts": state.value_ts,
         "have": state.log.have,
         "cuts": dict(state.final_counts),
+        "before_heartbeats": dict(state.before_heartbeats),
+        "certain": dict(state.certain),
         "deleted": state.highest_deleted,
         "deleted_row": state.highest_deleted_row,
         "transactions": state.transactions,
@@ -56,6 +61,8 @@ class Snapshot:
     executed: ReplyCache
     held: dict[Place, Record] = field(factory=dict)
     final_counts: dict[str, int] = field(factory=dict)
+    before_heartbeats: Timestamp = field(factory=dict)
+    certain: Timestamp = field(factory=dict)
     value_ts: Timestamp = field(factory=dict)
     have: Timestamp = field(factory=dict)
     changed: set[str] | None = None
@@ -80,16 +87,23 @@ class Snapshot:
         if "have" in part:
             self.value_ts, self.have = dict(part["value_ts"]), dict(part["have"])
             self.final_counts = dict(part["cuts"])
+            self.before_heartbeats = dict(part.get("before_heartbeats", {}))
+            self.certain = dict(part.get("certain", {}))
             self.highest_deleted = part.get("deleted", 0)
             self.highest_deleted_row = part.get("deleted_row", 0)
             self.transactions = part.get("transactions", False)
             self.version_floor = part.get("version_floor", 0)
 
+    @property
+    def counts(self) -> Counts:
+        return Counts(merged(self.final_counts, self.have), self.before_heartbeats, self.certain)
+
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
-        held = ((w.key, Entry(w.number, r.replica, w.value, r.id, None)) for r in state.held.values() for w in r.writes)
+        unapplied = (*state.held.values(), *(each.record for each in state.prepared.values()))
+        held = ((w.key, Entry(w.number, r.replica, w.value, r.id, None)) for r in unapplied for w in r.writes)
         last, there = None, set()
         for key, mine in chain(stored, held):
             if key != last:
@@ -109,6 +123,7 @@ class Snapshot:
         state.executed, state.held = self.executed, self.held
         state.away.clear()
         state.value_ts, state.final_counts = self.value_ts, self.final_counts
+        state.before_heartbeats, state.certain = self.before_heartbeats, self.certain
         state.highest_deleted = max(state.highest_deleted, self.highest_deleted)
         state.recent = Recent(before=dict(self.value_ts))
         state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)

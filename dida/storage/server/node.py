@@ -47,7 +47,17 @@ from dida.protocols.wire.messages import (
 from dida.protocols.wire.whole import Schedulers, whole
 from dida.storage.replication.config import Config
 from dida.storage.replication.failpoints import Failpoints
-from dida.storage.replication.messages import INTRODUCTIONS, PEER, PROTOCOL, Join, Member, Peer, PeerMessage, Vouch
+from dida.storage.replication.messages import (
+    INTRODUCTIONS,
+    PEER,
+    PROTOCOL,
+    Heartbeat,
+    Join,
+    Member,
+    Peer,
+    PeerMessage,
+    Vouch,
+)
 from dida.storage.replication.outputs import Answer, FlushRequested, GivenUp, LogMessage, Output, Persist, Send
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.replica import Replica
@@ -235,6 +245,8 @@ class StorageNode(NodeCommands):
         sender = message.member if isinstance(message, Join) else member
         if sender is not None and sender.url != url:
             raise BadRequest(f"this connection belongs to {url}, not to {sender.url}")
+        if isinstance(message, Heartbeat) and message.url not in ("", url):
+            raise BadRequest(f"this connection belongs to {url}, not to {message.url}")
         if self._goes_off(message, "receive") == "drop":
             return Deferred()  # never processed, never answered
         answer = self._answered(lambda token: self.replica.on_peer(token, message, self._reactor.seconds()))

@@ -144,13 +144,13 @@ class Cluster(Events):
         node.since = self.now
         member = Member(incarnation_name(node), node.number, node.name, node.url)
         node.begin(member.component)
-        recovered, config = None, self.config
-        if self.disks:
-            config = evolve(config, day=-node.skew)
+        recovered, config = None, evolve(self.config, day=-node.skew)
+        if self.disks and not node.is_diskless:
             member = replace(member, folder=node.folder, lazy=self.network.lazy)
             recovered = replay(node.disk, config, member, self.time(node))
             node.promised = node.bound
-        node.replica = Replica(config, member, self.named, self.time(node), recovered=recovered)
+        named = self.named if node.named is None else node.named
+        node.replica = Replica(config, member, named, self.time(node), recovered=recovered)
         self.on_start(node)
         self.say(f"{node.name} STARTS as {member.component}")
         self._tick(node, node.timer)
@@ -245,7 +245,7 @@ class Cluster(Events):
             self._set_timer(node, TICK)
             return
         now = self.time(node)
-        if self.disks:
+        if node.replica.context.disk is not None:
             node.replica.context.speeds.on_sync(node.slowness)
         self._act(node, node.replica.tick(now))
         if node.replica is not None:

@@ -8,7 +8,7 @@ from random import Random
 
 from attrs import Factory, define
 
-from dida.base.addresses import Address
+from dida.base.addresses import Address, StorageAddress
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.storage.replication.entries import Entered, Entry, Promised
@@ -64,6 +64,10 @@ class Node:
     """The views on its disk, by name, and the number of entries before each."""
     settled: bool = False
     """True if this incarnation has been in a view that all its members had entered."""
+    named: tuple[StorageAddress, ...] | None = None
+    """Its `--storage` list, if that does not name all nodes."""
+    is_diskless: bool = False
+    """True if it has no disk although its cluster has disks."""
 
     @property
     def name(self) -> str:

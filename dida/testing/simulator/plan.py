@@ -131,6 +131,7 @@ class Plan:
     )
     packed_runs: int = _option("limit of the packed runs, beyond which packs are dropped (0: the usual one)", 0, 1000)
     releases: str = _option("whether a scheduler has the previous release for a while: same, upgrade or rollback")
+    starts: int = _option("number of starts, stops and writes of a further group of daemons (0: none)", 0, 100)
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -245,6 +246,7 @@ class Plan:
             packs=0,
             packed_runs=0,
             releases="same",
+            starts=0,
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:

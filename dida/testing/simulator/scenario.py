@@ -33,6 +33,7 @@ from dida.testing.simulator.plan import NEVER, OBSTACLES, Plan
 from dida.testing.simulator.refusals import StorageRefusals
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
+from dida.testing.simulator.start_orders import StartOrders
 from dida.testing.simulator.verdict import Verdict, check_note, goes_on, invariants, quiet
 
 START_WITHIN = 10.0
@@ -50,12 +51,16 @@ WAITING_SHARE = 0.25
 """The share of the seeds with durable runs in which tasks wait for tasks."""
 PACKING_SHARE = 0.85
 """The share of the seeds with durable runs that pack them."""
+STARTING_SHARE = 0.5
+"""The share of the seeds that also draw an order of starts and restarts."""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     """Return the plan of the seed, with the given parts overridden."""
     rng, given = Random(f"{seed} plan"), given or {}
     plan = Plan.draw(rng)
+    if not given and Random(f"{seed} starts").random() < STARTING_SHARE:
+        plan = evolve(plan, starts=14)
     rare = Random(f"{seed} rare")
     is_rare = rare.random() < RARE_SHARE
     if plan.but(given).rare if "rare" in given else is_rare:
@@ -118,6 +123,7 @@ class Simulation:
             Random(f"{seed} slowness"),
             Random(f"{seed} ended work"),
         )
+        self.start_orders = StartOrders(seed, self.plan.starts, trace)
         self._refusals = [StorageRefusals(cluster) for cluster in self.clusters]
         for cluster, refusals in zip(self.clusters, self._refusals, strict=True):
             cluster.disks = self.plan.disks
@@ -176,6 +182,8 @@ class Simulation:
         gc.disable()  # a simulation ends soon, and nearly all its objects live as long
         try:
             self._run()
+            if self.plan.starts:
+                self.wrong += self.start_orders.run()
         except AssertionError as problem:
             self.wrong.append(f"invariant: {problem or _place(problem)}")
         except Storm as problem:

@@ -459,6 +459,7 @@ def test_all_that_was_given_up_is_counted() -> None:
         assert disks.serve(two)
         disks.start(three)
         assert disks.serve(two, three)
+    disks.write(two, "theirs")
     disks.cluster.failpoint = lambda name, node: "drop" if name == "load.send" else None
     disks.cluster.cut.clear()
     disks.run(0.5)
@@ -654,6 +655,7 @@ def test_what_is_given_up_is_counted() -> None:
     disks.crash(one, two)
     disks.start(one)
     assert disks.serve(one, within=10.0)
+    disks.write(one, "theirs")
     disks.start(two)
     assert disks.serve(one, two, within=5.0)
     assert two.replica is not None
@@ -717,6 +719,7 @@ def test_what_was_given_up_does_not_win_later() -> None:
     for _ in range(3):
         disks.start(one)
         assert disks.serve(one, within=10.0)
+        disks.write(one, "given up")
         disks.crash(one)
     disks.start(two)
     assert disks.serve(two, within=10.0)
@@ -893,6 +896,7 @@ def test_all_that_is_given_up_is_kept_for_people(monkeypatch: pytest.MonkeyPatch
     disks.crash(two)
     disks.start(one)
     assert disks.serve(one, within=7.0)
+    disks.write(one, "theirs")
     disks.start(two)
     assert disks.serve(one, two)
     assert kept == [{"key": key, "version": "1.2", "value": "value"} for key in "abc"]
