@@ -1,0 +1,56 @@
+"""Daemons that are started by hand: the page that explains them, and the order in which they start."""
+
+import re
+
+from tests.test_docs import Place, blocks
+from tools.doc_tables import DOCS
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import ROOT, until
+
+PAGE = DOCS / "daemons" / "how-it-works.md"
+
+
+def test_the_page_works_as_printed(tmp_path):
+    assert all((ROOT / path).is_file() for path in re.findall(r"`((?:dida|pmscripts)/\S+)`", PAGE.read_text()))
+    place = Place(tmp_path)
+    try:
+        for block in blocks(PAGE, "# How it works"):
+            place.run(block)
+    finally:
+        place.end()
+
+
+def test_a_stale_node_gives_way_under_a_scheduler_which_then_leads_again(tmp_path):
+    place = Place(tmp_path)
+    members = "--storage 1=s1@localhost:5001 --storage 2=s2@localhost:5002"
+
+    def start(number, options=""):
+        node = f"--id s{number} --replica {number} --url localhost:500{number} --data d{number}"
+        place.shell(f"twistd dida-storage {node} {members} --start-deadline 2 {options}")
+
+    def crash(number):
+        place.shell(f"kill -9 $(cat s{number}.pid); rm s{number}.pid")
+
+    def ask(port, line):
+        with Netcat(place.ports[port]) as netcat:
+            return netcat.ask(line)
+
+    try:
+        start(1)
+        start(2, "--wait 60")
+        assert ask("5001", "create old 1").startswith("ok")
+        crash(1)
+        assert ask("5002", "create new 2").startswith("ok")
+        crash(2)
+        start(1, "--wait 60")
+        place.shell("twistd dida-worker --id w1 --url localhost:4001")
+        scheduler = "twistd dida-scheduler --id sc1 --url localhost:2000 --worker w1=localhost:4001"
+        place.shell(f"{scheduler} {members} --failover --wait 60")
+        until("the scheduler has sent heartbeats", lambda: ask("5001", "ledger-read Format/ledger").startswith("ok"))
+
+        start(2, "--wait 60")
+        until("they are one group", lambda: '"alive":["s1","s2"]' in ask("5001", "status"))
+        assert "problems" not in ask("5001", "status") + ask("5002", "status")
+        assert place.shell("dida run --url localhost:2000 --durable new IncrementOperator").split()[-1] == "3"
+    finally:
+        place.end()
