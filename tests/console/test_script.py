@@ -35,6 +35,7 @@ from dida.errors import UserError
         ("READ 13 4.1", commands.ReadCommand("13", Version(4, 1))),
         ('write "my key" "a value"', commands.WriteCommand("my key", "a value")),
         ('updateif k "" new', commands.UpdateIfCommand("k", "", "new")),
+        ("updateIfValueIs k 1 2", commands.UpdateIfCommand("k", "1", "2")),
         ("run 13 AddOperator", commands.RunCommand("13", ("AddOperator",))),
         ('run "a b" AddOperator  IncrementOperator', commands.RunCommand("a b", ("AddOperator", "IncrementOperator"))),
         ('client "hello world" "my app"', commands.ClientCommand("hello world", "my app")),

@@ -89,6 +89,7 @@ class UpdateIfCommand(_Update):
     about = "write NEW if the record's value is OLD"
     details = "Executed by all storage nodes of the key at once. If the value is not OLD, it is shown."
     examples = ("updateif 13 1 2",)
+    aliases = ("updateIfValueIs",)
     request = messages.UpdateIf
     done = "updated"
     key: str
