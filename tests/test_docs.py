@@ -683,7 +683,7 @@ def test_the_tour_of_telnet_md(place: Place) -> None:
 @pytest.mark.system
 def test_partial_lines(by_hand: Place, piece: int) -> None:
     """Lines in pieces, with CR LF or LF, with characters taken back and what telnet sends beside the text."""
-    typed = b"writ\x7fte kex\x08y 1\r\nread key\n\xff\xf4\xff\xfd\x06read k\xc3\xa9\x7fey\r\nquit\r\n"
+    typed = b"writ\x7fte kex\x08y 1\r\nread key\n\xff\xf4read k\xc3\xa9\x7fey\r\nquit\r\n"
     with Netcat(by_hand.ports["5001"]) as netcat:
         for at in range(0, len(typed), piece):
             netcat.send_raw(typed[at : at + piece])
@@ -703,7 +703,9 @@ def test_help_on_every_port(conversed: Place) -> None:
         verbs = list(NODES[role])
         if role == "PCS":  # these need a cluster
             del verbs[verbs.index("authority") : verbs.index("backup-setup")]
-        assert [line.split()[0] for line in lines] == verbs
+        between_nodes = [verb for verb in verbs if NODES[role][verb].permission == "node"]
+        for_people = [verb for verb in verbs if verb not in between_nodes]
+        assert [line.split()[0] for line in lines] == between_nodes + for_people
         assert all(len(line.split("  ")) > 1 for line in lines)
         assert last == quitted == "ok"
 

@@ -51,7 +51,7 @@ from dida.protocols.refusals import LOG_INTERVAL, Refusals
 from dida.protocols.shortage import lack_of_descriptors
 from dida.protocols.tls import is_secured
 from dida.protocols.tuning import has_ended, tune
-from dida.protocols.wire import foreign, grammar
+from dida.protocols.wire import foreign, grammar, verb_help
 from dida.protocols.wire.messages import (
     NODE,
     Auth,
@@ -66,11 +66,11 @@ from dida.protocols.wire.messages import (
     Several,
     System,
     Write,
-    form_of,
     verb_of,
     vocabulary,
 )
 from dida.protocols.wire.sensitive import for_viewer
+from dida.protocols.wire.telnet import IAC, NUL, TelnetReader
 from dida.protocols.wire.whole import whole
 from dida.protocols.writing import Writer
 
@@ -140,6 +140,8 @@ class LineServer(Protocol):
     factory: LineServerFactory
     _scrape: Any = None
     """The protocol that has taken over a request for metrics."""
+    _telnet: TelnetReader | None = None
+    """Set once the client has sent something of the telnet protocol."""
 
     def __init__(self, node: NodeCommands, clock: IReactorTime, max_line: int) -> None:
         self.connected = 0
@@ -197,6 +199,9 @@ class LineServer(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         if self._scrape is not None:
             self._scrape.connectionLost(reason)
+        if self._unfinished_line():
+            peer = cast(Any, self.transport).getPeer()
+            self.factory.refusals.log(peer, "the connection ended before its newline", "dropped a line")
         self._gone()
         self.factory.forget(self)
         if self.visit is not None:
@@ -217,10 +222,19 @@ class LineServer(Protocol):
         if self._begun == b"" and self._is_scrape(data):
             self._scrape.dataReceived(data)
             return
-        lines = self._buffer.take(data)
+
+        if self._telnet is None and IAC not in data and NUL not in data:
+            lines, telnet_answers = self._buffer.take(data), b""
+        else:
+            self._telnet = self._telnet or TelnetReader(self._buffer)
+            lines, telnet_answers = self._telnet.take(data)
         lines.reverse()
         self._lines = lines + self._lines if self._lines else lines
-        if self._begun is None or self._is_ours(data):
+
+        may_serve = self._begun is None or self._is_ours(data)
+        if telnet_answers and not self._closing:
+            self._writer.write(telnet_answers)
+        if may_serve:
             self._serve()
         else:
             self._flush()
@@ -324,22 +338,27 @@ class LineServer(Protocol):
         ignored: list[str] = []
         try:
             tag, request = grammar.decode(line, self.node.vocabulary, ignored)
-        except DidaError as problem:
-            if foreign.is_foreign(line, self.node.vocabulary):
-                self._cut()
+            if tag is None and type(request) is Help:
+                self._answer(verb_help.text(request.verb, self.node.vocabulary))
                 return
-            tag = grammar.tag_of(line)
-            self._answer(_encoded(grammar.with_ignored(reply_to(Failure(problem)), ignored), tag))
-            return
-        kind = type(request)
-        if tag is None and kind is Help:
-            self._answer(self._help_text())
+        except DidaError as problem:
+            self._refuse(line, problem, ignored)
             return
         answer = self._serve_several(request) if isinstance(request, Several) else self._carry_out(request)
         self._reply(tag, request, answer, ignored)
-        if kind is Quit:
+        if type(request) is Quit:
             self._closing = True
             self._lines.clear()
+
+    def _refuse(self, line: bytes, problem: DidaError, ignored: Sequence[str] = ()) -> None:
+        if foreign.is_foreign(line, self.node.vocabulary):
+            self._cut()
+            return
+
+        tag = grammar.tag_of(line)
+        if tag is None and isinstance(problem, errors.UnknownVerb):
+            problem.object = {"hint": verb_help.hint(problem.words[0], self.node.vocabulary)}
+        self._answer(_encoded(grammar.with_ignored(reply_to(Failure(problem)), ignored), tag))
 
     def _carry_out(self, request: Request) -> Answer:
         kind = type(request)
@@ -480,19 +499,33 @@ class LineServer(Protocol):
         if (self._closing or self._read_closed) and not (self._waiting or self._lines or self._resumption):
             self._hang_up()
 
-    def _help_text(self) -> bytes:
-        forms = [form_of(kind) for kind in self.node.vocabulary.values()]
-        width = max(len(form.usage) for form in forms)
-        lines = [f"{form.usage:{width}}  {form.permission:6}  {form.about}" for form in forms]
-        return "\r\n".join([*lines, "ok"]).encode()
-
     # --- the end of a connection ----------------------------------------------------------------
+
+    def _unfinished_line(self) -> bytes:
+        """Return what the client has sent since its last newline, or nothing if that cannot be a request."""
+        if self._closing or not self._buffer.unfinished:
+            return b""
+        return grammar.as_meant(bytes(self._buffer.unfinished)).strip()
+
+    def _refuse_unfinished_line(self) -> None:
+        """Refuse a last line without a newline: `write a 10` may be from a client that died in `write a 1000`."""
+        line = self._unfinished_line()
+        if not line or self._given_up:
+            return
+
+        if b" " not in line:  # a truncated tag could be that of another request
+            line = line.lstrip(b"#")
+        text = "the last line was not executed, because it may be incomplete: end it with a newline"
+        self._refuse(line, errors.BadRequest(text))
+        if self._output:
+            self._write_output()
 
     def _hang_up(self) -> None:
         """Close; the writing side first while the client sends: a reset would destroy the last reply."""
         transport = cast(Any, self.transport)
         if not self._hung_up:
             self._hung_up = True
+            self._refuse_unfinished_line()
             self._linger = self.clock.callLater(UNREAD, transport.abortConnection)
             transport.unregisterProducer()
             if is_secured(transport):  # it has no half-closed state
@@ -742,7 +775,7 @@ class NodeCommands:
 
     def cmd_help(self, request: Help) -> Answer:
         """Reply to the tagged form; the connection replies to the untagged one with a text."""
-        return Ok((), {verb: form_of(kind).usage for verb, kind in self.vocabulary.items()})
+        return Ok((), {form.verb: form.usage for form in verb_help.forms_for(request.verb, self.vocabulary)})
 
     def cmd_ping(self, request: Ping) -> Answer:
         return Ok()

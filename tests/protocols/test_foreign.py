@@ -157,7 +157,8 @@ def test_an_unknown_verb_is_answered(line: str) -> None:
     """Redis inline, IMAP, HTTP/0.9 and whatever is not understood: an unknown verb; the connection stays."""
     server = Server()
     server.hear(f"{line}\r\n".encode())
-    assert server.wire.lines() == [f"error unknown-verb {line.split()[0]}"]
+    (reply,) = server.wire.lines()
+    assert reply.startswith(f'error unknown-verb {line.split()[0]} {{"hint":')
     server.hear(b"read k\r\n")
     assert len(server.wire.lines()) == 1
     assert server.wire.closed == ""

@@ -69,7 +69,7 @@ def test_untagged_requests_are_answered_in_order(server: Server) -> None:
     assert server.answers() == ["ok a", READ("b")]
     server.desk.waiting["c"].callback(ok("c"))
     answers = server.answers()
-    assert answers[:2] == ["ok c", "error unknown-verb nonsense"]
+    assert answers[:2] == ["ok c", 'error unknown-verb nonsense {"hint":"help lists the verbs"}']
     assert answers[-1] == "ok"
 
 
@@ -175,10 +175,10 @@ def test_help_is_for_people(server: Server) -> None:
     """An untagged help is readable lines that end in ok, a tagged one an object; both have every verb."""
     *text, last = server.say("help")
     assert last == "ok"
-    assert [line.split()[0] for line in text] == list(server.desk.vocabulary)
+    assert [line.split()[0] for line in text] == ["nod", "several", *list(server.desk.vocabulary)[:-2]]
     assert any(line.startswith("read KEY [VERSION]") for line in text)
     (answer,) = server.say("#1 help")
-    assert answer.startswith('#1 ok {"help":"help","ping":"ping",')
+    assert answer.startswith('#1 ok {"help":"help [VERB]","ping":"ping",')
 
 
 def test_what_was_ignored_of_a_line_is_named(server: Server) -> None:

@@ -71,6 +71,9 @@ SURROGATES = "half a surrogate pair: text that can't be encoded as UTF-8"
 _WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z-]+) (?=\{)")
 """A verb with an object and no words, as between nodes."""
 
+_CR = ord("\r")
+"""`in` finds a number in a short line several times faster than it finds a bytes object."""
+
 _parse_json = msgspec.json.Decoder().decode
 
 
@@ -85,6 +88,11 @@ class LineBuffer:
         self.limit = limit
         self.overlong = False
         self._begun = bytearray()
+
+    @property
+    def unfinished(self) -> bytearray:
+        """The bytes since the last line end. Clearing them discards that line."""
+        return self._begun
 
     def take(self, data: bytes) -> list[bytes]:
         """Return the lines that `data` completes, without their line ends (LF or CRLF)."""
@@ -101,7 +109,7 @@ class LineBuffer:
                 whole = data[:end]
             data = data[end + 1 :]
             lines = whole.split(b"\n")
-            if b"\r" in whole:
+            if _CR in whole:
                 lines = [line.removesuffix(b"\r") for line in lines]
             if len(whole) > self.limit:
                 for place, line in enumerate(lines):
@@ -144,7 +152,7 @@ def quote(word: str) -> str:
 
 def tag_of(line: bytes) -> str | None:
     """Return the tag of a line that `decode` refused, as far as it can be read."""
-    match = _TAGGED.match(line.decode(errors="replace"))
+    match = _TAGGED.match(line.decode(errors="replace").lstrip(_STRAY_KEYS))
     return match[1] if match else None
 
 
@@ -177,7 +185,7 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     try:
         text = line.decode()
     except UnicodeDecodeError as problem:
-        raise BadRequest(f"not UTF-8 at byte {problem.start + 1}: send text as UTF-8") from None
+        raise BadRequest(_not_utf8(problem)) from None
     tag = None
     words: list[str] = []
     members: dict[str, Any] = {}
@@ -237,6 +245,13 @@ def _json_at(text: str, start: int, end: int, what: str) -> Any:
         raise BadRequest(f"bad JSON {what} at column {start + 1}: {_lower(problem)}") from None
 
 
+def _not_utf8(problem: UnicodeDecodeError) -> str:
+    text = f"not UTF-8 at byte {problem.start + 1}: send text as UTF-8"
+    if problem.reason != "invalid start byte":  # a character has lost one of its later bytes
+        text += "; telnet damages some characters, so use nc, or JSON escapes in double quotes"
+    return text
+
+
 def _control_character(found: str, column: int) -> str:
     return f"control character at column {column + 1}: write it in a JSON string, as \\u{ord(found):04x}"
 
@@ -254,16 +269,16 @@ def _lower(problem: object) -> str:
     return text[:1].lower() + text[1:] if text[1:2].islower() else text
 
 
-_TELNET = re.compile(b"\xff(?:[\xfb-\xfe].|[\xf0-\xfa])", re.DOTALL)
-"""What telnet sends beside the text: options, and keys such as Ctrl-C."""
+_STRAY_KEYS = "\x03\x04\x0f\x1a\x1c\udcf2"
+"""Ctrl-C, Ctrl-D, Ctrl-O, Ctrl-Z and Ctrl-Backslash, and the byte of telnet's Synch that is not sent as urgent data."""
 _ERASE = "\x08\x7f"
 
 
 def as_meant(line: bytes) -> bytes:
-    """Return a line of a terminal that does not edit lines, without the characters that were deleted."""
+    """Return a typed line without the characters that were deleted, and without the control keys pressed before it."""
     if len(line) > MAX_TYPED:
         return line
-    text = _TELNET.sub(b"", line).decode(errors="surrogateescape")
+    text = line.decode(errors="surrogateescape").lstrip(_STRAY_KEYS)
     if not any(erase in text for erase in _ERASE):
         return text.encode(errors="surrogateescape")
     kept: list[str] = []

@@ -221,9 +221,10 @@ def vocabulary(*kinds: type[Request]) -> dict[str, type[Request]]:
 
 
 class Help(Request, frozen=True):
-    usage: ClassVar[str] = "help"
-    about: ClassVar[str] = "list this node's verbs"
+    usage: ClassVar[str] = "help [VERB]"
+    about: ClassVar[str] = "list this node's verbs, or explain one"
     permission: ClassVar[Permission] = Permission.NONE
+    verb: str | None = None
 
 
 class Ping(Request, frozen=True):

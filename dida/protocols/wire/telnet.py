@@ -1,0 +1,102 @@
+"""The telnet protocol (RFC 854) beneath the lines of a connection.
+
+A node never starts a negotiation, so programs see none of this. It refuses every option, which keeps a client in line
+mode, where the terminal edits and echoes. The exception is the timing mark (RFC 860): after an interrupt, a client
+discards all output until that is answered.
+
+`twisted.conch.telnet` does not fit here: it raises on SUSP (Ctrl-Z), and runs Python code for every byte of text.
+"""
+
+from __future__ import annotations
+
+import re
+
+from dida.protocols.wire.grammar import LineBuffer
+
+NUL, IAC = 0, 255
+"""No request contains these bytes, so a connection needs no `TelnetReader` until one of them arrives."""
+SUSP, ABORT, BRK, IP, AYT, EC, EL = 237, 238, 243, 244, 246, 247, 248
+WILL, WONT, DO, DONT = 251, 252, 253, 254
+TIMING_MARK = 6
+
+_SUBNEGOTIATION = rb"\xfa (?: (?!\r\n)[^\xff] | \xff\xff ){0,512}"
+"""One that is longer, or runs past a CRLF, counts as text. Its line is then refused, and the next one works."""
+_COMMAND = re.compile(
+    rb"""\xff (?: [\xfb-\xfe].             # WILL, WONT, DO or DONT, and an option
+                | [\xec-\xf9\xff]          # a command of one byte, or an escaped IAC
+                | %b \xff\xf0
+                | (?P<incomplete> (?: [\xfb-\xfe] | %b \xff? )? \Z ) )"""
+    % (_SUBNEGOTIATION, _SUBNEGOTIATION),
+    re.DOTALL | re.VERBOSE,
+)
+
+
+class TelnetReader:
+    """Takes telnet's commands out of a connection's bytes, and passes the text on to its line buffer."""
+
+    def __init__(self, buffer: LineBuffer) -> None:
+        self._buffer = buffer
+        self._incomplete_command = b""
+        self._line_is_damaged = False
+
+    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
+        """Return the lines that `data` completes, and the answers to its commands, which must be sent first."""
+        data = self._incomplete_command + data
+        self._incomplete_command = b""
+        lines: list[bytes] = []
+        answers = bytearray()
+
+        position = 0
+        for command in _COMMAND.finditer(data):
+            if command.start() > position:
+                lines += self._take_text(data[position : command.start()])
+            position = command.end()
+            if command["incomplete"] is None:
+                answers += self._execute(command[0])
+            else:
+                self._incomplete_command = command[0]
+
+        lines += self._take_text(data[position:])
+        return lines, bytes(answers)
+
+    def _take_text(self, text: bytes) -> list[bytes]:
+        # In character mode, the Enter key sends CR NUL.
+        if text.startswith(b"\0") and self._buffer.unfinished.endswith(b"\r"):
+            text = b"\n" + text[1:]
+        lines = self._buffer.take(text.replace(b"\r\0", b"\r\n"))
+        if lines:
+            self._line_is_damaged = False
+        return lines
+
+    def _execute(self, command: bytes) -> bytes:
+        """Apply a command to the unfinished line, and return its answer, if it has one."""
+        code = command[1]
+        if code == DO:
+            return bytes((IAC, WILL if command[2] == TIMING_MARK else WONT, command[2]))
+        if code == WILL:
+            return bytes((IAC, DONT, command[2]))
+        if code == AYT:
+            return b"[yes]\r\n"
+
+        if code in (IP, SUSP, BRK, ABORT, EL):
+            self._cancel_line()
+        elif code == EC:
+            self._buffer.take(b"\b")
+        elif code == IAC:
+            self._buffer.take(b"\xff")
+        return b""
+
+    def _cancel_line(self) -> None:
+        """Discard what was typed before an interrupt, unless the interrupt has replaced a byte of a character.
+
+        Debian's telnet ignores the top bit when it looks for control keys, so it sends BRK for the second byte of `Ü`.
+        Such a line is kept, to be refused whole as invalid UTF-8. Otherwise its rest would be executed as a request.
+        """
+        if self._line_is_damaged:
+            return
+        try:
+            self._buffer.unfinished.decode()
+        except UnicodeDecodeError:
+            self._line_is_damaged = True
+        else:
+            self._buffer.unfinished.clear()
