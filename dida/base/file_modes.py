@@ -9,13 +9,17 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from dida.base.ownership import (
+    open_file,
+)
+
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
 
 
 def private(path: str, flags: int) -> int:
     """Open a file, which is private if this creates it. Pass this function to `open` as its `opener`."""
-    return os.open(path, flags, PRIVATE_FILE)
+    return open_file(path, flags, PRIVATE_FILE)
 
 
 def prepare_private(path: str | os.PathLike[str]) -> None:

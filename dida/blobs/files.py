@@ -10,7 +10,12 @@ from typing import BinaryIO, Protocol
 
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
-from dida.base.platforms import WINDOWS
+from dida.base.ownership import (
+    is_root,
+    make_directory,
+    open_file,
+    write_file,
+)
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
 
@@ -88,7 +93,7 @@ def prepare_directory(path: str) -> str:
     """Make a directory a blob store unless it is one, and return its id. Raises DidaError."""
     directory = Directory(path, "")
     with directory.errors():
-        os.makedirs(path, exist_ok=True)
+        make_directory(path, parents=True)
         if not os.path.exists(marker := os.path.join(path, MARKER)):
             sync_parents(path)
             directory.write(name := PARTIAL + os.urandom(8).hex(), os.urandom(8).hex().encode())
@@ -177,7 +182,7 @@ class Directory:
     def draft(self) -> Iterator[Draft]:
         with self.errors():
             path = self._path(PARTIAL + os.urandom(8).hex())
-            file = open(path, "xb", opener=self._opener)  # noqa: SIM115 - closing it may fail too
+            file = open(path, "xb", opener=self._opener or open_file)  # noqa: SIM115 - closing it may fail too
         try:
             self._hand_over(file)
             yield _Draft(self, file)
@@ -189,7 +194,7 @@ class Directory:
 
     def _hand_over(self, file: BinaryIO) -> None:
         """Give a blob of root to the account that has created the store, from which root's umask could hide it."""
-        if self._id and not WINDOWS and os.geteuid() == 0:
+        if self._id and is_root():
             with suppress(OSError):  # root may lack that right, as on NFS
                 os.fchown(file.fileno(), os.lstat(self._path(MARKER)).st_uid, -1)
 
@@ -201,7 +206,7 @@ class Directory:
     def touch(self, name: str) -> None:
         with self.errors():
             try:
-                os.close(os.open(self._path(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666))
+                write_file(self._path(name), b"")
             except PermissionError:  # another user has created it
                 self.write(name, b"")
 

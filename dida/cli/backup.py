@@ -9,9 +9,18 @@ from typing import Any
 
 import click
 
+from dida.base.addresses import entry_address
+from dida.base.ownership import (
+    Owner,
+    is_root,
+    owner_of,
+)
 from dida.cli import connection, data
 from dida.cli.output import CONSOLE, as_table, emit, warn
-from dida.errors import Damaged
+from dida.errors import Damaged, UserError
+from dida.machine.project.files import StateFolder
+from dida.machine.project.locate import locate
+from dida.protocols.security.client import entry_urls
 from dida.protocols.security.variables import secret_from
 
 
@@ -58,7 +67,8 @@ def create(dest: str, url: str | None, form: str) -> None:
     from dida.supervisor.backup.source import Source
     from dida.supervisor.backup.summary import contents, members
 
-    repository = Repository(dest)
+    owner = _project_owner(url)
+    repository = Repository(dest, owner)
     urls = connection.urls_of(url)
     with closing(Connections(renewing(Access.given()))) as connections:
         creation = Creation(Source(connections, urls), repository, Progress(show_progress))
@@ -67,6 +77,24 @@ def create(dest: str, url: str | None, form: str) -> None:
     emit(form, members(manifest) | {"copied_bytes": creation.copied_bytes}, lambda page: [line], [manifest.name])
     for warning in creation.warnings:
         warn(warning)
+    if owner is not None and os.path.isdir(repository.where) and os.stat(repository.where).st_uid != owner.uid:
+        warn(f"the project's account does not own {dest}: to let it read the backup, run chown -R {owner.uid} on it")
+
+
+def _project_owner(url: str | None) -> Owner | None:
+    """Return the account of the project here, if root is backing up that account's system."""
+    if not is_root():
+        return None
+    try:
+        own = locate([], None, url_variable=False)
+        if own.root is None or own.source not in ("supervisor", "cluster"):
+            return None
+        if url and set(map(entry_address, entry_urls([url], None))).isdisjoint(map(entry_address, own.urls)):
+            return None
+    except UserError:  # a damaged project does not concern a backup by --url
+        return None
+    owner = owner_of(StateFolder.of_project(own.root).path.resolve())
+    return owner if owner is not None and owner.uid != 0 else None
 
 
 @backup.command("list")
@@ -124,7 +152,6 @@ def recover(dest: str | None, at: str | None, host: str | None, new_cluster: boo
 
     Run it in an empty directory or a stopped project, and then dida up. Existing data is set aside.
     """
-    from dida.errors import UserError
     from dida.machine.project.state import FOLDER, refuse_second_system
     from dida.supervisor.recovery.steps import from_backup, from_survivor
 

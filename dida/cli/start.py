@@ -9,6 +9,10 @@ from pathlib import Path
 import click
 from msgspec import structs
 
+from dida.base.ownership import (
+    make_directory,
+    open_file,
+)
 from dida.cli.output import say
 from dida.errors import UserError
 from dida.machine.project.config import CONFIG
@@ -156,8 +160,9 @@ def init(folder: Path, celery: str | None = None) -> None:
     settings = settings_text(app, data, earlier.storage_nodes if earlier else 1)
     for name, content in {CONFIG: settings, **samples}.items():
         path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(content, "utf-8")
+        make_directory(path.parent, parents=True)
+        with open(path, "w", encoding="utf-8", opener=open_file) as file:
+            file.write(content)
         say(f"{'replaced' if earlier else 'made':8} {path}")
     _ignore(folder / ".gitignore", [FOLDER, f"/{data}", SECRETS_FILE, *(IGNORED if samples else ())])
     if any((folder / name).exists() for name in ("Dockerfile", ".dockerignore")):
@@ -212,7 +217,7 @@ def _ignore(file: Path, patterns: list[str]) -> None:
     present = {line.rstrip(b" /") for line in before.splitlines()}
     if new := [each.encode() for each in patterns if not present & {each.encode(), each.lstrip("/").encode()}]:
         end = b"\r\n" if b"\r\n" in before else b"\n"
-        with file.open("ab") as stream:
+        with open(file, "ab", opener=open_file) as stream:
             stream.write(end * (before[-1:] not in (b"", b"\n")) + end.join(new) + end)
         say(f"{'updated' if existed else 'made':8} {file}")
 

@@ -26,6 +26,9 @@ from twisted.python.failure import Failure
 from dida.base import decoding
 from dida.base.addresses import Address, node_id
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root
 from dida.machine.pcs.launch import node_option
@@ -143,7 +146,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     reactor = default_reactor(reactor, options)
     logs: str = options["logs"]
     try:
-        os.makedirs(logs, PRIVATE_DIRECTORY, exist_ok=True)
+        make_directory(logs, PRIVATE_DIRECTORY, parents=True)
     except OSError as problem:
         fail(options.command, f"cannot make the folder of --logs {logs}: {os.strerror(problem.errno or 0).lower()}")
     if not os.access(logs, os.W_OK | os.X_OK):

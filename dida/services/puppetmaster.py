@@ -14,6 +14,9 @@ from twisted.logger import ILogObserver
 
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, prepare_private, private
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.console.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root
@@ -132,7 +135,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         fail(options.command, str(problem))
     logs: str = options["logs"]
     try:
-        os.makedirs(logs, PRIVATE_DIRECTORY, exist_ok=True)
+        make_directory(logs, PRIVATE_DIRECTORY, parents=True)
         with open(os.path.join(logs, "puppetmaster.log"), "ab", opener=private):
             pass
     except OSError as problem:

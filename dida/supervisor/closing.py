@@ -8,6 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.machine.project.access import CANNOT_IDENTIFY, access_rules, access_table
 from dida.machine.project.config import Project
 from dida.protocols.socket_owners import can_identify_accounts
@@ -37,7 +40,7 @@ def close_blobs(project: Project, root: Path, reporter: Reporter) -> None:
 def close_directory(path: Path, reporter: Reporter, *, is_own: bool) -> None:
     """Create a blob directory. If other accounts can read it, close the project's own, and warn of any other."""
     try:
-        path.mkdir(PRIVATE_DIRECTORY if is_own else 0o777, parents=True, exist_ok=True)
+        make_directory(path, PRIVATE_DIRECTORY if is_own else 0o777, parents=True)
         mode = stat.S_IMODE(path.stat().st_mode)
     except OSError:  # the scheduler reports why it cannot use the directory
         return
@@ -58,6 +61,7 @@ def warn_of_root(folder: Path, reporter: Reporter) -> None:
         owner = folder.stat().st_uid
         if os.geteuid() == 0 and owner != 0:
             reporter.warn(
-                f"warning: {folder} belongs to another account, which cannot use the files that root creates now:"
-                f" before that account starts DIDA again, run chown -R {owner} on it and on the data directory"
+                f"warning: {folder} belongs to another account, but its tasks now run as root: before that account"
+                f" starts DIDA again, run chown -R {owner} on the files that they create, and on any new data directory"
+                " outside its own directories"
             )

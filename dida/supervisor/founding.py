@@ -12,6 +12,9 @@ from typing import Any
 from msgspec import structs
 
 from dida.base.addresses import Address, is_loopback
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.errors import BadRequest, UserError, shown
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
@@ -168,7 +171,7 @@ def set_old_records_aside(data: Path, state: Path, reporter: Reporter) -> None:
 def mark(data: Path, machine: MachineFolder) -> None:
     """Note in a server's data directory which cluster it belongs to."""
     if not (data / MARKER).exists():
-        data.mkdir(parents=True, exist_ok=True)
+        make_directory(data, parents=True)
         write(data / MARKER, (machine.path / "ca.pem").read_bytes())
     founding_id = Generations(machine.path).own().founding
     if founding_id != founding_of(data):

@@ -16,6 +16,9 @@ from msgspec import json
 
 from dida.base import decoding
 from dida.base.addresses import Address
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.client.connections import membership
 from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, Forbidden, UnknownOutcome, UserError
@@ -104,7 +107,7 @@ def _marked_as_joining(state: StateFolder) -> Iterator[None]:
     """Mark a project's `.dida` until the join has succeeded. A join that is refused leaves it as it was."""
     had_folder = state.path.exists()
     had_marker = state.joining.exists()
-    state.path.mkdir(exist_ok=True)
+    make_directory(state.path)
     write(state.joining, b"")
     try:
         yield

@@ -15,6 +15,9 @@ from msgspec import json
 
 from dida.base.addresses import Address, is_loopback
 from dida.base.file_modes import PRIVATE_DIRECTORY, private
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.client.connections.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.connections.sockets import Connection
 from dida.client.requests.health import KEEPS_DYING, MAX_REASONS
@@ -73,7 +76,7 @@ class PcsProcess:
     def start_pcs(self) -> None:
         """Start the PCS and wait until it answers. Raises Unavailable."""
         self._has_answered = False
-        self._logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+        make_directory(self._logs, PRIVATE_DIRECTORY)
         log = self._logs / "pcs.log"
         with open(log, "ab", opener=private) as output:
             offset = output.tell()

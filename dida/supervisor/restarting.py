@@ -14,6 +14,9 @@ from msgspec import Struct, json, structs
 from dida.base import decoding
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.client.admin.declared import Declared
 from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.machine.cluster.folder import MachineFolder
@@ -83,7 +86,7 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
         reporter.warn(f"note: {PENDING_ACCESS}")
     declared = Declared(project, folder.parent / CONFIG)
     control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
-    files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    make_directory(files.logs, PRIVATE_DIRECTORY)
     with alone_in(files.logs), closing(control):
         entries = {entry.id: entry for entry in control.table().nodes}
         if in_cluster:
@@ -127,7 +130,7 @@ def restart_workers(
     `project` and `options` are those of the machine's start, which a `restart` may have replaced. Raises DidaError.
     """
     files = StateFolder(folder)
-    files.logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    make_directory(files.logs, PRIVATE_DIRECTORY)
     control = Control(Address.parse(state.pcs), state.tls, reporter, restart_timeout(project.app))
     with alone_in(files.logs), closing(control):
         if files.workers.exists():

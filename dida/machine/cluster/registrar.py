@@ -16,6 +16,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dida.base.fsync import sync_parents
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.errors import BadRequest, Forbidden, UserError, advised, shown
 from dida.machine.cluster.folder import KEY, Machine, MachineFolder
 from dida.machine.cluster.invitations import Invitation, has_signed, invite, sign
@@ -46,7 +49,7 @@ _JOIN, _RENEW = b"dida join", b"dida renew"
 
 def make_key(folder: Path) -> Any:
     """Return the machine's private key, which is made if there is none yet."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(folder, mode=0o700, parents=True)
     if not (folder / KEY).exists():
         sync_parents(folder)
         write(folder / KEY, authority.secret_of(ec.generate_private_key(ec.SECP256R1())), 0o600)

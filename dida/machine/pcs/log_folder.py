@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import IO
 
 from dida.base.file_modes import PRIVATE_DIRECTORY, private
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.machine.project.files import StateFolder
 
 KEPT_LOGS = 3
@@ -33,7 +36,7 @@ class LogFolder:
         """Keep other PCSs out. OSError when the folder is not writable."""
         for number in range(1, MOST + 1):
             path = self._top if number == 1 else os.path.join(self._top, f"pcs-{number}")
-            os.makedirs(path, PRIVATE_DIRECTORY, exist_ok=True)
+            make_directory(path, PRIVATE_DIRECTORY, parents=True)
             lock = open(os.path.join(path, LOCK), "ab", opener=private)  # noqa: SIM115 - held until `release`
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -51,8 +54,7 @@ class LogFolder:
         if self._lock is None or os.path.exists(path := os.path.join(self.path, LOCK)):
             return
         with suppress(OSError):  # the node that cannot log there is reported
-            with suppress(FileExistsError):
-                os.mkdir(self.path, PRIVATE_DIRECTORY)
+            make_directory(self.path, PRIVATE_DIRECTORY)
             self._lock.close()
             self._lock = open(path, "ab", opener=private)  # noqa: SIM115 - held until `release`
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -5,6 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
+from dida.base.ownership import (
+    make_directory,
+    open_file,
+)
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 from dida.machine.project.files import FOLDER, StateFolder
@@ -91,8 +95,8 @@ def stopped_cleanly(folder: Path) -> bool:
 
 def take_lock(folder: Path) -> IO[str]:
     """Keep other supervisors out of the directory, until the returned file is closed."""
-    folder.mkdir(exist_ok=True)
-    lock = StateFolder(folder).lock.open("a")
+    make_directory(folder)
+    lock = open(StateFolder(folder).lock, "a", opener=open_file)  # noqa: SIM115 - the caller closes it
     try:
         flock(lock, LOCK_EX | LOCK_NB)
     except BlockingIOError:

@@ -32,6 +32,9 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dida.base.fsync import sync_parents
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.security.client import encrypted
 from dida.protocols.security.files import write
@@ -88,7 +91,7 @@ def create(folder: Path, cluster: str, now: datetime, key: ec.EllipticCurvePriva
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise UserError(f"{folder} has the {CA}.key of another tool: add its certificate as {CA}.pem")
 
-    folder.mkdir(parents=True, exist_ok=True)
+    make_directory(folder, parents=True)
     sync_parents(folder)
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"DIDA cluster {cluster}"[:64])])

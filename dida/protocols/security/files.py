@@ -10,6 +10,10 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from dida.base.fsync import sync_file, sync_folder
+from dida.base.ownership import (
+    open_file,
+    owner_of,
+)
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 
@@ -69,7 +73,7 @@ def replace_file(path: Path, content: bytes, mode: int = 0o666) -> None:
     """Like `write`, but raises OSError. After a power cut the file has either its old or its new content."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
-    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    with open(open_file(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode, owner_of(path)), "wb") as file:
         file.write(content)
         file.flush()
         sync_file(file.fileno())

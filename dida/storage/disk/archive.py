@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from secrets import token_hex
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from attrs import frozen
 
-from dida.base.file_modes import PRIVATE_FILE, prepare_private
+from dida.base.file_modes import PRIVATE_FILE
+from dida.base.ownership import (
+    copy_file,
+    make_directory,
+    staging_directory,
+    write_file,
+)
 from dida.errors import Damaged, UserError
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
 from dida.storage.disk.folder import (
@@ -164,7 +168,7 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        new.touch(PRIVATE_FILE)
+        write_file(new, b"", PRIVATE_FILE)
         _settle(recovered, is_final)
         checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
         checkpoint.replace(recovered, owner)
@@ -244,8 +248,7 @@ def make_folder(file: Path, folder: Path, owner: dict[str, Any]) -> None:
         # the log begins elsewhere, so that nobody begins without the checkpoint, or with a part of it
         (folder / FIRST).rename(path_of(folder, ALIGNMENT))
         sync_folder(folder)
-        prepare_private(folder / FILE)
-        shutil.copyfile(file, folder / FILE)
+        copy_file(file, folder / FILE, PRIVATE_FILE)
         _begin_alone(made, owner["id"], owner["replica"])
     made.close()
 
@@ -265,8 +268,8 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
 
 def create(folder: Path, id: str, replica: int, cluster: str) -> None:
     """Make the data folder of a node that begins an empty group alone. Unlike `--begin`, that can happen only once."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with explained(folder), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
+    make_directory(folder.parent, parents=True)
+    with explained(folder), staging_directory(folder) as between:
         made = DataFolder(f"{between}/new", "storage", id, replica=replica, cluster=cluster)
         checkpoint = Checkpoint(made.path, Config(), NOBODY, 0.0)
         checkpoint.save_rest(0)
@@ -316,7 +319,7 @@ def force(folder: Path) -> tuple[Saved, Path]:
     folder = folder.resolve()
     owner = _identity(folder)
     held = wait_for_folder(str(folder), "storage", owner["id"])
-    with explained(folder.parent), TemporaryDirectory(dir=folder.parent, prefix=f"{folder.name}.") as between:
+    with explained(folder.parent), staging_directory(folder) as between:
         file, new = Path(between, "backup"), Path(between, "new")
         saved = backup(folder, file)
         restore(file, new)

@@ -17,6 +17,10 @@ from typing import Any
 from dida.base.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, private
 from dida.base.fsync import sync_file, sync_parents
 from dida.base.fsync import sync_folder as sync_folder
+from dida.base.ownership import (
+    make_directory,
+    open_file,
+)
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 
@@ -109,7 +113,7 @@ class DataFolder:
             if path.exists():
                 raise NotADirectoryError(ENOTDIR, "")
             self._make_folder(path.parent)
-            path.mkdir(mode=PRIVATE_DIRECTORY if path == self.path else 0o777, exist_ok=True)
+            make_directory(path, mode=PRIVATE_DIRECTORY if path == self.path else 0o777)
 
     def _take(self, path: str, role: str, id: str) -> None:
         try:
@@ -121,7 +125,8 @@ class DataFolder:
             if set(names) - {NEW, FIRST, OF_THE_DISK}:
                 raise UserError(f"{path} has other files, and no {IDENTITY}: name an empty folder, or a new one")
             if role == "storage":
-                (self.path / FIRST).touch(PRIVATE_FILE)  # who has an identity has a log, or has lost it
+                # who has an identity has a log, or has lost it
+                os.close(open_file(self.path / FIRST, os.O_WRONLY | os.O_CREAT, PRIVATE_FILE))
             identity = {"format": FORMAT, "role": role, "id": id, "name": token_hex(8), **self._more}
             self._make_identity(identity | ({"replaces": self.replaces} if self.replaces else {}))
         try:

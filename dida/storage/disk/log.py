@@ -26,6 +26,9 @@ from zlib import crc32
 
 from dida.base.file_modes import PRIVATE_FILE, private
 from dida.base.fsync import sync_file
+from dida.base.ownership import (
+    open_file,
+)
 from dida.storage.disk.folder import is_still_there, sync_folder
 
 HEADER = Struct("<IIQQ")
@@ -193,7 +196,7 @@ class Log:
         self.start = self.end
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         self._path = path_of(self._folder, self.start)
-        self._file = self._with_room(os.open, self._path, flags, PRIVATE_FILE)
+        self._file = self._with_room(open_file, self._path, flags, PRIVATE_FILE)
         self._opened = os.fstat(self._file)
         sync_folder(self._folder)
         with suppress(OSError), open(self._folder / NEWEST, "w", opener=private) as newest:  # no reason to end

@@ -17,6 +17,10 @@ from msgspec import DecodeError, Struct, json
 
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_new_directory,
+    owner_of,
+)
 from dida.base.placement import Shards
 from dida.errors import UserError
 from dida.storage.disk import archive
@@ -116,7 +120,7 @@ def _stage(data: Path, plan: Plan) -> _Journal:
     """Write the new directory of the first node, and then the journal."""
     staging = _staging(data)
     shutil.rmtree(staging, ignore_errors=True)
-    staging.mkdir(PRIVATE_DIRECTORY)
+    make_new_directory(staging, PRIVATE_DIRECTORY, owner_of((data / FIRST).resolve()))
     try:
         archive.backup(data / plan.source, staging / "backup", is_final=True)
         saved = archive.restore(staging / "backup", staging / FIRST, FIRST, 1)

@@ -6,14 +6,17 @@ archive that it was made from, and send it the runs and tombstones that they hav
 
 from __future__ import annotations
 
-import shutil
 import sqlite3
 from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
 
-from dida.base.file_modes import PRIVATE_FILE, prepare_private
+from dida.base.file_modes import PRIVATE_FILE
 from dida.base.fsync import sync_file
+from dida.base.ownership import (
+    copy_file,
+    write_file,
+)
 from dida.errors import UserError
 from dida.protocols.wire.history import DELETED
 from dida.scheduler.archive.history import FILE, Archive
@@ -58,7 +61,7 @@ def backup(folder: Path, id: str, file: Path) -> int:
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        new.touch(PRIVATE_FILE)
+        write_file(new, b"", PRIVATE_FILE)
         try:
             with _reading(folder / FILE) as db:
                 db.execute("VACUUM INTO ?", (str(new.absolute()),))  # a copy by pages would restart after each write
@@ -91,6 +94,6 @@ def restore(file: Path, folder: Path, id: str) -> int:
         for end in ("-wal", "-shm"):
             (folder / f"{FILE}{end}").unlink(missing_ok=True)
         new = folder / f"{FILE}.new"
-        prepare_private(new)
-        _commit(shutil.copyfile(file, new), folder / FILE)
+        copy_file(file, new, PRIVATE_FILE)
+        _commit(new, folder / FILE)
     return runs

@@ -31,6 +31,10 @@ from msgspec import Struct
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.fsync import sync_parents
+from dida.base.ownership import (
+    Owner,
+    make_directory,
+)
 from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
 from dida.blobs.reader import CHUNK
@@ -111,7 +115,9 @@ def sequence_of(name: str) -> int:
 class Repository:
     """Creating it only checks the form of the destination."""
 
-    def __init__(self, place: str) -> None:
+    def __init__(self, place: str, owner: Owner | None = None) -> None:
+        """`owner` gets the directory if root creates it."""
+        self._owner = owner
         self.files: Files
         self.contents: Files
         if "://" in place:
@@ -131,7 +137,8 @@ class Repository:
         for each in (self.files, self.contents):
             if isinstance(each, Directory):
                 with each.errors():
-                    os.makedirs(each.where, PRIVATE_DIRECTORY, exist_ok=True)
+                    owner = self._owner if each is self.files else None
+                    make_directory(each.where, PRIVATE_DIRECTORY, parents=True, owner=owner)
                     sync_parents(each.where)
 
     def names(self) -> list[str]:

@@ -9,12 +9,14 @@ from heapq import heappush, heappushpop
 from math import inf
 from pathlib import Path
 from random import Random
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
 
 from dida.base import decoding
+from dida.base.ownership import (
+    staging_directory,
+)
 from dida.blobs.references import digests_in
 from dida.blobs.store import LEASE, prepare, store_at
 from dida.errors import Damaged, Unavailable
@@ -182,7 +184,7 @@ def _described(key: str) -> str:
 
 def write_storage(recovered: Recovered, folder: Path, owner: dict[str, Any]) -> None:
     """Create the directory of a storage node that begins a new lineage alone."""
-    with archive.explained(folder), TemporaryDirectory(dir=folder.parent) as between:
+    with archive.explained(folder), staging_directory(folder) as between:
         file = Path(between, "records")
         archive.save(recovered, owner, file)
         archive.make_folder(file, folder, archive.owner_of(file))

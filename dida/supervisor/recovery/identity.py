@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.machine.cluster.folder import TOKENS, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.project.files import StateFolder
@@ -22,7 +25,7 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
     if target.cluster is None:
         Generations(folder).adopt(new)
         if setup.authority:
-            StateFolder(folder).tls.mkdir(PRIVATE_DIRECTORY)  # dida up creates an authority if this has none
+            make_directory(StateFolder(folder).tls, PRIVATE_DIRECTORY)  # dida up creates an authority if this has none
         if secrets is not None:
             _write_authority(StateFolder(folder).tls, setup, secrets)
             if secrets.roster.tokens:
@@ -37,7 +40,7 @@ def create(folder: Path, data: Path, target: Target, setup: Setup, secrets: Secr
     membership = MachineFolder(StateFolder(folder).membership)
     settings = target.cluster.with_only_server(target.name, new.rank)
     if secrets is not None:
-        membership.path.mkdir(PRIVATE_DIRECTORY)
+        make_directory(membership.path, PRIVATE_DIRECTORY)
         _write_authority(membership.path, setup, secrets)
         servers = {key: False for key, it in secrets.roster.members.items() if it.role == "server"}
         roster = secrets.roster.merged(Roster(removed=servers))

@@ -9,6 +9,9 @@ from pathlib import Path
 from threading import Event, Thread
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import (
+    make_directory,
+)
 from dida.machine.pcs.output_polling import CONSOLE_INTERVAL
 from dida.machine.pcs.processes import OutputFile
 from dida.supervisor.reporter import Reporter
@@ -34,7 +37,7 @@ def relaying_logs(logs: Path, ids: Iterable[str], reporter: Reporter) -> Iterato
         for file in files:
             file.close()
 
-    logs.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
+    make_directory(logs, PRIVATE_DIRECTORY)
     files = [OutputFile(str(logs / f"{id}.log"), partial(show, id)) for id in ids]
     for file in files:
         file.begin().close()

@@ -1,0 +1,202 @@
+"""Creates files and directories so that root leaves nothing that their account cannot use.
+
+What root creates in another account's directory is given to that account. For other users, these functions are the
+plain system calls.
+
+The account can rename entries and plant links while root works. So an owner is changed only through the descriptor of
+an entry that was just created, and is taken from the descriptor of the directory that holds the entry.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from dida.base.platforms import WINDOWS
+
+MAX_LINKS = 40
+"""The most symbolic links that one path may lead through, as on Linux."""
+
+AnyPath = str | os.PathLike[str]
+
+
+class Owner(NamedTuple):
+    """An account and a group."""
+
+    uid: int
+    gid: int
+
+
+def is_root() -> bool:
+    """Return True if this process acts as root."""
+    return not WINDOWS and os.geteuid() == 0
+
+
+def owner_of(path: AnyPath) -> Owner | None:
+    """Return the owner of a file or directory. Return None if it is missing or a symbolic link."""
+    try:
+        found = os.lstat(path)
+    except OSError:
+        return None
+    return None if stat.S_ISLNK(found.st_mode) else Owner(found.st_uid, found.st_gid)
+
+
+def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None = None) -> int:
+    """Work like `os.open`, also as the `opener` of `open`. Root gives a new file to `owner`, or to its directory's."""
+    if not flags & os.O_CREAT or not _is_for_another_account(path, owner):
+        return os.open(path, flags, mode)
+
+    name = Path(path).name or os.curdir
+    with _parent_of(path, owner) as (parent, new_owner):
+        try:
+            descriptor = os.open(name, flags | os.O_EXCL, mode, dir_fd=parent)
+        except FileExistsError:
+            if flags & os.O_EXCL:
+                raise
+            return _open_existing(parent, name, flags, mode)
+        _give(descriptor, new_owner)
+        return descriptor
+
+
+def write_file(path: AnyPath, content: bytes, mode: int = 0o666) -> None:
+    """Create or overwrite a file, with the owner that `open_file` gives it."""
+    with open(path, "wb", opener=lambda name, flags: open_file(name, flags, mode)) as file:
+        file.write(content)
+
+
+def copy_file(source: AnyPath, target: AnyPath, mode: int) -> None:
+    """Copy the content of a file, to one with the owner that `open_file` gives it."""
+    with open(source, "rb") as old, open(target, "wb", opener=lambda name, flags: open_file(name, flags, mode)) as new:
+        shutil.copyfileobj(old, new)
+
+
+def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, owner: Owner | None = None) -> None:
+    """Create a directory unless it exists. Root gives a new one to `owner`, or to its parent's."""
+    parent = Path(path).parent
+    if parents and parent != Path(path) and not os.path.lexists(parent):
+        make_directory(parent, parents=True, owner=owner)
+    try:
+        make_new_directory(path, mode, owner)
+    except OSError:
+        if not os.path.isdir(path):
+            raise
+
+
+def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> None:
+    """Work like `os.mkdir`. Root gives the directory to `owner`, or to its parent's."""
+    if not _is_for_another_account(path, owner):
+        os.mkdir(path, mode)
+        return
+
+    name = Path(path).name
+    with _parent_of(path, owner) as (parent, new_owner):
+        os.mkdir(name, mode, dir_fd=parent)
+        descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        if not os.listdir(descriptor):  # otherwise another directory may have been renamed into its place
+            _give(descriptor, new_owner)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def staging_directory(target: Path) -> Iterator[Path]:
+    """Yield a temporary directory beside `target`, in which to build its replacement for the same owner."""
+    path = target.with_name(f"{target.name}.{os.urandom(6).hex()}")
+    make_new_directory(path, stat.S_IRWXU, owner_of(target))
+    try:
+        yield path
+    finally:
+        shutil.rmtree(path)
+
+
+def _is_for_another_account(path: AnyPath, owner: Owner | None) -> bool:
+    if not is_root():
+        return False
+    if owner is not None and owner.uid != 0:
+        return True
+    try:
+        return os.stat(Path(path).parent).st_uid != 0
+    except OSError:
+        return False  # the caller's own system call reports it
+
+
+@contextmanager
+def _parent_of(path: AnyPath, wanted: Owner | None) -> Iterator[tuple[int, Owner | None]]:
+    """Yield a descriptor of the directory that holds `path`, and the owner of a new entry in it."""
+    parent = None
+    try:
+        parent, is_redirected = _open_directory(Path(path).parent)
+        found = os.fstat(parent)
+        if wanted is not None and not is_redirected:  # with a link, an account could obtain an entry anywhere
+            yield parent, wanted
+        elif found.st_mode & stat.S_ISVTX:  # it is shared, like /tmp
+            yield parent, None
+        else:
+            yield parent, Owner(found.st_uid, found.st_gid)
+    except OSError as problem:
+        problem.filename = os.fspath(path)
+        raise
+    finally:
+        if parent is not None:
+            os.close(parent)
+
+
+def _open_directory(path: Path) -> tuple[int, bool]:
+    """Return a descriptor, and whether the path leads through a link that another account controls."""
+    flags = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
+    names = list(path.parts)
+    links = 0
+    is_redirected = False
+    current = os.open(path.anchor or os.curdir, flags)
+    try:
+        while names:
+            name = names.pop(0)
+            found = os.lstat(name, dir_fd=current)
+            if stat.S_ISLNK(found.st_mode):
+                links += 1
+                if links > MAX_LINKS:
+                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                if found.st_uid != 0 or os.fstat(current).st_uid != 0:
+                    is_redirected = True
+                names[:0] = Path(os.readlink(name, dir_fd=current)).parts
+            else:
+                child = os.open(name, flags, dir_fd=current)
+                os.close(current)
+                current = child
+    except OSError:
+        os.close(current)
+        raise
+    return current, is_redirected
+
+
+def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
+    """Open an entry. Another account's link must lead to that account's own file, or to a stream."""
+    entry = os.lstat(name, dir_fd=parent)
+    if not stat.S_ISLNK(entry.st_mode):
+        return os.open(name, flags | os.O_NOFOLLOW, mode, dir_fd=parent)
+    if entry.st_uid == 0:
+        return os.open(name, flags, mode, dir_fd=parent)
+
+    descriptor = os.open(name, flags & ~(os.O_CREAT | os.O_TRUNC), dir_fd=parent)
+    target = os.fstat(descriptor)
+    if stat.S_ISFIFO(target.st_mode) or stat.S_ISCHR(target.st_mode):
+        return descriptor
+    if target.st_uid != entry.st_uid:
+        os.close(descriptor)
+        raise PermissionError(errno.EACCES, "it is another account's link to a file that is not its own: remove it")
+    if flags & os.O_TRUNC:
+        os.ftruncate(descriptor, 0)
+    return descriptor
+
+
+def _give(descriptor: int, owner: Owner | None) -> None:
+    if owner is not None and owner.uid != 0:
+        with suppress(OSError):  # root may lack that right, as on NFS
+            os.fchown(descriptor, owner.uid, owner.gid)
