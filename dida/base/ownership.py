@@ -15,6 +15,7 @@ import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,13 +67,14 @@ def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None 
 
 def write_file(path: AnyPath, content: bytes, mode: int = 0o666) -> None:
     """Create or overwrite a file, with the owner that `open_file` gives it."""
-    with open(path, "wb", opener=lambda name, flags: open_file(name, flags, mode)) as file:
+    with open(path, "wb", opener=partial(open_file, mode=mode)) as file:
         file.write(content)
 
 
 def copy_file(source: AnyPath, target: AnyPath, mode: int) -> None:
     """Copy the content of a file, to one with the owner that `open_file` gives it."""
-    with open(source, "rb") as old, open(target, "wb", opener=lambda name, flags: open_file(name, flags, mode)) as new:
+    reader = _open_source if _is_for_another_account(target, None) else None
+    with open(source, "rb", opener=reader) as old, open(target, "wb", opener=partial(open_file, mode=mode)) as new:
         shutil.copyfileobj(old, new)
 
 
@@ -193,6 +195,19 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
         raise PermissionError(errno.EACCES, "it is another account's link to a file that is not its own: remove it")
     if flags & os.O_TRUNC:
         os.ftruncate(descriptor, 0)
+    return descriptor
+
+
+def _open_source(path: str, flags: int) -> int:
+    """Open a file whose content another account will get. That account's links must not lead to root's secrets."""
+    parent, is_redirected = _open_directory(Path(path).parent)
+    try:
+        descriptor = _open_existing(parent, Path(path).name, flags, 0)
+    finally:
+        os.close(parent)
+    if is_redirected and os.fstat(descriptor).st_uid == 0:
+        os.close(descriptor)
+        raise PermissionError(errno.EACCES, "another account's link leads to this file: give its real path", path)
     return descriptor
 
 

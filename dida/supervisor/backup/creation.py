@@ -8,6 +8,7 @@ carried forward from earlier backups.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
@@ -17,6 +18,7 @@ from itertools import chain
 from msgspec import json
 
 from dida.base.addresses import Address
+from dida.base.ownership import is_root, owner_of
 from dida.blobs.files import Files
 from dida.blobs.references import digests_in
 from dida.blobs.store import HOLD, HOLD_SECONDS, store_at
@@ -214,6 +216,9 @@ class Creation:
 
     def _visible_store(self, location: str) -> Files | None:
         """Return the blob store if this machine can read it without the scheduler."""
+        destination = owner_of(os.path.realpath(self._repository.where))
+        if is_root() and destination is not None and destination.uid != 0:
+            return None  # with a link in the store, that account could have root copy any file for it
         with suppress(DidaError):
             files = store_at(location).files
             if files.modified(HOLD + self._name) is not None:

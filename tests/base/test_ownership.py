@@ -1,0 +1,67 @@
+"""Who gets what root creates, and what symbolic links cannot change about that."""
+
+import os
+
+import pytest
+
+from dida.base.ownership import Owner, copy_file, make_directory, owner_of, staging_directory, write_file
+from dida.protocols.security.files import replace_file
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+
+ROOT, ACCOUNT = Owner(0, 0), Owner(54321, 54322)
+
+
+@pytest.fixture
+def home(tmp_path):
+    make_directory(tmp_path / "home", owner=ACCOUNT)
+    (tmp_path / "secret").write_text("secret")
+    return tmp_path / "home"
+
+
+def link(path, target):
+    path.symlink_to(target)
+    os.lchown(path, *ACCOUNT)
+    return path
+
+
+def test_only_new_entries_get_the_owner_of_their_directory(home):
+    (home / "old").touch()
+    make_directory(home / "a/b", parents=True)
+    for name in ("old", "a/b/new"):
+        write_file(home / name, b"text")
+    assert [owner_of(home / name) for name in ("old", "a", "a/b", "a/b/new")] == [ROOT, ACCOUNT, ACCOUNT, ACCOUNT]
+
+
+def test_the_owner_of_a_shared_directory_gets_nothing(home):
+    home.chmod(0o1777)
+    write_file(home / "new", b"")
+    assert owner_of(home / "new") == ROOT
+
+
+def test_a_replacement_keeps_the_owner(home, tmp_path):
+    os.chown(tmp_path / "secret", *ACCOUNT)
+    replace_file(tmp_path / "secret", b"new")
+    with staging_directory(home) as staging:
+        assert owner_of(staging) == owner_of(tmp_path / "secret") == ACCOUNT
+
+
+def test_only_a_link_of_root_leads_to_a_directory_for_the_account(home, tmp_path):
+    (tmp_path / "own").symlink_to(tmp_path)
+    make_directory(tmp_path / "own/given", owner=ACCOUNT)
+    make_directory(link(home / "up", "..") / "kept", owner=ACCOUNT)
+    assert (owner_of(tmp_path / "given"), owner_of(tmp_path / "kept")) == (ACCOUNT, ROOT)
+
+
+def test_the_link_of_an_account_reaches_only_its_own_files(home, tmp_path):
+    write_file(home / "own", b"older")
+    write_file(link(home / "a", "own"), b"new")
+    assert (home / "own").read_text() == "new"
+    with pytest.raises(PermissionError):
+        write_file(link(home / "b", "../secret"), b"")
+    with pytest.raises(FileNotFoundError):
+        write_file(link(home / "c", "../missing"), b"")
+    for source in (home / "b", link(home / "up", "..") / "secret"):
+        with pytest.raises(PermissionError):
+            copy_file(source, home / "copy", 0o600)
+    assert (tmp_path / "secret").read_text() == "secret"
