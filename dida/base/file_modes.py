@@ -7,6 +7,7 @@ that already exists keeps the mode that its owner has given it.
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import suppress
 
 from dida.base.ownership import (
@@ -20,6 +21,37 @@ PRIVATE_DIRECTORY = 0o700
 def private(path: str, flags: int) -> int:
     """Open a file, which is private if this creates it. Pass this function to `open` as its `opener`."""
     return open_file(path, flags, PRIVATE_FILE)
+
+
+def private_log(path: str, flags: int) -> int:
+    """Open a file like `private`, but raise OSError rather than wait for the reader of a FIFO."""
+    descriptor = private(path, flags | os.O_NONBLOCK)
+    os.set_blocking(descriptor, True)
+    return descriptor
+
+
+def is_regular_file(path: str) -> bool:
+    """Return True if the path itself is a regular file, and not a link, a FIFO or a device."""
+    return os.path.isfile(path) and not os.path.islink(path)
+
+
+def is_open_at(descriptor: int, file: os.stat_result) -> bool:
+    """Return True if that file is open at the descriptor."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), file)
+    except OSError:
+        return False
+
+
+def is_stream(path: str) -> bool:
+    """Return True if the path leads to a FIFO or a device, or is a link to this process's output like /dev/stdout."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return False
+    if stat.S_ISREG(found.st_mode):
+        return os.path.islink(path) and (is_open_at(1, found) or is_open_at(2, found))
+    return not stat.S_ISDIR(found.st_mode)
 
 
 def prepare_private(path: str | os.PathLike[str]) -> None:

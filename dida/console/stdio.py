@@ -1,19 +1,15 @@
 """The puppetmaster's console on standard input and output.
 
 A console prints lines, and passes input to its listener: `ScriptConsole` a whole script, `TypedConsole` lines typed at
-a prompt, which the terminal itself edits. `KeyReader` reports presses of Enter. `dida.console.terminal` serves
-terminals that can move their cursor. All output goes through `say` and `progress`.
+a prompt, which the terminal itself edits. `dida.console.terminal` serves terminals that can move their cursor.
+All output goes through `say` and `progress`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IHalfCloseableProtocol
-from twisted.internet.protocol import Protocol, connectionDone
-from twisted.python.failure import Failure
-from zope.interface import implementer
+from twisted.internet.protocol import Protocol
 
 from dida.console.data_files import MAX_SIZE
 from dida.protocols.wire import grammar
@@ -50,14 +46,11 @@ class ConsoleListener:
         return ()
 
 
-@implementer(IHalfCloseableProtocol)
 class Console(Protocol):
-    """The base of all consoles: `say`, and what happens when the streams close. Not all have a prompt."""
+    """The base of all consoles: `say`, and what happens when the input ends. Not all have a prompt."""
 
     def __init__(self, listener: ConsoleListener) -> None:
         self.listener = listener
-        self.gone: Deferred[None] = Deferred()
-        """Fires when the console is closed."""
 
     def say(self, text: str) -> None:
         """Print a line."""
@@ -81,16 +74,6 @@ class Console(Protocol):
 
     def readConnectionLost(self) -> None:
         """Standard input has ended."""
-
-    def writeConnectionLost(self) -> None:
-        """Standard output is closed, as by `| head`."""
-        self.listener.output_closed()
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.transport = None
-        self.listener.output_closed()
-        if not self.gone.called:
-            self.gone.callback(None)
 
 
 class ScriptConsole(Console):
@@ -154,14 +137,3 @@ class TypedConsole(Console):
     def readConnectionLost(self) -> None:
         self.rest()
         self.listener.input_ended()
-
-
-class KeyReader(Protocol):
-    """Calls `on_key` at each press of Enter, on a terminal beside a script on standard input."""
-
-    def __init__(self, on_key: Callable[[], None]) -> None:
-        self._on_key = on_key
-
-    def dataReceived(self, data: bytes) -> None:
-        for _ in range(data.count(b"\n")):
-            self._on_key()

@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from dida.base.addresses import HERE, Address
-from dida.base.file_modes import private
+from dida.base.file_modes import is_stream, private
 from dida.errors import DidaError, UserError
 from dida.machine.pcs.client import Pcs
 from dida.machine.pcs.launch import command_line
@@ -178,7 +178,7 @@ class PcsProcess(ProcessProtocol):
         words = ["dida-pcs", f"--url=http://{address}", *options, *([] if keep else ["--attached"])]
         arguments = command_line(*words, output=self.log)
         with open(self.log, "ab", opener=private) as output, open(os.devnull, "rb") as nothing:
-            self._begins = output.tell()
+            self._begins = os.fstat(output.fileno()).st_size
             files: dict[int, Any] = {0: nothing.fileno() if keep else "w", 1: output.fileno(), 2: output.fileno()}
             reactor.spawnProcess(self, arguments[0], arguments, env=None, childFDs=files)
         self.running = True
@@ -209,6 +209,8 @@ class PcsProcess(ProcessProtocol):
             await pcs.close()
 
     def _last_line(self) -> str:
+        if is_stream(self.log):
+            return f"see {self.log}"
         try:
             with open(self.log, "rb") as log:
                 log.seek(self._begins)

@@ -20,7 +20,6 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredQueue, QueueOverflow
 from twisted.internet.error import ReactorNotRunning
-from twisted.internet.stdio import StandardIO
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -36,7 +35,7 @@ from dida.console.puppetmaster.nodes import STARTING, Node
 from dida.console.puppetmaster.script import first_members, in_order, parse_line, parse_script
 from dida.console.puppetmaster.script_runner import ScriptRunner
 from dida.console.puppetmaster.session_console import SessionConsole
-from dida.console.stdio import ConsoleListener, KeyReader
+from dida.console.stdio import ConsoleListener
 from dida.console.style import BAD, FAINT, GOOD, ODD, STRONG
 from dida.console.syntax import SCRIPT, Line
 from dida.console.tables import counted, printable, progress_line
@@ -114,7 +113,7 @@ class Session(ConsoleListener):
         self.reactor.callWhenRunning(self._begin)
 
     def _begin(self) -> None:
-        self.console.open()
+        self.console.open(stays=bool(self.options["stay"]))
         if self.console.plays_script:
             if not self.options["step"]:
                 self.console.show_waiting(self._waiting_for, self._on_bug)
@@ -340,8 +339,7 @@ class Session(ConsoleListener):
 
     def read_keys(self, terminal: int) -> None:
         """Read the keys of step mode from a terminal, as standard input is the script."""
-        keys = KeyReader(lambda: self._keys.put(None))
-        self.reactor.callWhenRunning(StandardIO, keys, terminal, reactor=self.reactor)
+        self.reactor.callWhenRunning(self.console.read_keys, terminal, lambda: self._keys.put(None))
 
 
 def script_name() -> str:

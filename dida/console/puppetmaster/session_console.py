@@ -5,11 +5,9 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, cast
 
-from twisted.internet.defer import Deferred
-from twisted.internet.stdio import StandardIO
+from twisted.internet import defer
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
@@ -18,6 +16,13 @@ from dida.console.puppetmaster.tty import HistoryFile, TerminalMode, is_dumb, pa
 from dida.console.stdio import Console, ConsoleListener, ScriptConsole, TypedConsole
 from dida.console.style import FAINT
 from dida.console.terminal import EditedConsole
+from dida.protocols.shared_streams import (
+    FOREGROUND_INTERVAL,
+    StreamReader,
+    StreamWriter,
+    is_background_job,
+    write_if_possible,
+)
 
 OUTPUT_DEADLINE = 2.0
 """Time-out for a slow reader of the last lines after a signal, in seconds."""
@@ -41,7 +46,9 @@ class SessionConsole:
         self._terminal = TerminalMode(0) if isinstance(self.protocol, EditedConsole) else None
         self._history = HistoryFile(history, self.say)
         self._bar = ""
-        self._streams: list[tuple[int, bool]] = []
+        self._readers: list[StreamReader] = []
+        self._writer: StreamWriter | None = None
+        self._is_resting = False
         self._waiting: LoopingCall | None = None
 
     def _protocol(self, listener: ConsoleListener) -> Console:
@@ -56,14 +63,47 @@ class SessionConsole:
         """Whether standard input is a script."""
         return isinstance(self.protocol, ScriptConsole)
 
-    def open(self) -> None:
-        """Take over standard input and output."""
-        self._streams = [(os.dup(stream), os.get_blocking(stream)) for stream in (0, 1)]
+    def open(self, stays: bool = False) -> None:
+        """Begin to read and write. A session that `stays` outlives its terminal until it has something to print."""
         if self._terminal is not None:
+            self._handle_terminal_signals()
             self._terminal.raw()
-        StandardIO(self.protocol, reactor=self.reactor)
+
+        self._writer = StreamWriter(self.reactor, 1, self.protocol.listener.output_closed)
+        if not (stays and os.isatty(1)):
+            self._writer.watch()
+        self.protocol.makeConnection(cast(Any, self._writer))
+        self._readers.append(
+            StreamReader(self.reactor, 0, self.protocol.dataReceived, self.protocol.readConnectionLost)
+        )
         if self.page.width is not None:
             signal.signal(signal.SIGWINCH, self._resized)
+
+    def read_keys(self, terminal: int, on_enter: Callable[[], None]) -> None:
+        """Report each press of Enter on a terminal, while standard input is a script."""
+
+        def on_data(data: bytes) -> None:
+            for _ in range(data.count(b"\n")):
+                on_enter()
+
+        self._readers.append(StreamReader(self.reactor, terminal, on_data, lambda: None))
+
+    def _handle_terminal_signals(self) -> None:
+        """Restore the terminal before a signal stops or kills the process."""
+        if signal.getsignal(signal.SIGTSTP) is signal.SIG_DFL:
+            signal.signal(signal.SIGTSTP, lambda number, frame: self.reactor.callFromThread(self.suspend, os.getpid()))
+        if signal.getsignal(signal.SIGQUIT) is signal.SIG_DFL:
+            signal.signal(signal.SIGQUIT, self._quit)
+
+    def _quit(self, number: int, frame: object) -> None:
+        self.rest()
+        self._flush()
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+    def _flush(self) -> None:
+        if self._writer is not None:
+            self._writer.flush(OUTPUT_DEADLINE)
 
     def _resized(self, number: int, frame: object) -> None:
         self.page.width = width_of(1)
@@ -93,28 +133,43 @@ class SessionConsole:
     def progress(self, text: str) -> None:
         """Show the progress of one command in the last line; an empty text removes it."""
         self._bar = text
-        if self.protocol.transport is not None:
-            self.protocol.progress(text)
+        self._draw_progress(text)
+
+    def _draw_progress(self, text: str) -> None:
+        self.protocol.progress("" if is_background_job(1) else text)  # it would overwrite the shell's prompt
 
     def show_waiting(self, line: Callable[[], str], on_bug: Callable[[Failure], None]) -> None:
         """Keep a progress line up to date while a script is played on a terminal; `line` returns it."""
         if self.page.width is not None and not is_dumb(os.environ):
-            self._waiting = LoopingCall(lambda: self.protocol.progress(self.page.paint(FAINT, self._bar or line())))
+            self._waiting = LoopingCall(lambda: self._draw_progress(self.page.paint(FAINT, self._bar or line())))
             self._waiting.clock = self.reactor
             self._waiting.start(PROGRESS_INTERVAL).addErrback(on_bug)
 
-    def suspend(self) -> None:
-        """Stop the process, as Ctrl-Z does; return when it is continued."""
+    def suspend(self, pid: int = 0) -> None:
+        """Stop one process, or by default the whole job as Ctrl-Z does; return when it is continued."""
         assert self._terminal is not None
         self.protocol.rest()
-        self._terminal.suspend()
+        self._flush()
+        self._terminal.suspend(pid)
+        self._resume(self._terminal)
+
+    def _resume(self, terminal: TerminalMode) -> None:
+        if self._is_resting:
+            return
+        if is_background_job(0):  # after `bg` or `kill`, changing the modes would stop the job again
+            self.reactor.callLater(FOREGROUND_INTERVAL, self._resume, terminal)
+            return
+        terminal.raw()
         self.page.width = width_of(1)
         self.protocol.prompt()
 
     # --- the end --------------------------------------------------------------------------------
 
     def rest(self) -> None:
-        """Show no prompt and no progress any more, and restore the terminal's modes."""
+        """Stop reading, remove the prompt and the progress, and restore the terminal's modes."""
+        self._is_resting = True
+        for reader in self._readers:
+            reader.stop()
         if self._waiting is not None and self._waiting.running:
             self._waiting.stop()
         self.protocol.rest()
@@ -122,20 +177,18 @@ class SessionConsole:
             self._terminal.restore()
 
     async def close(self, patient: bool = False) -> bool:
-        """Flush the output, and restore standard input and output. Return False if the reader was too slow."""
-        if self.protocol.transport is not None:
-            cast(Any, self.protocol.transport).loseConnection()
-            gone: Deferred[None] = self.protocol.gone
-            for number in (signal.SIGINT, signal.SIGTERM) if patient else ():
-                signal.signal(number, lambda number, frame: self.reactor.callFromThread(gone.cancel))
-            await gone.addTimeout(PAGER_DEADLINE if patient else OUTPUT_DEADLINE, self.reactor).addErrback(
-                lambda _: None
-            )
-        complete = self.protocol.transport is None
-        if not complete:
-            with suppress(OSError):  # standard error may be the same full pipe
-                os.write(2, b"puppetmaster: the output was cut short, because it was not read in time\n")
-        for stream, blocking in self._streams:
-            os.set_blocking(stream, blocking)
-            os.close(stream)
-        return complete
+        """Wait until the output is written or its reader has gone. Return False if the reader was too slow."""
+        if self._writer is None:
+            return True
+        written = self._writer.finish()
+        if patient:
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                if signal.getsignal(number) is not signal.SIG_IGN:
+                    signal.signal(number, lambda number, frame: self.reactor.callFromThread(written.cancel))
+
+        try:
+            await written.addTimeout(PAGER_DEADLINE if patient else OUTPUT_DEADLINE, self.reactor)
+        except (defer.CancelledError, defer.TimeoutError):
+            write_if_possible(2, b"puppetmaster: the output was cut short, because it was not read in time\n")
+            return False
+        return True

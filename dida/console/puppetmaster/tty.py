@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from dida.base.file_modes import is_regular_file, private
 from dida.console.editing import MAX_HISTORY, MAX_TYPED
 from dida.console.style import PLAIN, Page, Style
 from dida.protocols.security.files import replace_file
@@ -50,7 +51,11 @@ class TerminalMode:
 
     def raw(self) -> None:
         """Receive each key at once and without echo, also Ctrl-C. Output stays as it is."""
-        if not self._raw:
+        if self._raw:
+            return
+        with suppress(termios.error):  # the terminal is gone, or a signal ends the job while it is stopped
+            termios.tcdrain(self._terminal)  # a background job stops here, rather than save the modes of the shell
+            self._found = termios.tcgetattr(self._terminal)
             mode = termios.tcgetattr(self._terminal)
             mode[0] &= ~(termios.BRKINT | termios.ICRNL | termios.INLCR | termios.IGNCR | termios.ISTRIP | termios.IXON)
             mode[3] &= ~(termios.ECHO | termios.ECHONL | termios.ICANON | termios.ISIG | termios.IEXTEN)
@@ -67,14 +72,14 @@ class TerminalMode:
             with suppress(termios.error):  # a terminal that is gone needs nothing
                 termios.tcsetattr(self._terminal, termios.TCSANOW, self._found)
 
-    def suspend(self) -> None:
-        """Stop the job, as Ctrl-Z does; return when it is continued."""
-        blocking = os.get_blocking(self._terminal)
+    def suspend(self, pid: int) -> None:
+        """Restore the modes and stop a process, or with 0 the whole job; return when it is continued."""
         self.restore()
-        os.set_blocking(self._terminal, True)
-        os.kill(0, signal.SIGTSTP)
-        os.set_blocking(self._terminal, blocking)
-        self.raw()
+        handler = signal.getsignal(signal.SIGTSTP)
+        if handler is not signal.SIG_IGN:
+            signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+            os.kill(pid, signal.SIGTSTP)
+            signal.signal(signal.SIGTSTP, handler)
 
 
 class HistoryFile:
@@ -102,7 +107,7 @@ class HistoryFile:
         with open(self.path, encoding="utf-8", errors="replace") as file:
             found = [line.rstrip("\n")[:MAX_TYPED] for line in file]
         lines = [line for line in found if line.isprintable() and line.strip()][-MAX_HISTORY:]
-        if len(found) > 2 * MAX_HISTORY:
+        if len(found) > 2 * MAX_HISTORY and is_regular_file(self.path):
             replace_file(Path(self.path), "".join(f"{line}\n" for line in lines).encode(), 0o600)
         return lines
 
@@ -110,9 +115,7 @@ class HistoryFile:
         """Append a line, unless it is blank."""
         if self._usable and line.strip():
             try:
-                with open(
-                    os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "w", encoding="utf-8"
-                ) as file:
+                with open(self.path, "a", encoding="utf-8", opener=private) as file:
                     file.write(f"{line}\n")
             except OSError as problem:
                 self._trouble(problem)
