@@ -26,13 +26,13 @@ from dida.services import security
 from dida.services.node import ContradictoryOptions, NodeOptions, Port, ProcessService, default_reactor, metrics_port
 from dida.services.ports import fail
 from dida.services.servers import following_servers
-from dida.services.stock import stock_folder
 
 
 class Options(NodeOptions):
     """The options of a gateway."""
 
     command = "dida-http"
+    paths = ("public-certificate", "public-key")
     synopsis = "--id g1 --url http://localhost:8080 --scheduler http://localhost:2000 [options]"
     longdesc = "Runs and records over HTTP; /v1/openapi.json describes them."
     optParameters = [
@@ -67,7 +67,10 @@ class Options(NodeOptions):
         super().postOptions()
         if not self.system:
             raise DidaError("bad-request", "missing --scheduler: name the one that starts runs")
-        self["files"] = self["files"] or stock_folder("pmscripts")
+        if self["files"]:
+            self["files"] = self.rundir.find("files", self["files"])
+        else:
+            self["files"] = self.rundir.default_folder("pmscripts")
         public = [self[f"public-{name}"] for name in ("name", "certificate", "key")]
         if any(public) and not all(public):
             raise ContradictoryOptions("give all of --public-name, --public-certificate and --public-key, or none")
@@ -103,8 +106,7 @@ class _Port(Port):
         self.factory.metrics.start()
         super().startService()
         if self._process is not None:
-            self._process.on_begun()
-            self._process.say_ready()
+            self._reactor.callWhenRunning(self._process.say_ready)
 
     def _status(self) -> dict[str, Any]:
         where = str(self._options.address)

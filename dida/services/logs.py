@@ -2,6 +2,8 @@
 
 All nodes use it, however they were started. The descriptor stays the same when the file changes, so no thread writes
 into a closed one. Standard output and standard error follow the log if they are the same file.
+
+Only a regular file is rotated. A FIFO, a device or a symbolic link, such as /dev/stdout, is left as it is.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import json
 import os
 import re
 import stat
+from contextlib import suppress
 from threading import Lock
 from typing import Any
 
@@ -23,7 +26,8 @@ from twisted.logger import (
     formatTime,
 )
 
-from dida.base.file_modes import PRIVATE_FILE
+from dida.base.file_modes import PRIVATE_FILE, is_open_at, is_regular_file, is_stream, private_log
+from dida.base.ownership import Owner, open_file
 from dida.base.text import escape_controls
 from dida.errors import UserError
 from dida.machine.pcs.log_folder import KEPT_LOGS
@@ -32,6 +36,7 @@ LOG_FORMATS = ("text", "json")
 LOG_SIZE = 5_000_000
 """Size at which a log file is rotated, in bytes."""
 STREAMS = (1, 2)
+FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
 
 _log = Logger()
 
@@ -67,13 +72,14 @@ def observer(out: Any, node: str, form: str) -> ILogObserver:
 class NodeLog:
     """The log in the file `path`; OSError when it cannot be opened. `write` may be called by any thread."""
 
-    def __init__(self, path: str, size: int = LOG_SIZE, kept: int = KEPT_LOGS) -> None:
+    def __init__(self, path: str, size: int = LOG_SIZE, kept: int = KEPT_LOGS, owner: Owner | None = None) -> None:
         self.path = os.path.abspath(path)
         self._size = size
         self._kept = kept
         self._changing = Lock()
         self._mine = True
-        self._descriptor = self._opened()
+        self._rotation_failed = False
+        self._descriptor = open_file(self.path, FLAGS, PRIVATE_FILE, owner)
 
     def fileno(self) -> int:
         """Return the descriptor of the file."""
@@ -97,15 +103,19 @@ class NodeLog:
 
     def reopen(self) -> None:
         """Open the file by its name again, as it may have been renamed or removed."""
+        if is_stream(self.path):  # in a daemon, /dev/stdout has become the null device
+            return
         try:
-            new = self._opened()
+            new = private_log(self.path, FLAGS)
         except OSError as problem:
             _log.error("cannot reopen {path}: {problem}", path=self.path, problem=problem.strerror)
             return
         try:
             old = os.fstat(self._descriptor)
-            os.fchmod(new, stat.S_IMODE(old.st_mode))
-            moved = [stream for stream in STREAMS if _is(stream, old)]
+            if stat.S_ISREG(old.st_mode) and stat.S_ISREG(os.fstat(new).st_mode):
+                with suppress(PermissionError):  # logrotate has created it for another owner
+                    os.fchmod(new, stat.S_IMODE(old.st_mode))
+            moved = [stream for stream in STREAMS if is_open_at(stream, old)]
             for descriptor in (self._descriptor, *moved):
                 os.dup2(new, descriptor, inheritable=descriptor in STREAMS)
         finally:
@@ -113,6 +123,8 @@ class NodeLog:
 
     def rotate(self) -> None:
         """Begin a new file; rename the older ones, and remove the oldest."""
+        if os.path.lexists(self.path) and not is_regular_file(self.path):
+            return
         if not self._mine or not self._changing.acquire(blocking=False):
             return
         try:
@@ -121,8 +133,11 @@ class NodeLog:
                 if os.path.exists(newer):
                     os.replace(newer, older)
             self.reopen()
+            self._rotation_failed = False
         except OSError as problem:
-            _log.error("cannot rotate {path}: {problem}", path=self.path, problem=problem.strerror)
+            if not self._rotation_failed:  # every further line tries again
+                _log.error("cannot rotate {path}: {problem}", path=self.path, problem=problem.strerror)
+            self._rotation_failed = True
         finally:
             self._changing.release()
 
@@ -131,8 +146,10 @@ class NodeLog:
         try:
             if os.fstat(self._descriptor).st_size > self._size:
                 self.rotate()
-            if os.stat(f"{self.path}.1").st_size > 2 * self._size:
-                os.truncate(f"{self.path}.1", 2 * self._size)  # another program may still append to it
+            older = f"{self.path}.1"
+            if os.lstat(older).st_size > 2 * self._size and is_regular_file(self.path):
+                with open(os.open(older, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "wb") as file:
+                    file.truncate(2 * self._size)  # another program may still append to it
         except OSError:
             return  # there is no older file
 
@@ -140,13 +157,11 @@ class NodeLog:
         """Rotate no more: in a forked child, the log is the parent's."""
         self._mine = False
 
-    def _opened(self) -> int:
-        return os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
 
-
-def _is(descriptor: int, file: os.stat_result) -> bool:
-    """Return True if that file is open at the descriptor."""
+def open_log(path: str, owner: Owner | None) -> NodeLog:
+    """Open the log of a process that will run as `owner`. Raises UserError."""
     try:
-        return os.path.samestat(os.fstat(descriptor), file)
-    except OSError:
-        return False
+        return NodeLog(path, owner=owner)
+    except OSError as problem:
+        reason = (problem.strerror or "").lower()
+        raise UserError(f"cannot write the log {path}: {reason}: choose another with --logfile") from None

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any, cast
 
@@ -19,6 +19,9 @@ from twisted.python.failure import Failure
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress, host_and_port, node_id
+from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import Owner
+from dida.base.text import escape_controls
 from dida.errors import BadRequest, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.exposition import Exposition
@@ -29,10 +32,12 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DRAIN, Ok, Status
 from dida.protocols.wire.settings import parse_duration
 from dida.services import security
+from dida.services.account import account_of, acting_as, provide_directory
 from dida.services.logs import log_format
 from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
-from dida.services.own_process import OwnProcess, shared_reactor
+from dida.services.own_process import OwnProcess, is_daemon, is_twist, shared_reactor
 from dida.services.ports import bind, bound_accepts, fail
+from dida.services.rundir import RunDirectory
 
 _log = Logger()
 
@@ -129,6 +134,10 @@ class Options(usage.Options):
 
     command = ""
     required: tuple[str, ...] = ()
+    paths: tuple[str, ...] = ()
+    """The options whose relative paths start where the command was typed, even with --rundir."""
+    account: Owner | None = None
+    """The account of --uid, to which twistd switches once the service is made."""
 
     def __init_subclass__(cls) -> None:
         """Name the option in errors about its value."""
@@ -157,7 +166,55 @@ class Options(usage.Options):
         for name in self.required:
             if self[name] in (None, ""):
                 raise usage.UsageError(f"missing --{name}")
+        self.account = account_of(self.parent or {})
+        self._note_relative_paths()
         self._own_files()
+
+    def warn(self, text: str) -> None:
+        """Print a warning about the command line."""
+        if sys.stderr is not None:
+            sys.stderr.write(f"twistd {self.command}: warning: {escape_controls(text)}\n")
+        if self.in_background:
+            _log.warn("{text}", text=text)
+
+    @property
+    def rundir(self) -> RunDirectory:
+        """The working directory of the running service."""
+        return RunDirectory(self.parent or {}, self.warn)
+
+    def _note_relative_paths(self) -> None:
+        rundir = self.rundir
+        for name in (*self.paths, "tls", "tokens"):
+            if self.get(name) != self.defaults.get(name):
+                rundir.note_outside(name, self[name])
+        if self.parent is not None:
+            rundir.note_outside("logfile", self.parent.get("logfile"))
+            if self.parent.get("pidfile") != "twistd.pid":
+                rundir.note_outside("pidfile", self.parent.get("pidfile"))
+
+    def provide(self, option: str, mode: int = PRIVATE_DIRECTORY, *, is_required: bool = True) -> None:
+        """Create an option's directory for the account of --uid. If that cannot use it, end the process or warn."""
+        if self.account is None or not self[option]:
+            return
+        try:
+            problem = provide_directory(self[option], self.account, mode)
+        except UserError as refusal:
+            fail(self.command, str(refusal))
+        if problem and is_required:
+            fail(self.command, f"--{option}: {problem}")
+        if problem:
+            self.warn(f"--{option}: {problem}")
+
+    @contextmanager
+    def opening(self, option: str) -> Iterator[None]:
+        """Open an option's directory in this block, as the account of --uid. A UserError ends the process."""
+        self.provide(option)
+        try:
+            with acting_as(self.account):
+                yield
+        except UserError as problem:
+            account = "" if self.account is None else f" with --uid {self.account.uid}"
+            fail(self.command, f"--{option}{account}: {problem}")
 
     def opt_version(self) -> None:
         """Show the version and exit."""
@@ -167,16 +224,13 @@ class Options(usage.Options):
     @property
     def in_background(self) -> bool:
         """Whether twistd makes a daemon of the process."""
-        return self.parent is not None and not (self.parent.get("nodaemon") or self.parent.get("debug"))
+        return self.parent is not None and is_daemon(self.parent)
 
     def _own_files(self) -> None:
         """twistd keeps one twistd.pid and one twistd.log a folder; here several nodes in one folder are normal."""
         parent = self.parent
         if parent is None:
             return
-        folder = parent.get("rundir") or "."
-        if not os.path.isdir(folder):
-            raise UserError(f"--rundir {folder}: no such folder")
         name = (self.get("id") or self.command).replace(os.sep, "_")
         if parent.get("pidfile") == "twistd.pid":
             parent["pidfile"] = f"{name}.pid" if self.in_background else ""
@@ -239,7 +293,8 @@ class NodeOptions(Options):
     def postOptions(self) -> None:
         super().postOptions()
         if self["wait"] is not None and self.parent is not None and not self.in_background:
-            raise usage.UsageError("--wait is for a node in the background: leave out -n")
+            advice = "use twistd instead of twist" if is_twist(self.parent) else "leave out -n"
+            raise usage.UsageError(f"--wait is for a node in the background: {advice}")
         if self.parent is not None:
             patience = stretched(END_TIME) + float(self.get("drain") or DRAIN)
             self.process = OwnProcess(self.command, self["id"], self.parent, self["wait"], patience, self["log-format"])
@@ -258,7 +313,7 @@ class Port(Service):
     def privilegedStartService(self) -> None:
         super().privilegedStartService()
         if self._process is not None:
-            self._process.write_pid()
+            self._process.write_pid(self._reactor)
 
     def startService(self) -> None:
         super().startService()
@@ -283,8 +338,12 @@ class Listening(Port):
         super().startService()
         if self._process is not None:
             self._process.connections = self._descriptors
-            if self._process.on_begun():
-                self._readiness.start(READY_INTERVAL, now=False)
+            self._reactor.callWhenRunning(self._announce, self._process)
+
+    def _announce(self, process: OwnProcess) -> None:
+        """Let the command return. Before the reactor runs, the start can still fail."""
+        if process.on_begun():
+            self._readiness.start(READY_INTERVAL, now=False)
 
     def _descriptors(self) -> list[int]:
         """Those of the connections, also of those that are not read from now."""

@@ -9,20 +9,21 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterable, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from typing import Any
 
 from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver
 
-from dida.errors import UserError
+from dida.base.file_modes import is_regular_file
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
 from dida.protocols.slowdown import stretched
-from dida.services.logs import NodeLog, observer
-from dida.services.pid_file import PidFile
-from dida.services.signals import Signals, outlive_signals
+from dida.services.account import account_of, acting_as
+from dida.services.logs import NodeLog, observer, open_log
+from dida.services.pid_file import take_over_pid_file
+from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_ready
 
 YOUNG = 20_000
@@ -32,6 +33,16 @@ BEGIN_TIME = 60.0
 """Seconds for a node in the background to listen, which the command waits for in any case."""
 LOOK_INTERVAL = 1.0
 """Seconds between two looks at the log's size."""
+
+
+def is_twist(options: Mapping[str, Any]) -> bool:
+    """Return True for the options of `twist`, which runs twistd's plugins in the foreground."""
+    return "reactorName" in options
+
+
+def is_daemon(options: Mapping[str, Any]) -> bool:
+    """Return True if the options of twistd or twist put the process into the background."""
+    return not (is_twist(options) or options.get("nodaemon") or options.get("debug"))
 
 
 class OwnProcess:
@@ -54,15 +65,16 @@ class OwnProcess:
         self.name = name
         self.wait = wait
         self.patience = patience
-        self._in_background = not (twistd.get("nodaemon") or twistd.get("debug"))
+        self._in_background = is_daemon(twistd)
+        self._account = account_of(twistd)
         file = twistd.get("logfile")
         elsewhere = not file or file == "-" or twistd.get("logger") or twistd.get("syslog")
         self.log_path = None if elsewhere else os.path.abspath(str(file))
-        pid_path = twistd.get("pidfile")
-        self.pid_file = PidFile(pid_path, name) if pid_path else None
+        self.pid_file = take_over_pid_file(twistd, name, self._account)
         self.log_format = log_format
         self._to_console = not (file and file != "-") and not twistd.get("logger") and not twistd.get("syslog")
-        twistd["pidfile"] = ""  # twistd refuses to start when the file names whatever lives
+        if is_twist(twistd) and (log_format == "json" or twistd["logFormat"] == "text"):
+            twistd["fileLogObserverFactory"] = lambda file: observer(file, name, log_format)
         if self._in_background and twistd.get("umask") is None:
             twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
         self.connections: Callable[[], Iterable[int]] = tuple
@@ -84,13 +96,8 @@ class OwnProcess:
             seconds = stretched(BEGIN_TIME) if self.wait is None else self.wait
             self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path)
         if self.log_path is not None:
-            try:
-                self._log = NodeLog(self.log_path)
-            except OSError as problem:
-                reason = os.strerror(problem.errno or 0).lower()
-                raise UserError(
-                    f"cannot write the log {self.log_path}: {reason}: choose another with --logfile"
-                ) from None
+            self._log = open_log(self.log_path, self._account)
+            self._check_rotation(self.log_path)
         if self.pid_file is not None:
             self.pid_file.claim(self.patience, self._say)
         reactor = shared_reactor()
@@ -106,8 +113,9 @@ class OwnProcess:
         if self._log is not None or self._to_console:
             application.setComponent(ILogObserver, observer(self._log or sys.stdout, self.name, self.log_format))
 
-    def write_pid(self) -> None:
+    def write_pid(self, reactor: Any) -> None:
         """This is the process that stays."""
+        postpone_ending(reactor)
         if self.pid_file is not None:
             self.pid_file.write()
 
@@ -116,6 +124,16 @@ class OwnProcess:
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
             say_ready(waiter)
+
+    def _check_rotation(self, log: str) -> None:
+        if self._account is None or not is_regular_file(log):
+            return
+        with acting_as(self._account):
+            for path in (os.path.dirname(log), log):
+                if not os.access(path, os.W_OK, effective_ids=True):
+                    problem = f"--uid {self._account.uid} cannot write to {path}, which rotating the log needs"
+                    self._say(f"warning: {problem}: change its owner, or choose another --logfile")
+                    return
 
     def _say(self, text: str) -> None:
         sys.stderr.write(f"twistd {self.command}: {text}\n")

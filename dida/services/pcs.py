@@ -37,6 +37,7 @@ from dida.machine.pcs.node import PcsNode
 from dida.machine.pcs.processes import LineWriter
 from dida.machine.pcs.shutdown import OrderlyStop
 from dida.machine.pcs.table import Processes
+from dida.protocols.shared_streams import StreamReader
 from dida.protocols.wire.messages import DRAIN
 from dida.services.memory import half_of_memory, memory_size
 from dida.services.node import NodeOptions, NodeService, default_reactor, number
@@ -76,6 +77,7 @@ class _Attached(LineReceiver):
 
 class Options(NodeOptions):
     command = "dida-pcs"
+    paths = ("logs", "data", "operators")
     synopsis = "[options]"
     longdesc = "The Process Creation Service: one per machine, starts nodes for the puppetmaster."
     optParameters = [
@@ -144,6 +146,8 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
     except UserError as problem:
         fail(options.command, str(problem))
     reactor = default_reactor(reactor, options)
+    options.provide("logs")
+    options.provide("data", 0o777, is_required=False)
     logs: str = options["logs"]
     try:
         make_directory(logs, PRIVATE_DIRECTORY, parents=True)
@@ -208,6 +212,5 @@ def _follow_stop_policy(node: PcsNode, folder: Path) -> None:
 
 
 def _attach(reactor: Any, node: PcsNode) -> None:
-    from twisted.internet.stdio import StandardIO
-
-    reactor.callWhenRunning(StandardIO, _Attached(reactor, node), reactor=reactor)
+    parent = _Attached(reactor, node)
+    reactor.callWhenRunning(StreamReader, reactor, 0, parent.dataReceived, parent.connectionLost)

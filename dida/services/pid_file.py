@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
+from contextlib import suppress
+from typing import Any
 
 from twisted.logger import Logger
 
-from dida.base.file_modes import PRIVATE_FILE
+from dida.base.file_modes import PRIVATE_FILE, is_stream
+from dida.base.ownership import Owner, is_root
 from dida.errors import UserError
 from dida.machine.pcs.processes import start_time
 from dida.protocols.clock import monotonic, sleep
@@ -22,14 +25,16 @@ NOTICE = 1.0
 """Time-out for a node that was sent a signal to begin its shutdown, in seconds."""
 INTERVAL = 0.05
 """Seconds between two looks at whether the lock is free."""
+READABLE = 0o644
 
 _log = Logger()
 
 
 class PidFile:
-    """The file `path` of the node `name`."""
+    """The file `path` of the node `name`, which will run as `account` if root starts it with --uid."""
 
-    def __init__(self, path: str, name: str, notice: float = NOTICE) -> None:
+    def __init__(self, path: str, name: str, notice: float = NOTICE, account: Owner | None = None) -> None:
+        self._account = account
         self.path = os.path.abspath(path)
         self._name = name
         self._notice = notice
@@ -71,7 +76,9 @@ class PidFile:
     def write(self) -> None:
         """Name this process in it; the lock is held from now on."""
         new = f"{self.path}.{os.getpid()}.new"
-        descriptor = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE_FILE)
+        descriptor = _create(new)
+        if self._account is not None or (is_root() and os.stat(os.path.dirname(new)).st_uid != 0):
+            os.fchmod(descriptor, READABLE)  # it stays root's, since init systems distrust any other pid file
         os.write(descriptor, b"%d\n" % os.getpid())
         os.fsync(descriptor)
         _locked(descriptor, fcntl.LOCK_EX)
@@ -99,7 +106,7 @@ class PidFile:
             raise UserError(f"cannot write the pid file {self.path}: it is a folder")
         new = f"{self.path}.{os.getpid()}.new"
         try:
-            os.close(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE))
+            os.close(_create(new))
             os.unlink(new)
         except OSError as problem:
             reason = os.strerror(problem.errno or 0).lower()
@@ -119,6 +126,21 @@ class PidFile:
             return os.path.samestat(os.fstat(descriptor), os.stat(self.path))
         except OSError:
             return False
+
+
+def take_over_pid_file(twistd: MutableMapping[str, Any], name: str, account: Owner | None) -> PidFile | None:
+    """Return the pid file that twistd's options name, if any, and keep twistd from writing it."""
+    path = twistd.get("pidfile")
+    twistd["pidfile"] = ""  # twistd refuses to start when the file names whatever lives
+    if not path or is_stream(path):  # /dev/null must not be replaced
+        return None
+    return PidFile(path, name, account=account)
+
+
+def _create(path: str) -> int:
+    with suppress(FileNotFoundError):
+        os.unlink(path)
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE_FILE)
 
 
 def _locked(descriptor: int, how: int) -> bool:

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.logger import ILogObserver
 
 from dida.base.addresses import Address
-from dida.base.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, prepare_private, private
+from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import (
     make_directory,
 )
@@ -23,17 +22,19 @@ from dida.machine.pcs.data_root import check_data_root
 from dida.machine.pcs.launch import node_option
 from dida.machine.project.config import app_config
 from dida.services import security
-from dida.services.logs import NodeLog, observer
+from dida.services.logs import NodeLog, observer, open_log
 from dida.services.node import Options as CommonOptions
 from dida.services.node import number
-from dida.services.own_process import shared_reactor
+from dida.services.own_process import is_twist, shared_reactor
+from dida.services.pid_file import PidFile, take_over_pid_file
 from dida.services.ports import fail
-from dida.services.stock import stock_folder
+from dida.services.signals import postpone_ending
 from dida.worker.runner.code.loading import OperatorFolder
 
 
 class Options(CommonOptions):
     command = "puppetmaster"
+    paths = ("logs",)
     synopsis = "[options] [< SCRIPT]"
     longdesc = "The console of DIDA: commands at a prompt on a terminal (try help), or a script on standard input."
     optParameters = [
@@ -63,6 +64,7 @@ class Options(CommonOptions):
 
     def __init__(self) -> None:
         super().__init__()
+        self.pid_file: PidFile | None = None
         self["pcs"] = []
         self["attach"] = []
         self["files"] = []
@@ -82,6 +84,7 @@ class Options(CommonOptions):
 
     def opt_files(self, folder: str) -> None:
         """Folder of applications and data, with its subfolders; repeatable. [default: pmscripts]"""
+        folder = self.rundir.find("files", folder)
         if not os.path.isdir(folder):
             raise UserError(f"--files {folder}: no such folder")
         self["files"].append(folder)
@@ -95,27 +98,48 @@ class Options(CommonOptions):
         """Line to play before the script; repeatable."""
         self["first"].append(line)
 
+    def postOptions(self) -> None:
+        super().postOptions()
+        self.pid_file = take_over_pid_file(self.parent or {}, self.command, self.account)
+        if self["operators"]:
+            self["operators"] = self.rundir.find("operators", self["operators"])
+        if self["data"]:
+            self["data"] = self.rundir.resolve("data", self["data"])
+        self["history"] = self.rundir.resolve("history", os.path.expanduser(self["history"]))
+
 
 class PuppetMasterService(Service):
-    """A session, and its log: a file, unless twistd's own options say where."""
+    """A session, with its log file and its pid file, if it has them."""
 
-    def __init__(self, session: Session, twistd: Mapping[str, Any]) -> None:
+    def __init__(self, session: Session, log: NodeLog | None, pid_file: PidFile | None) -> None:
         self.session = session
-        self._twistd = twistd
+        self._log = log
+        self._pid_file = pid_file
 
     def setServiceParent(self, parent: Any) -> None:
         super().setServiceParent(parent)
-        if not any(self._twistd.get(option) for option in ("logfile", "logger", "syslog")):
-            log = cast(Any, NodeLog(os.path.join(self.session.logs, "puppetmaster.log")))
-            parent.setComponent(ILogObserver, observer(log, "puppetmaster", "text"))
-        elif self._twistd.get("logfile") not in (None, "", "-"):
-            prepare_private(self._twistd["logfile"])
+        if self._log is not None:
+            parent.setComponent(ILogObserver, observer(self._log, "puppetmaster", "text"))
+
+    def privilegedStartService(self) -> None:
+        super().privilegedStartService()
+        if self._pid_file is not None:
+            postpone_ending(self.session.reactor)
+            self._pid_file.write()
+            self.session.reactor.addSystemEventTrigger("after", "shutdown", self._pid_file.remove)
 
     def startService(self) -> None:
         super().startService()
-        if pid_file := self._twistd.get("pidfile"):  # twistd has just written it
-            os.chmod(pid_file, PRIVATE_FILE)
+        reactor, log = self.session.reactor, self._log
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
+            signal.signal(signal.SIGHUP, self._hang_up)
+        if log is not None:
+            signal.signal(signal.SIGUSR1, lambda number, frame: reactor.callFromThread(log.rotate))
         self.session.start()
+
+    def _hang_up(self, number: int, frame: object) -> None:
+        if self.running:
+            self.session.reactor.sigTerm(number, frame)
 
     def stopService(self) -> Deferred[None]:
         super().stopService()
@@ -123,7 +147,7 @@ class PuppetMasterService(Service):
 
 
 def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
-    if options.parent is not None and not options.parent.get("nodaemon"):
+    if options.in_background:
         fail(options.command, "a console cannot go into the background: write twistd -n puppetmaster")
     for name in ("stdin", "stdout"):
         if getattr(sys, name) is None:
@@ -133,11 +157,13 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         security.protect(options, "puppetmaster")
     except UserError as problem:
         fail(options.command, str(problem))
+    options.provide("logs")
+    if not options["check"]:
+        options.provide("data", 0o777, is_required=False)
     logs: str = options["logs"]
     try:
         make_directory(logs, PRIVATE_DIRECTORY, parents=True)
-        with open(os.path.join(logs, "puppetmaster.log"), "ab", opener=private):
-            pass
+        log = NodeLog(os.path.join(logs, "puppetmaster.log"), owner=options.account)
     except OSError as problem:
         fail(
             options.command, f"cannot write into the folder of --logs {logs}: {os.strerror(problem.errno or 0).lower()}"
@@ -145,9 +171,9 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
     operators = options["operators"]
     if operators is not None and not os.path.isdir(operators):
         fail(options.command, f"--operators {operators}: no such folder")
-    folder = OperatorFolder(operators or stock_folder("operators"))
-    folders = options["files"] or [stock_folder("pmscripts")]
-    has_app = (operators is None and app_config(Path()) is not None) or any(
+    folder = OperatorFolder(operators or options.rundir.default_folder("operators"))
+    folders = options["files"] or [options.rundir.default_folder("pmscripts")]
+    has_app = (operators is None and app_config(options.rundir.path) is not None) or any(
         each.startswith(("worker.app=", "worker.modules=", "worker.django=", "worker.celery="))
         for each in options["node-option"]
     )
@@ -157,4 +183,23 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
             session.read_keys(os.open("/dev/tty", os.O_RDONLY))
         except OSError:
             fail(options.command, "--step needs a terminal to read key presses from")
-    return PuppetMasterService(session, options.parent or {})
+    try:
+        if options.pid_file is not None:
+            options.pid_file.claim(0.0, options.warn)
+        return PuppetMasterService(session, _choose_log(options, log), options.pid_file)
+    except UserError as problem:
+        fail(options.command, str(problem))
+
+
+def _choose_log(options: Options, default: NodeLog) -> NodeLog | None:
+    """Return the file to log to, or None if the options of twistd or twist send the log elsewhere."""
+    twistd: Any = options.parent or {}
+    if is_twist(twistd):
+        if twistd["logFile"] is not sys.stdout:
+            return None
+        twistd["fileLogObserverFactory"] = lambda stdout: observer(default, "puppetmaster", "text")
+    if twistd.get("logger") or twistd.get("syslog") or twistd.get("logfile") == "-":
+        return None
+    if twistd.get("logfile"):
+        return open_log(twistd["logfile"], options.account)
+    return default

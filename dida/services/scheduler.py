@@ -13,7 +13,7 @@ from twisted.python import usage
 
 from dida.base.addresses import NodeAddress, StorageAddress
 from dida.blobs.files import LAST_STORE, check_same_store
-from dida.errors import DidaError, UserError, plain
+from dida.errors import DidaError, plain
 from dida.protocols import tls
 from dida.protocols.wire.settings import parse_duration
 from dida.scheduler.runs.runs import Runs
@@ -55,6 +55,7 @@ class Options(NodeOptions):
     """The options of a scheduler."""
 
     command = "dida-scheduler"
+    paths = ("data", "blobs")
     synopsis = "--id sc1 --url http://localhost:2000 [options]"
     optFlags = [
         ["local", None, "for dida up --local: declared schedules start paused, and no other outbox is adopted"],
@@ -167,7 +168,10 @@ def _blob_store(options: Options) -> str:
     try:
         if options["data"]:
             check_same_store(options["data"], place)
-        return prepare(place if "://" in place else os.path.abspath(place))
+        if "://" in place:
+            return prepare(place)
+        options.provide("blobs", 0o777, is_required=False)
+        return prepare(os.path.abspath(place))
     except DidaError as problem:
         fail(options.command, f"--blobs: {plain(problem)}")
 
@@ -176,7 +180,5 @@ def _keeping(options: Options, runs: Runs, reactor: Any) -> Keeping:
     """What saves the runs; those that are on disk are in the table of runs then."""
     from dida.scheduler.server.keeping import open_folder  # a scheduler without --data starts without SQLite
 
-    try:
+    with options.opening("data"):
         return open_folder(options["data"], options["id"], runs, reactor)
-    except UserError as problem:
-        fail(options.command, f"--data: {problem}")

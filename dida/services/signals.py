@@ -24,6 +24,13 @@ def outlive_signals() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
+def postpone_ending(reactor: Any) -> None:
+    """Have TERM and INT stop the reactor as soon as it runs, rather than kill a process that has a pid file."""
+    signal.signal(signal.SIGTERM, reactor.sigTerm)
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        signal.signal(signal.SIGINT, reactor.sigInt)
+
+
 class Signals:
     """The signals of a process that runs `reactor`.
 

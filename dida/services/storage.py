@@ -11,7 +11,6 @@ from twisted.python import usage
 
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Shards
-from dida.errors import UserError
 from dida.protocols.clock import time_of_day
 from dida.services.memory import half_of_memory, memory_size, own_memory
 from dida.services.node import (
@@ -25,7 +24,6 @@ from dida.services.node import (
     milliseconds,
     number,
 )
-from dida.services.ports import fail
 from dida.services.servers import following_servers
 from dida.storage.replication import failpoints
 from dida.storage.replication.changes import MEMORY
@@ -59,6 +57,7 @@ class Options(NodeOptions):
     """The options of a storage node."""
 
     command = "dida-storage"
+    paths = ("data",)
     synopsis = "[options]"
     required = ("id", "replica", "url")
     optParameters = [
@@ -222,12 +221,10 @@ def _disk(options: Options, reactor: Any, me: Member, config: Config) -> tuple[D
     from dida.storage.server.disk_log import open_log  # a node without --data starts without SQLite
 
     shards = Shards({me.replica, *(named.replica for named in options["storage"])}, config.replication_factor)
-    try:
+    with options.opening("data"):
         return open_log(
             reactor, options["data"], me, config, shards, options["sync"] or 0.0, float(options["disk-timeout"])
         )
-    except UserError as problem:
-        fail(options.command, f"--data: {problem}")
 
 
 def _base36(number: int) -> str:

@@ -17,7 +17,7 @@ from dida.protocols.clock import monotonic, sleep
 
 READY = b"r"
 END_TIME = 1.0
-"""Seconds for twistd to end, once the node has ended."""
+"""Seconds for twistd to end, once the node is ready or has ended."""
 INTERVAL = 0.02
 """Seconds between two looks at whether it has."""
 
@@ -48,6 +48,9 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float) -> 
     if not readable:
         return 1, f"{name} is not ready after {seconds:g} s, and keeps running"
     if os.read(hears, 1) == READY:
+        # The processes between this one and the node hold its port and its locks until they have ended.
+        _status(child)
+        select.select([hears], [], [], END_TIME)
         return 0, ""
     status = _status(child)
     if status > 0:

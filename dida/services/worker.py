@@ -34,9 +34,9 @@ from dida.services.node import (
     milliseconds,
     number,
 )
+from dida.services.own_process import is_twist
 from dida.services.ports import fail
 from dida.services.servers import following_servers
-from dida.services.stock import stock_folder
 from dida.services.traces import node_provider
 from dida.worker.hosts.group import RunnerLimits
 from dida.worker.hosts.isolated import Bounds
@@ -73,6 +73,7 @@ class Options(NodeOptions):
     """The options of a worker."""
 
     command = "dida-worker"
+    paths = ("operators", "app", "env-file")
     synopsis = "--id w1 --url http://localhost:4001 [options]"
     optParameters = [
         ["gossip-delay", None, 0, "delay before a request is forwarded, in ms", milliseconds],
@@ -217,9 +218,11 @@ class Options(NodeOptions):
             raise usage.UsageError(f"--operator-sandbox {self['operator-sandbox']}: expected none, landlock or bwrap")
         if self["max-runner-memory"] and not resident_memory(os.getpid()):
             raise usage.UsageError("--max-runner-memory cannot be measured here: use --max-steps-per-runner")
+        for root in self.roots:
+            self.rundir.note_outside("path", root)
         self.app = self._app()
         if self["operators"] is None:
-            self["operators"] = stock_folder("operators")
+            self["operators"] = "operators" if os.path.isdir("operators") else self.rundir.default_folder("operators")
         self["operators"] = os.path.abspath(self["operators"])
         check(self["operator-sandbox"], self["operators"], secrets)
         if self.app is None and not os.path.isdir(self["operators"]):
@@ -239,6 +242,17 @@ class Options(NodeOptions):
             return ""
         return f"{socket.gethostname()} {self.address.host} {os.getcwd()}"
 
+    def _default_config(self) -> Path | None:
+        """Return the dida.toml to follow. Code where the command was typed takes precedence over that in --rundir."""
+        config = app_config(Path())
+        if not self.rundir.is_elsewhere:
+            return config
+        if config is None and not os.path.isdir("operators"):
+            return app_config(self.rundir.path)
+        used = os.path.abspath(config or "operators")
+        self.warn(f"the worker uses {used}, despite --rundir: name its code with --app or --operators")
+        return config
+
     def _app(self) -> AppOrigin | None:
         """Return the application that the options name, or else that of the working directory. Raises UserError."""
         setup, django, env_file = (self[name] or "" for name in ("setup", "django", "env-file"))
@@ -246,8 +260,10 @@ class Options(NodeOptions):
         if (self["operators"] is not None) + (self["app"] is not None) + (app != App()) > 1:
             raise ContradictoryOptions("give only one of --operators, --app and --modules")
         if app != App():
+            if self.rundir.is_elsewhere and not self.roots:
+                self.warn(f"the application is imported from {os.getcwd()}, despite --rundir: name it with --app")
             return AppOrigin(os.getcwd(), resolved(app, Path.cwd()), reloads_by_default=reloads_by_default())
-        if self["operators"] is not None or (given := self["app"] or app_config(Path())) is None:
+        if self["operators"] is not None or (given := self["app"] or self._default_config()) is None:
             return None
         config = Path(given).absolute()
         if (declared := load(config, Project).app) is None:
@@ -278,6 +294,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         install_timeout=float(options["install-timeout"]),
         drain=DRAIN if drain is None else drain,
     )
+    streams = Streams()
     node = WorkerNode(
         reactor,
         me,
@@ -288,7 +305,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         max_steps=int(options["max-operators"]),
         schedulers=options.schedulers,
         drain=drain,
-        streams=Streams(),
+        streams=streams,
         on_end=reactor.stop,
         app=options.app,
         pool_group=options.pool_group(),
@@ -296,4 +313,6 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         queues=options.queues,
         declaration=options.declaration if options.foreground else None,
     )
+    if options.parent is not None and is_twist(options.parent):
+        reactor.callWhenRunning(streams.start)  # twist redirects them to its log after it has started the node
     return following_servers(NodeService(node, options, reactor), reactor, node.follow_servers)

@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec import json
 
 from dida.base.addresses import Address, is_loopback
-from dida.base.file_modes import PRIVATE_DIRECTORY, private
+from dida.base.file_modes import PRIVATE_DIRECTORY, is_stream, private
 from dida.base.ownership import (
     make_directory,
 )
@@ -79,7 +79,7 @@ class PcsProcess:
         make_directory(self._logs, PRIVATE_DIRECTORY)
         log = self._logs / "pcs.log"
         with open(log, "ab", opener=private) as output:
-            offset = output.tell()
+            offset = os.fstat(output.fileno()).st_size
             arguments = command_line(*self._words, "--attached", "--quiet", output=str(log))
             process = self._process = subprocess.Popen(  # noqa: S603
                 arguments, stdin=subprocess.PIPE, stdout=output, stderr=output, env=self._environment
@@ -95,7 +95,7 @@ class PcsProcess:
                     return
             except DidaError as problem:
                 why = plain(problem)
-        if process.poll() is not None:
+        if process.poll() is not None and not is_stream(str(log)):
             with log.open("rb") as file:
                 file.seek(offset)
                 why = file.read().decode(errors="replace").strip().rpartition("\n")[2]

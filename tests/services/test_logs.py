@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from twisted.logger import Logger
 
+from dida.machine.pcs.processes import OutputFile
 from dida.protocols.clock import time_of_day
 from dida.services.logs import NodeLog, observer
 
@@ -135,3 +136,28 @@ def test_control_characters_are_escaped(form):
     out = io.StringIO()
     Logger(observer=observer(out, "w1", form)).info("printed {text}", text="\x1b[2J\r\x9bé")
     assert out.getvalue().removesuffix("\n").isprintable() and "é" in out.getvalue()
+
+
+def test_links_are_neither_rotated_nor_truncated(tmp_path):
+    (tmp_path / "w1.log").symlink_to("target")
+    (tmp_path / "w2.log.1").symlink_to("target")
+    log = NodeLog(str(tmp_path / "w1.log"), size=10)
+    for _ in range(5):
+        log.write("a line\n")
+    NodeLog(str(tmp_path / "w2.log"), size=10).look()
+    assert (tmp_path / "target").read_text() == "a line\n" * 5
+
+
+def test_a_fifo_is_left_to_its_reader(tmp_path):
+    """Neither the node's rotation nor the PCS takes it away."""
+    os.mkfifo(path := tmp_path / "w1.log")
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        output = OutputFile(str(path), print)
+        output.begin().close()
+        log = NodeLog(str(path))
+        log.rotate()
+        log.write("a line\n")
+        output.end()
+        assert reader.read() == b"a line\n"
+    log.reopen()
+    assert os.listdir(tmp_path) == ["w1.log"]

@@ -25,7 +25,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida.base.addresses import Address
-from dida.base.file_modes import private
+from dida.base.file_modes import is_stream, private_log
 from dida.machine.pcs.log_folder import KEPT_LOGS
 from dida.protocols.clock import utc_ctime
 from dida.protocols.endpoints import HostnameEndpoint
@@ -219,13 +219,17 @@ class OutputFile:
 
     def begin(self) -> BinaryIO:
         """Open the file for the process to append to; skip what earlier processes have written."""
-        writing = open(self.path, "ab", buffering=0, opener=private)  # noqa: SIM115 - the caller closes it
+        writing = open(self.path, "ab", buffering=0, opener=private_log)  # noqa: SIM115 - the caller closes it
+        if is_stream(self.path):  # it has a reader of its own
+            return writing
         self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115 - closed at the node's end
         self._file.seek(0, os.SEEK_END)
         return writing
 
     def resume(self) -> None:
         """Go on at the end of the file; keep its newest lines."""
+        if is_stream(self.path):
+            return
         with suppress(OSError):
             self._file = open(self.path, "rb", buffering=0)  # noqa: SIM115 - closed at the node's end
             size = self._file.seek(0, os.SEEK_END)

@@ -1,0 +1,58 @@
+"""The account of `twistd --uid`. twistd switches to it only after a service is made, and has opened its files."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import Owner, is_root, make_directory
+from dida.errors import UserError
+
+
+def account_of(twistd: Mapping[str, Any]) -> Owner | None:
+    """Return the account to which root will switch, if any. Raises UserError."""
+    uid, gid = twistd.get("uid"), twistd.get("gid")
+    if not uid or not is_root():
+        return None
+    try:
+        entry = pwd.getpwuid(uid)
+    except (KeyError, OverflowError):
+        raise UserError(f"--uid {uid}: there is no such account: create it, or name another") from None
+    return Owner(uid, entry.pw_gid if gid is None else gid)
+
+
+@contextmanager
+def acting_as(account: Owner | None) -> Iterator[None]:
+    """Run a block with the account's permissions, so that it owns what the block creates. Raises UserError."""
+    with ExitStack() as stack:
+        if account is not None:
+            groups, gid = os.getgroups(), os.getegid()
+            try:
+                os.initgroups(pwd.getpwuid(account.uid).pw_name, account.gid)
+                stack.callback(os.setgroups, groups)
+                os.setegid(account.gid)
+                stack.callback(os.setegid, gid)
+                os.seteuid(account.uid)
+                stack.callback(os.seteuid, 0)
+            except OSError as problem:
+                raise UserError(f"cannot switch to --uid {account.uid}: {(problem.strerror or '').lower()}") from None
+        yield
+
+
+def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) -> str:
+    """Create a directory for the account unless it exists. Return why the account cannot use it, or nothing."""
+    with suppress(OSError):  # it is reported below
+        make_directory(path, mode, parents=True, owner=account)
+    path = os.path.realpath(path)
+    with acting_as(account):
+        with suppress(OSError):  # root may have fewer rights than the account, as on NFS
+            make_directory(path, mode, parents=True)
+        if not os.path.isdir(path):
+            return f"--uid {account.uid} cannot reach a directory at {path}: check those above it, or name another"
+        if not os.access(path, os.W_OK | os.X_OK, effective_ids=True):
+            return f"--uid {account.uid} cannot write in {path}: run chown -R {account.uid} on it, or name another"
+    return ""

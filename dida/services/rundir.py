@@ -1,0 +1,58 @@
+"""Resolves relative paths under `twistd --rundir`.
+
+twistd changes the directory only after it has made the service. Most options therefore name a path from the directory
+of the command, and some one from `--rundir`. Existing data depends on which, so each keeps its meaning, with a warning.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from dida.errors import UserError
+from dida.services.stock import stock_folder
+
+
+class RunDirectory:
+    """The working directory that twistd's options give a service. Raises UserError if it is missing."""
+
+    def __init__(self, twistd: Mapping[str, Any], warn: Callable[[str], None]) -> None:
+        self.path = Path(twistd.get("rundir") or os.curdir)
+        self._warn = warn
+        self.is_elsewhere = False
+        if self.path != Path():
+            if not os.path.isdir(self.path):
+                raise UserError(f"--rundir {self.path}: no such folder")
+            self.is_elsewhere = not twistd.get("chroot") and os.path.realpath(self.path) != os.getcwd()
+
+    def note_outside(self, option: str, path: str | None) -> None:
+        """Warn of a relative path that does not start at this directory."""
+        if path and self._is_ambiguous(path):
+            self._warn(f"--{option} {path} means {os.path.abspath(path)}, despite --rundir: give an absolute path")
+
+    def resolve(self, option: str, path: str) -> str:
+        """Return a path that starts at this directory, with a warning if it was relative."""
+        if not self._is_ambiguous(path):
+            return path
+        inside = str(self.path.resolve() / path)
+        self._warn(f"--{option} {path} means {inside}, because of --rundir: give an absolute path")
+        return inside
+
+    def find(self, option: str, folder: str) -> str:
+        """Return a folder to read: the one in this directory, or else the one where the command was typed."""
+        if self._is_ambiguous(folder) and not os.path.isdir(self.path / folder) and os.path.isdir(folder):
+            self.note_outside(option, folder)
+            return os.path.abspath(folder)
+        return self.resolve(option, folder)
+
+    def default_folder(self, name: str) -> str:
+        """Return `operators` or `pmscripts`: in this directory, where the command was typed, or else in DIDA."""
+        if not self.is_elsewhere:
+            return stock_folder(name)
+        inside = self.path.resolve() / name
+        return str(inside) if os.path.isdir(inside) else os.path.abspath(stock_folder(name))
+
+    def _is_ambiguous(self, path: str) -> bool:
+        return self.is_elsewhere and not os.path.isabs(path) and "://" not in path and path != "-"

@@ -1,0 +1,201 @@
+"""One table puts the options of twistd, and the signals, to every plugin."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
+from tempfile import TemporaryDirectory
+
+import psutil
+import pytest
+from twisted.application.service import ServiceMaker
+
+from tools.harness.nodes import TWISTD, environment, free_port, until
+from twisted.plugins import dida_plugins
+
+NOBODY = 65534
+TWIST = [sys.executable, "-m", "twisted"]
+PLUGINS = sorted(each.tapname for each in vars(dida_plugins).values() if isinstance(each, ServiceMaker))
+OWN_OPTIONS = {
+    "dida-http": "--id n --url localhost:{port} --scheduler localhost:{other} --files code",
+    "dida-pcs": "--id n --url localhost:{port} --data d",
+    "dida-scheduler": "--id n --url localhost:{port} --data d --blobs b",
+    "dida-storage": "--id n --url localhost:{port} --replica 1 --data d",
+    "dida-worker": "--id n --url localhost:{port} --operators code",
+    "puppetmaster": "--stay --pcs localhost:{other} --debug-port {port} --data d",
+}
+
+
+class Plugin:
+    """One of twistd's commands, in a directory of its own."""
+
+    def __init__(self, name, folder):
+        self.name = name
+        self.folder = folder
+        self.port = free_port()
+        self.is_console = name == "puppetmaster"
+        (folder / "code").mkdir()
+
+    def launch(self, options, program=TWISTD):
+        own = OWN_OPTIONS[self.name].format(port=self.port, other=free_port())
+        words = [*program, *options.split(), self.name, *own.split()]
+        with open(self.folder / "output", "ab") as output:
+            output.truncate(0)
+            self.process = subprocess.Popen(
+                words, cwd=self.folder, env=environment(), stdin=subprocess.DEVNULL, stdout=output, stderr=output
+            )
+        return self.process
+
+    def start(self, options, program=TWISTD):
+        self.launch(options, program)
+        until("it is up", lambda: self.process.poll() is not None or self.is_up())
+        assert self.process.poll() is None, self.read("output")
+
+    def is_up(self):
+        if self.is_console:
+            return "played " in self.read("output")
+        with suppress(ConnectionError), socket.create_connection(("127.0.0.1", self.port), 60) as connection:
+            connection.sendall(b"GET /healthz HTTP/1.0\r\n\r\n" if self.name == "dida-http" else b"ping\n")
+            return bool(connection.recv(1))
+        return False
+
+    def stop(self, number=SIGTERM):
+        self.process.send_signal(number)
+        assert self.process.wait(60) == -number
+        until("nothing is left", lambda: not self.processes())
+        assert "Traceback" not in self.read("output")
+        assert not list(self.folder.glob("*.pid"))
+
+    def read(self, name):
+        return (self.folder / name).read_text()
+
+    def processes(self):
+        return [
+            each for each in psutil.process_iter(["cwd"]) if Path(each.info["cwd"] or "/").is_relative_to(self.folder)
+        ]
+
+
+def stopped_right_after_the_start(plugin):
+    if plugin.is_console:
+        assert plugin.launch("").wait(60) == 1
+        assert "write twistd -n puppetmaster" in plugin.read("output")
+        return
+    for number in (SIGKILL, SIGTERM):
+        assert plugin.launch("").wait() == 0, plugin.read("output")
+        os.kill(int(plugin.read("n.pid")), number)
+        until("nothing is left", lambda: not plugin.processes())
+    assert not (plugin.folder / "n.pid").exists()
+
+
+def stopped_as_the_pid_file_appears(plugin):
+    process = plugin.launch("-n --pidfile my.pid")
+    while not (plugin.folder / "my.pid").exists():  # a pause would miss the moment
+        assert process.poll() is None
+    plugin.stop()
+
+
+def own_files_and_log_signals(plugin):
+    log = plugin.folder / "my.log"
+    (plugin.folder / "my.pid").write_text("stale")
+    program = ["env", "--default-signal", *TWISTD] if plugin.is_console else TWISTD  # the tests may run under nohup
+    plugin.start("-n --pidfile my.pid --logfile my.log --umask 027 --reactor poll", program)
+    assert int(plugin.read("my.pid")) == plugin.process.pid
+    assert "Umask:\t0027" in Path(f"/proc/{plugin.process.pid}/status").read_text()
+    plugin.process.send_signal(SIGUSR1)
+    until("the log is rotated", lambda: (plugin.folder / "my.log.1").exists() and log.exists())
+    assert "PollReactor" in plugin.read("my.log.1")
+    if plugin.is_console:
+        plugin.stop(SIGHUP)
+        return
+    log.unlink()
+    plugin.process.send_signal(SIGHUP)
+    until("the log is reopened", log.exists)
+    plugin.stop(SIGINT)
+
+
+def streams_as_files(plugin):
+    (plugin.folder / "stdout").symlink_to("/proc/self/fd/1")
+    os.mkfifo(plugin.folder / "fifo")
+    plugin.start("-n --logfile stdout --pidfile fifo")
+    plugin.process.send_signal(SIGUSR1)
+    assert plugin.is_up()
+    plugin.stop()
+    assert [path.name for path in plugin.folder.glob("stdout*")] == ["stdout"]
+    assert (plugin.folder / "fifo").is_fifo()
+    assert "Server Shut Down" in plugin.read("output")
+
+
+def under_twist(plugin):
+    plugin.start("", TWIST)
+    plugin.stop()
+    assert not list(plugin.folder.glob("*.log"))
+    assert ("Main loop terminated" in plugin.read("output")) != plugin.is_console
+
+
+def in_another_directory(plugin):
+    (plugin.folder / "r/code").mkdir(parents=True)
+    plugin.start("-n --rundir r")
+    assert psutil.Process(plugin.process.pid).cwd() == str(plugin.folder / "r")
+    plugin.stop()
+    used = {"dida-http": "r/code", "dida-worker": "code", "puppetmaster": "r/d"}.get(plugin.name, "d")
+    assert f" means {plugin.folder / used}, " in plugin.read("output")
+    assert not (plugin.folder / "r/d").exists()
+
+
+def as_another_account(plugin):
+    if os.geteuid() != 0:
+        pytest.skip("only root can become another account")
+    plugin.start(f"-n --uid {NOBODY} --gid {NOBODY} --logfile my.log", twistd_for_nobody())
+    assert set(psutil.Process(plugin.process.pid).uids()) == {NOBODY}
+    plugin.stop()
+    assert {path.name for path in plugin.folder.rglob("*") if path.stat().st_uid != NOBODY} == {"code", "output"}
+    assert "denied" not in plugin.read("my.log")
+
+    needed = {"dida-storage": "d", "dida-scheduler": "d", "dida-pcs": "logs", "puppetmaster": "logs"}.get(plugin.name)
+    if needed:
+        os.chown(plugin.folder / needed, 0, 0)
+        assert plugin.launch(f"-n --uid {NOBODY}").wait(60) == 1
+        assert f"--uid {NOBODY} cannot write in {plugin.folder / needed}: run chown" in plugin.read("output")
+
+
+@cache
+def twistd_for_nobody():
+    """If the checkout is closed to other accounts, the process keeps the capability to read it."""
+    with suppress(PermissionError):
+        words = [sys.executable, "-c", "import dida, twisted.logger"]
+        if (
+            subprocess.run(words, user=NOBODY, group=NOBODY, extra_groups=[], cwd="/", env=environment()).returncode
+            == 0
+        ):
+            return TWISTD
+    capability = ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+    return ["setpriv", "--securebits=+no_setuid_fixup", *capability, *TWISTD]
+
+
+TABLE = [
+    stopped_right_after_the_start,
+    stopped_as_the_pid_file_appears,
+    own_files_and_log_signals,
+    streams_as_files,
+    under_twist,
+    in_another_directory,
+    as_another_account,
+]
+
+
+@pytest.mark.parametrize("name", PLUGINS)
+@pytest.mark.parametrize("row", TABLE)
+def test_every_plugin_follows_twistd(row, name):
+    with TemporaryDirectory(dir="/tmp") as folder:  # pytest's own directories are closed to other accounts
+        os.chmod(folder, 0o755)
+        plugin = Plugin(name, Path(folder))
+        try:
+            row(plugin)
+        finally:
+            for process in plugin.processes():
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
