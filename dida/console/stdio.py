@@ -1,13 +1,13 @@
 """The puppetmaster's console on standard input and output.
 
 A console prints lines, and passes input to its listener: `ScriptConsole` a whole script, `TypedConsole` lines typed at
-a prompt, which the terminal itself edits. `dida.console.terminal` serves terminals that can move their cursor.
-All output goes through `say` and `progress`.
+a prompt, which the terminal itself edits. `KeyReader` reports presses of Enter. `dida.console.terminal` serves
+terminals that can move their cursor. All output goes through `say` and `progress`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from twisted.internet.protocol import Protocol
 
@@ -47,7 +47,7 @@ class ConsoleListener:
 
 
 class Console(Protocol):
-    """The base of all consoles: `say`, and what happens when the input ends. Not all have a prompt."""
+    """The base of all consoles: `say`, and what happens when the streams close. Not all have a prompt."""
 
     def __init__(self, listener: ConsoleListener) -> None:
         self.listener = listener
@@ -74,6 +74,10 @@ class Console(Protocol):
 
     def readConnectionLost(self) -> None:
         """Standard input has ended."""
+
+    def writeConnectionLost(self) -> None:
+        """Standard output is closed, as by `| head`."""
+        self.listener.output_closed()
 
 
 class ScriptConsole(Console):
@@ -137,3 +141,14 @@ class TypedConsole(Console):
     def readConnectionLost(self) -> None:
         self.rest()
         self.listener.input_ended()
+
+
+class KeyReader(Protocol):
+    """Calls `on_key` at each press of Enter, on a terminal beside a script on standard input."""
+
+    def __init__(self, on_key: Callable[[], None]) -> None:
+        self._on_key = on_key
+
+    def dataReceived(self, data: bytes) -> None:
+        for _ in range(data.count(b"\n")):
+            self._on_key()

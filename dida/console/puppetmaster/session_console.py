@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from dida.console.editing import EditedLine
 from dida.console.puppetmaster.tty import HistoryFile, TerminalMode, is_dumb, page_of, width_of
-from dida.console.stdio import Console, ConsoleListener, ScriptConsole, TypedConsole
+from dida.console.stdio import Console, ConsoleListener, KeyReader, ScriptConsole, TypedConsole
 from dida.console.style import FAINT
 from dida.console.terminal import EditedConsole
 from dida.protocols.shared_streams import (
@@ -69,7 +69,7 @@ class SessionConsole:
             self._handle_terminal_signals()
             self._terminal.raw()
 
-        self._writer = StreamWriter(self.reactor, 1, self.protocol.listener.output_closed)
+        self._writer = StreamWriter(self.reactor, 1, self.protocol.writeConnectionLost)
         if not (stays and os.isatty(1)):
             self._writer.watch()
         self.protocol.makeConnection(cast(Any, self._writer))
@@ -81,12 +81,7 @@ class SessionConsole:
 
     def read_keys(self, terminal: int, on_enter: Callable[[], None]) -> None:
         """Report each press of Enter on a terminal, while standard input is a script."""
-
-        def on_data(data: bytes) -> None:
-            for _ in range(data.count(b"\n")):
-                on_enter()
-
-        self._readers.append(StreamReader(self.reactor, terminal, on_data, lambda: None))
+        self._readers.append(StreamReader(self.reactor, terminal, KeyReader(on_enter).dataReceived, lambda: None))
 
     def _handle_terminal_signals(self) -> None:
         """Restore the terminal before a signal stops or kills the process."""

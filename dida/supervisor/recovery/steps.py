@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -17,13 +16,6 @@ from random import SystemRandom
 from secrets import token_hex
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    Owner,
-    copy_file,
-    make_directory,
-    make_new_directory,
-    owner_of,
-)
 from dida.errors import Damaged, DidaError, UserError, plain
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
@@ -38,7 +30,7 @@ from dida.protocols.security.files import write
 from dida.protocols.security.variables import secret_from
 from dida.protocols.wire.backups import Generation, Secrets, Setup
 from dida.storage.disk import archive
-from dida.storage.disk.folder import owner_id, put_aside, sync_folder, sync_tree, wait_for_folder
+from dida.storage.disk.folder import is_still_there, owner_id, put_aside, sync_folder, sync_tree, wait_for_folder
 from dida.storage.replication.recovery import Recovered
 from dida.supervisor import facts, founding
 from dida.supervisor.backup import former, history_backup, restoring
@@ -237,25 +229,6 @@ def _keep_history(scheduler: Path, reporter: Reporter) -> None:
         reporter.warn(plain(problem))
 
 
-def _move(staged: Path, target: Path, owner: Owner | None) -> None:
-    try:
-        os.rename(staged, target)
-    except OSError:  # a link has led to another disk
-        _copy(staged, target, owner)
-        sync_tree(target)
-
-
-def _copy(source: Path, target: Path, owner: Owner | None = None) -> None:
-    found = source.lstat()
-    if stat.S_ISDIR(found.st_mode):
-        make_new_directory(target, stat.S_IMODE(found.st_mode), owner)
-        for entry in source.iterdir():
-            _copy(entry, target / entry.name)
-    elif stat.S_ISREG(found.st_mode):
-        copy_file(source, target, stat.S_IMODE(found.st_mode))
-        os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns), follow_symlinks=False)
-
-
 @contextmanager
 def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) -> Iterator[tuple[Path, Path]]:
     """Yield two empty directories, whose entries then move into `.dida` and the data directory."""
@@ -267,21 +240,21 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
                     stack.enter_context(closing(wait_for_folder(str(path), role, path.name)))
         for parent in (folder, data):
             shutil.rmtree(parent / STAGING, ignore_errors=True)
-            make_directory(parent, parents=True)
-            make_new_directory(parent / STAGING, PRIVATE_DIRECTORY)
+            (parent / STAGING).mkdir(PRIVATE_DIRECTORY, parents=True)
             stack.callback(shutil.rmtree, parent / STAGING, ignore_errors=True)
         yield folder / STAGING, data / STAGING
         write(StateFolder(folder).recovering, b"")
         moves = {parent / new.name: new for parent in (data, folder) for new in sorted((parent / STAGING).iterdir())}
         aside = []
         for path in dict.fromkeys([*old, *moves, StateFolder(folder).membership]):
-            target = path.resolve()
-            owner = owner_of(target)
             if path.exists():
                 aside.append(put_aside(path, "old"))
             if path in moves:
-                _move(moves[path], target, owner)
-                sync_folder(target.parent)
+                staged = moves[path].stat()
+                shutil.move(moves[path], path.resolve())
+                if not is_still_there(path, staged):  # a link has led to another disk, so this is a copy
+                    sync_tree(path)
+                sync_folder(path.resolve().parent)
         StateFolder(folder).backup_state.unlink(missing_ok=True)
         StateFolder(folder).recovering.unlink()
         sync_folder(folder)
