@@ -10,9 +10,7 @@ import os
 import stat
 from contextlib import suppress
 
-from dida.base.ownership import (
-    open_file,
-)
+from dida.base.ownership import open_file
 
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700

@@ -15,7 +15,6 @@ import shutil
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -50,7 +49,7 @@ def owner_of(path: AnyPath) -> Owner | None:
 
 def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None = None) -> int:
     """Work like `os.open`, also as the `opener` of `open`. Root gives a new file to `owner`, or to its directory's."""
-    if not flags & os.O_CREAT or not _is_for_another_account(path, owner):
+    if not flags & os.O_CREAT or not is_for_another_account(path, owner):
         return os.open(path, flags, mode)
 
     name = Path(path).name or os.curdir
@@ -65,17 +64,22 @@ def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None 
         return descriptor
 
 
-def write_file(path: AnyPath, content: bytes, mode: int = 0o666) -> None:
-    """Create or overwrite a file, with the owner that `open_file` gives it."""
-    with open(path, "wb", opener=partial(open_file, mode=mode)) as file:
-        file.write(content)
+def make_empty_file(path: AnyPath, mode: int = 0o666) -> None:
+    """Create or truncate a file, with the owner that `open_file` gives it."""
+    os.close(open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode))
 
 
-def copy_file(source: AnyPath, target: AnyPath, mode: int) -> None:
-    """Copy the content of a file, to one with the owner that `open_file` gives it."""
-    reader = _open_source if _is_for_another_account(target, None) else None
-    with open(source, "rb", opener=reader) as old, open(target, "wb", opener=partial(open_file, mode=mode)) as new:
-        shutil.copyfileobj(old, new)
+def open_source(path: str, flags: int) -> int:
+    """Open a file whose content another account will get. That account's links must not lead to root's secrets."""
+    parent, is_redirected = _open_directory(Path(path).parent)
+    try:
+        descriptor = _open_existing(parent, Path(path).name, flags, 0)
+    finally:
+        os.close(parent)
+    if is_redirected and os.fstat(descriptor).st_uid == 0:
+        os.close(descriptor)
+        raise PermissionError(errno.EACCES, "another account's link leads to this file: give its real path", path)
+    return descriptor
 
 
 def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, owner: Owner | None = None) -> None:
@@ -92,7 +96,7 @@ def make_directory(path: AnyPath, mode: int = 0o777, *, parents: bool = False, o
 
 def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> None:
     """Work like `os.mkdir`. Root gives the directory to `owner`, or to its parent's."""
-    if not _is_for_another_account(path, owner):
+    if not is_for_another_account(path, owner):
         os.mkdir(path, mode)
         return
 
@@ -118,7 +122,8 @@ def staging_directory(target: Path) -> Iterator[Path]:
         shutil.rmtree(path)
 
 
-def _is_for_another_account(path: AnyPath, owner: Owner | None) -> bool:
+def is_for_another_account(path: AnyPath, owner: Owner | None = None) -> bool:
+    """Return True if this is root, and would give away a new entry at that path."""
     if not is_root():
         return False
     if owner is not None and owner.uid != 0:
@@ -195,19 +200,6 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
         raise PermissionError(errno.EACCES, "it is another account's link to a file that is not its own: remove it")
     if flags & os.O_TRUNC:
         os.ftruncate(descriptor, 0)
-    return descriptor
-
-
-def _open_source(path: str, flags: int) -> int:
-    """Open a file whose content another account will get. That account's links must not lead to root's secrets."""
-    parent, is_redirected = _open_directory(Path(path).parent)
-    try:
-        descriptor = _open_existing(parent, Path(path).name, flags, 0)
-    finally:
-        os.close(parent)
-    if is_redirected and os.fstat(descriptor).st_uid == 0:
-        os.close(descriptor)
-        raise PermissionError(errno.EACCES, "another account's link leads to this file: give its real path", path)
     return descriptor
 
 

@@ -10,12 +10,7 @@ from typing import BinaryIO, Protocol
 
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
-from dida.base.ownership import (
-    is_root,
-    make_directory,
-    open_file,
-    write_file,
-)
+from dida.base.ownership import is_root, make_directory, make_empty_file, open_file
 from dida.blobs.references import SETTING
 from dida.errors import StorageFull, Unavailable
 
@@ -206,7 +201,7 @@ class Directory:
     def touch(self, name: str) -> None:
         with self.errors():
             try:
-                write_file(self._path(name), b"")
+                make_empty_file(self._path(name))
             except PermissionError:  # another user has created it
                 self.write(name, b"")
 

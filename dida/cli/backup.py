@@ -10,11 +10,7 @@ from typing import Any
 import click
 
 from dida.base.addresses import entry_address
-from dida.base.ownership import (
-    Owner,
-    is_root,
-    owner_of,
-)
+from dida.base.ownership import Owner, is_root, owner_of
 from dida.cli import connection, data
 from dida.cli.output import CONSOLE, as_table, emit, warn
 from dida.errors import Damaged, UserError

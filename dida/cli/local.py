@@ -10,9 +10,7 @@ from typing import Any
 
 import click
 
-from dida.base.ownership import (
-    write_file,
-)
+from dida.base.ownership import open_file
 from dida.cli.detach import continue_in_background, switch_to_log
 from dida.cli.inputs import read_input
 from dida.cli.output import CONSOLE, report
@@ -120,7 +118,8 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     if machine is not None:
         refuse_copy(machine, MachineFolder(files.membership))
     if script is not None and not script.is_file():  # a pipe can be read only once
-        write_file(files.script, read_input(str(script), MAX_SIZE))
+        with open(files.script, "wb", opener=open_file) as copy:
+            copy.write(read_input(str(script), MAX_SIZE))
         script = files.script
     free = FreePorts(project.ports, [project.http or 0])
     layout = member.with_free_ports() if member else on_one_machine(project, free)

@@ -9,10 +9,7 @@ from pathlib import Path
 import click
 from msgspec import structs
 
-from dida.base.ownership import (
-    make_directory,
-    open_file,
-)
+from dida.base.ownership import make_directory, open_file
 from dida.cli.output import say
 from dida.errors import UserError
 from dida.machine.project.config import CONFIG

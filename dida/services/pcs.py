@@ -26,9 +26,7 @@ from twisted.python.failure import Failure
 from dida.base import decoding
 from dida.base.addresses import Address, node_id
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root
 from dida.machine.pcs.launch import node_option

@@ -13,9 +13,7 @@ from twisted.logger import ILogObserver
 
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.console.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root

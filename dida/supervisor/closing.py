@@ -8,9 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.machine.project.access import CANNOT_IDENTIFY, access_rules, access_table
 from dida.machine.project.config import Project
 from dida.protocols.socket_owners import can_identify_accounts

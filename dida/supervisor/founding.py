@@ -12,9 +12,7 @@ from typing import Any
 from msgspec import structs
 
 from dida.base.addresses import Address, is_loopback
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.errors import BadRequest, UserError, shown
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations

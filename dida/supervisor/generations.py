@@ -9,9 +9,7 @@ from threading import Lock
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.base.ownership import (
-    write_file,
-)
+from dida.base.ownership import make_empty_file
 from dida.client.connections.membership import TIMEOUT, Peers
 from dida.errors import DidaError, UnknownVerb, UserError
 from dida.machine.cluster.folder import ROSTER, TOKENS, MachineFolder
@@ -74,7 +72,7 @@ class Exchange:
         with self._lock:
             if self._roster_of < theirs.rank:
                 with alone_in(self._folder.path):
-                    write_file(self._folder.path / TOKENS, b"")
+                    make_empty_file(self._folder.path / TOKENS)
                     (self._folder.path / ROSTER).unlink(missing_ok=True)
                 self._roster_of = theirs.rank
         return theirs

@@ -16,9 +16,7 @@ from msgspec import json
 
 from dida.base import decoding
 from dida.base.addresses import Address
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.client.connections import membership
 from dida.client.connections.sockets import Connection
 from dida.errors import DidaError, Forbidden, UnknownOutcome, UserError

@@ -15,9 +15,7 @@ from msgspec import json
 
 from dida.base.addresses import Address, is_loopback
 from dida.base.file_modes import PRIVATE_DIRECTORY, is_stream, private
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.client.connections.membership import CONNECT_TIMEOUT, TIMEOUT
 from dida.client.connections.sockets import Connection
 from dida.client.requests.health import KEEPS_DYING, MAX_REASONS

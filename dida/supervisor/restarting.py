@@ -14,9 +14,7 @@ from msgspec import Struct, json, structs
 from dida.base import decoding
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.client.admin.declared import Declared
 from dida.errors import NO_SUCH_NODE, DidaError, Unavailable, UserError
 from dida.machine.cluster.folder import MachineFolder

@@ -1,11 +1,14 @@
 """Who gets what root creates, and what symbolic links cannot change about that."""
 
+import errno
 import os
+from unittest.mock import Mock
 
 import pytest
 
-from dida.base.ownership import Owner, copy_file, make_directory, owner_of, staging_directory, write_file
+from dida.base.ownership import Owner, make_directory, make_empty_file, owner_of, staging_directory
 from dida.protocols.security.files import replace_file
+from dida.storage.disk.copying import copy_file, move_tree
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
@@ -29,13 +32,13 @@ def test_only_new_entries_get_the_owner_of_their_directory(home):
     (home / "old").touch()
     make_directory(home / "a/b", parents=True)
     for name in ("old", "a/b/new"):
-        write_file(home / name, b"text")
+        make_empty_file(home / name)
     assert [owner_of(home / name) for name in ("old", "a", "a/b", "a/b/new")] == [ROOT, ACCOUNT, ACCOUNT, ACCOUNT]
 
 
 def test_the_owner_of_a_shared_directory_gets_nothing(home):
     home.chmod(0o1777)
-    write_file(home / "new", b"")
+    make_empty_file(home / "new")
     assert owner_of(home / "new") == ROOT
 
 
@@ -46,6 +49,14 @@ def test_a_replacement_keeps_the_owner(home, tmp_path):
         assert owner_of(staging) == owner_of(tmp_path / "secret") == ACCOUNT
 
 
+def test_a_move_to_another_disk_keeps_the_owner(home, tmp_path, monkeypatch):
+    make_directory(home / "s1")
+    make_empty_file(home / "s1/log")
+    monkeypatch.setattr(os, "rename", Mock(side_effect=OSError(errno.EXDEV, "another disk")))
+    move_tree(home / "s1", tmp_path / "s1", ACCOUNT)
+    assert owner_of(tmp_path / "s1/log") == ACCOUNT
+
+
 def test_only_a_link_of_root_leads_to_a_directory_for_the_account(home, tmp_path):
     (tmp_path / "own").symlink_to(tmp_path)
     make_directory(tmp_path / "own/given", owner=ACCOUNT)
@@ -54,13 +65,14 @@ def test_only_a_link_of_root_leads_to_a_directory_for_the_account(home, tmp_path
 
 
 def test_the_link_of_an_account_reaches_only_its_own_files(home, tmp_path):
-    write_file(home / "own", b"older")
-    write_file(link(home / "a", "own"), b"new")
-    assert (home / "own").read_text() == "new"
+    make_empty_file(home / "own")
+    (home / "own").write_text("old")
+    make_empty_file(link(home / "a", "own"))
+    assert (home / "own").read_text() == ""
     with pytest.raises(PermissionError):
-        write_file(link(home / "b", "../secret"), b"")
+        make_empty_file(link(home / "b", "../secret"))
     with pytest.raises(FileNotFoundError):
-        write_file(link(home / "c", "../missing"), b"")
+        make_empty_file(link(home / "c", "../missing"))
     for source in (home / "b", link(home / "up", "..") / "secret"):
         with pytest.raises(PermissionError):
             copy_file(source, home / "copy", 0o600)

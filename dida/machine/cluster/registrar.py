@@ -16,9 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from dida.base.fsync import sync_parents
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.errors import BadRequest, Forbidden, UserError, advised, shown
 from dida.machine.cluster.folder import KEY, Machine, MachineFolder
 from dida.machine.cluster.invitations import Invitation, has_signed, invite, sign

@@ -10,9 +10,7 @@ from pathlib import Path
 from typing import IO
 
 from dida.base.file_modes import PRIVATE_DIRECTORY, private
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.machine.project.files import StateFolder
 
 KEPT_LOGS = 3

@@ -5,10 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
-from dida.base.ownership import (
-    make_directory,
-    open_file,
-)
+from dida.base.ownership import make_directory, open_file
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 from dida.machine.project.files import FOLDER, StateFolder

@@ -32,9 +32,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dida.base.fsync import sync_parents
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.errors import BadRequest, UserError, shown
 from dida.protocols.security.client import encrypted
 from dida.protocols.security.files import write

@@ -10,10 +10,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from dida.base.fsync import sync_file, sync_folder
-from dida.base.ownership import (
-    open_file,
-    owner_of,
-)
+from dida.base.ownership import open_file, owner_of
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 

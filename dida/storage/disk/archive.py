@@ -18,14 +18,10 @@ from typing import Any
 from attrs import frozen
 
 from dida.base.file_modes import PRIVATE_FILE
-from dida.base.ownership import (
-    copy_file,
-    make_directory,
-    staging_directory,
-    write_file,
-)
+from dida.base.ownership import make_directory, make_empty_file, staging_directory
 from dida.errors import Damaged, UserError
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
+from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import (
     FIRST,
     FORMAT,
@@ -168,7 +164,7 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        write_file(new, b"", PRIVATE_FILE)
+        make_empty_file(new, PRIVATE_FILE)
         _settle(recovered, is_final)
         checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
         checkpoint.replace(recovered, owner)

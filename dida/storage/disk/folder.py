@@ -17,10 +17,7 @@ from typing import Any
 from dida.base.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, private
 from dida.base.fsync import sync_file, sync_parents
 from dida.base.fsync import sync_folder as sync_folder
-from dida.base.ownership import (
-    make_directory,
-    open_file,
-)
+from dida.base.ownership import make_directory, open_file
 from dida.base.platforms import WINDOWS
 from dida.errors import UserError
 

@@ -26,9 +26,7 @@ from zlib import crc32
 
 from dida.base.file_modes import PRIVATE_FILE, private
 from dida.base.fsync import sync_file
-from dida.base.ownership import (
-    open_file,
-)
+from dida.base.ownership import open_file
 from dida.storage.disk.folder import is_still_there, sync_folder
 
 HEADER = Struct("<IIQQ")

@@ -17,10 +17,7 @@ from msgspec import DecodeError, Struct, json
 
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_new_directory,
-    owner_of,
-)
+from dida.base.ownership import make_new_directory, owner_of
 from dida.base.placement import Shards
 from dida.errors import UserError
 from dida.storage.disk import archive

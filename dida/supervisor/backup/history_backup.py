@@ -13,14 +13,12 @@ from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_FILE
 from dida.base.fsync import sync_file
-from dida.base.ownership import (
-    copy_file,
-    write_file,
-)
+from dida.base.ownership import make_empty_file
 from dida.errors import UserError
 from dida.protocols.wire.history import DELETED
 from dida.scheduler.archive.history import FILE, Archive
 from dida.storage.disk.archive import explained
+from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import sync_folder, wait_for_folder
 
 
@@ -61,7 +59,7 @@ def backup(folder: Path, id: str, file: Path) -> int:
     new = file.with_name(f"{file.name}.new")
     with explained(file):
         new.unlink(missing_ok=True)
-        write_file(new, b"", PRIVATE_FILE)
+        make_empty_file(new, PRIVATE_FILE)
         try:
             with _reading(folder / FILE) as db:
                 db.execute("VACUUM INTO ?", (str(new.absolute()),))  # a copy by pages would restart after each write

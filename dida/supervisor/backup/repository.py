@@ -31,10 +31,7 @@ from msgspec import Struct
 from dida.base import decoding
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.fsync import sync_parents
-from dida.base.ownership import (
-    Owner,
-    make_directory,
-)
+from dida.base.ownership import Owner, make_directory
 from dida.blobs.files import Directory, Files
 from dida.blobs.objects import Bucket
 from dida.blobs.reader import CHUNK

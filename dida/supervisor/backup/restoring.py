@@ -14,9 +14,7 @@ from typing import Any
 import msgspec
 
 from dida.base import decoding
-from dida.base.ownership import (
-    staging_directory,
-)
+from dida.base.ownership import staging_directory
 from dida.blobs.references import digests_in
 from dida.blobs.store import LEASE, prepare, store_at
 from dida.errors import Damaged, Unavailable

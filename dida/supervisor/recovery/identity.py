@@ -5,9 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.machine.cluster.folder import TOKENS, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.project.files import StateFolder

@@ -16,6 +16,7 @@ from random import SystemRandom
 from secrets import token_hex
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
+from dida.base.ownership import make_directory, make_new_directory, owner_of
 from dida.errors import Damaged, DidaError, UserError, plain
 from dida.machine.cluster.folder import MachineFolder
 from dida.machine.cluster.generations import Generations
@@ -30,6 +31,7 @@ from dida.protocols.security.files import write
 from dida.protocols.security.variables import secret_from
 from dida.protocols.wire.backups import Generation, Secrets, Setup
 from dida.storage.disk import archive
+from dida.storage.disk.copying import move_tree
 from dida.storage.disk.folder import is_still_there, owner_id, put_aside, sync_folder, sync_tree, wait_for_folder
 from dida.storage.replication.recovery import Recovered
 from dida.supervisor import facts, founding
@@ -240,18 +242,20 @@ def _replacing(folder: Path, data: Path, old: list[Path], reporter: Reporter) ->
                     stack.enter_context(closing(wait_for_folder(str(path), role, path.name)))
         for parent in (folder, data):
             shutil.rmtree(parent / STAGING, ignore_errors=True)
-            (parent / STAGING).mkdir(PRIVATE_DIRECTORY, parents=True)
+            make_directory(parent, parents=True)
+            make_new_directory(parent / STAGING, PRIVATE_DIRECTORY)
             stack.callback(shutil.rmtree, parent / STAGING, ignore_errors=True)
         yield folder / STAGING, data / STAGING
         write(StateFolder(folder).recovering, b"")
         moves = {parent / new.name: new for parent in (data, folder) for new in sorted((parent / STAGING).iterdir())}
         aside = []
         for path in dict.fromkeys([*old, *moves, StateFolder(folder).membership]):
+            owner = owner_of(path.resolve())
             if path.exists():
                 aside.append(put_aside(path, "old"))
             if path in moves:
                 staged = moves[path].stat()
-                shutil.move(moves[path], path.resolve())
+                move_tree(moves[path], path.resolve(), owner)
                 if not is_still_there(path, staged):  # a link has led to another disk, so this is a copy
                     sync_tree(path)
                 sync_folder(path.resolve().parent)

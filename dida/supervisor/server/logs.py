@@ -9,9 +9,7 @@ from pathlib import Path
 from threading import Event, Thread
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
-from dida.base.ownership import (
-    make_directory,
-)
+from dida.base.ownership import make_directory
 from dida.machine.pcs.output_polling import CONSOLE_INTERVAL
 from dida.machine.pcs.processes import OutputFile
 from dida.supervisor.reporter import Reporter

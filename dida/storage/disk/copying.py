@@ -1,0 +1,41 @@
+"""Copies restored data into place, where it gets the owner that `dida.base.ownership` gives new files."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from functools import partial
+from pathlib import Path
+
+from dida.base.ownership import Owner, is_for_another_account, make_new_directory, open_file, open_source
+
+
+def copy_file(source: Path, target: Path, mode: int) -> None:
+    """Copy the content of a file. A new target gets that mode."""
+    reader = open_source if is_for_another_account(target) else None
+    with open(source, "rb", opener=reader) as old, open(target, "wb", opener=partial(open_file, mode=mode)) as new:
+        shutil.copyfileobj(old, new)
+
+
+def move_tree(source: Path, target: Path, owner: Owner | None) -> None:
+    """Work like `shutil.move`, whose copy on another disk would be root's instead of `owner`'s."""
+    if not is_for_another_account(target, owner):
+        shutil.move(source, target)
+        return
+    try:
+        os.rename(source, target)
+    except OSError:
+        _copy_tree(source, target, owner)
+        shutil.rmtree(source, ignore_errors=True)
+
+
+def _copy_tree(source: Path, target: Path, owner: Owner | None = None) -> None:
+    found = source.lstat()
+    mode = found.st_mode & 0o777
+    if stat.S_ISDIR(found.st_mode):
+        make_new_directory(target, mode, owner)
+        for entry in source.iterdir():
+            _copy_tree(entry, target / entry.name)
+    else:
+        copy_file(source, target, mode)
