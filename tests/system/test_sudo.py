@@ -23,7 +23,7 @@ def test_the_account_owns_all_that_root_leaves(tmp_path, request):
             machine(line)
         made = [*machine.folder.rglob("*"), *tmp_path.glob("backups"), *backups.rglob("*")]
         left = [path for path in made if path.lstat().st_uid != ACCOUNT and path != machine.home]
-        assert [path for path in left if path.name != "served"] == []
+        assert left == []
 
     run("init", "ca init", "ca issue admin alice", "ca renew alice", "token new admin bob", "token revoke bob")
     run(

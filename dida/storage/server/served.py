@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 
 from dida.base.file_modes import PRIVATE_FILE
+from dida.base.ownership import make_empty_file
 
 INTERVAL = 1.0
 
@@ -35,4 +37,5 @@ def _touch(folder: Path) -> None:
     with suppress(OSError):  # the log reports what is wrong with the disk
         from dida.storage.disk.folder import SERVED  # not every node needs that package
 
-        (folder / SERVED).touch(PRIVATE_FILE)
+        make_empty_file(folder / SERVED, PRIVATE_FILE)
+        os.utime(folder / SERVED)  # not every file system counts truncating an empty file as a change
