@@ -99,6 +99,8 @@ class ReplicaState:
     """For each stream that ends with a scheduler's heartbeats, its length without them. Checkpoints lack this."""
     certain: Timestamp = field(factory=dict)
     """For each stream whose last commits were made without their coordinator, its length without them."""
+    last_ids: dict[str, str] = field(factory=dict)
+    """The id of each stream's last commit that is no heartbeat."""
     highest_deleted: int = 0
     """The highest number of a tombstone that is collected: the first version of a record has a higher one."""
     highest_deleted_row: int = 0
@@ -294,7 +296,8 @@ class ReplicaState:
             self.recent.note(record, stored, self.value_ts)
         return is_heartbeat
 
-    def _apply(self, record: Record, now: float) -> None:
+    def _apply(self, record: Record, now: float) -> bool:
+        """Apply a record, and return True if it is a heartbeat."""
         is_heartbeat = False
         if record.rows:
             is_heartbeat = self._apply_rows(record)
@@ -305,16 +308,13 @@ class ReplicaState:
                 self.recent.note(record, (record,), self.value_ts)
             if self.away:
                 self._note_change(record.key)
-        if is_heartbeat:
-            self.before_heartbeats.setdefault(record.stream, record.seq - 1)
-        elif record.stream in self.before_heartbeats:
-            del self.before_heartbeats[record.stream]
         if record.id is not None:
             self.executed.note(record.id, record.lowest, write_answer(record), now, record.key, record.journal)
         known = self.value_ts
         if known.get(record.stream, 0) < record.seq:  # what it depends on is known: else it would be held back
             self.value_ts = {**known, record.stream: record.seq}
         self.changed = True
+        return is_heartbeat
 
     def _note_change(self, key: str) -> None:
         for folder, (_, keys) in list(self.away.items()):
@@ -486,9 +486,16 @@ class ReplicaState:
             heappush(self._lines.setdefault(lacks[0], []), (lacks[1], place))
 
     def _apply_commit_or_write(self, record: Record, now: float) -> None:
-        self._apply(record, now)
-        if is_commit(record.stream):
-            self.committed.append(record)
+        is_heartbeat = self._apply(record, now)
+        if not is_commit(record.stream):
+            return
+        self.committed.append(record)
+        if is_heartbeat:
+            self.before_heartbeats.setdefault(record.stream, record.seq - 1)
+            return
+        self.last_ids[record.stream] = record.id or ""
+        if record.stream in self.before_heartbeats:
+            del self.before_heartbeats[record.stream]
 
     # --- what members have ----------------------------------------------------------------------
 
@@ -819,7 +826,7 @@ class ReplicaState:
 
         while len(self.final_counts) > KEPT_FINAL_COUNTS:
             forgotten, oldest = islice(self.final_counts, 2)
-            for counts in (self.final_counts, self.before_heartbeats, self.certain):
+            for counts in (self.final_counts, self.before_heartbeats, self.certain, self.last_ids):
                 counts.pop(forgotten, None)
             # The oldest stream stands for the forgotten ones, whose updates another side may lack.
             self.before_heartbeats.pop(oldest, None)

@@ -242,6 +242,8 @@ class Counts(Struct, frozen=True, omit_defaults=True):
     """For a stream that ends with a scheduler's heartbeats, its length without them."""
     certain: Timestamp = {}
     """For a stream that ends with commits that its coordinator has not announced, its length without them."""
+    last_ids: dict[str, str] = {}
+    """The id of each stream's last commit that is no heartbeat. It shows whether two sides have the same one."""
 
 
 def votes_of(nodes: Iterable[Member]) -> set[str]:

@@ -39,7 +39,8 @@ def are_unrelated(one: View, other: View) -> bool:
 
 def logged_counts(state: ReplicaState) -> Counts:
     """Return the counts of all updates that a state has logged."""
-    return Counts(merged(state.final_counts, state.log.have), dict(state.before_heartbeats), dict(state.certain))
+    total = merged(state.final_counts, state.log.have)
+    return Counts(total, dict(state.before_heartbeats), dict(state.certain), dict(state.last_ids))
 
 
 def own_counts(state: ReplicaState) -> Counts:
@@ -53,6 +54,7 @@ def own_counts(state: ReplicaState) -> Counts:
         counts.total[stream] = logged + 1
         counts.certain.setdefault(stream, logged)
         counts.before_heartbeats.pop(stream, None)
+        counts.last_ids[stream] = prepared.record.id or ""
     return counts
 
 
@@ -72,7 +74,12 @@ def missing_from(other: Counts, mine: Counts) -> int:
 
 def possibly_missing_from(other: Counts, mine: Counts) -> int:
     """Return how many of my updates the other side may lack, if its doubtful commits differ from mine."""
-    return missing_from(other, mine) or beyond(_certain_updates(mine), other.total | other.certain)
+    known = dict(other.total)
+    for stream, count in other.certain.items():
+        last_id = mine.last_ids.get(stream)
+        if not last_id or last_id != other.last_ids.get(stream):
+            known[stream] = count
+    return missing_from(other, mine) or beyond(_certain_updates(mine), known)
 
 
 def prevails(mine: Counts, other: Counts) -> bool:

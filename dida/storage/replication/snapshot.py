@@ -17,7 +17,7 @@ from dida.storage.replication.log import Place, bytes_of
 from dida.storage.replication.messages import Counts, Record
 from dida.storage.replication.store import Entry, Store
 
-NOT_STORED = ("before_heartbeats", "certain")
+NOT_STORED = ("before_heartbeats", "certain", "last_ids")
 """The members of the last part that the receiver keeps only in memory."""
 
 
@@ -37,6 +37,7 @@ def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = No
         "cuts": dict(state.final_counts),
         "before_heartbeats": dict(state.before_heartbeats),
         "certain": dict(state.certain),
+        "last_ids": dict(state.last_ids),
         "deleted": state.highest_deleted,
         "deleted_row": state.highest_deleted_row,
         "transactions": state.transactions,
@@ -63,6 +64,7 @@ class Snapshot:
     final_counts: dict[str, int] = field(factory=dict)
     before_heartbeats: Timestamp = field(factory=dict)
     certain: Timestamp = field(factory=dict)
+    last_ids: dict[str, str] = field(factory=dict)
     value_ts: Timestamp = field(factory=dict)
     have: Timestamp = field(factory=dict)
     changed: set[str] | None = None
@@ -89,6 +91,7 @@ class Snapshot:
             self.final_counts = dict(part["cuts"])
             self.before_heartbeats = dict(part.get("before_heartbeats", {}))
             self.certain = dict(part.get("certain", {}))
+            self.last_ids = dict(part.get("last_ids", {}))
             self.highest_deleted = part.get("deleted", 0)
             self.highest_deleted_row = part.get("deleted_row", 0)
             self.transactions = part.get("transactions", False)
@@ -96,7 +99,7 @@ class Snapshot:
 
     @property
     def counts(self) -> Counts:
-        return Counts(merged(self.final_counts, self.have), self.before_heartbeats, self.certain)
+        return Counts(merged(self.final_counts, self.have), self.before_heartbeats, self.certain, self.last_ids)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
@@ -123,7 +126,9 @@ class Snapshot:
         state.executed, state.held = self.executed, self.held
         state.away.clear()
         state.value_ts, state.final_counts = self.value_ts, self.final_counts
-        state.before_heartbeats, state.certain = self.before_heartbeats, self.certain
+        state.before_heartbeats = self.before_heartbeats
+        state.certain = self.certain
+        state.last_ids = self.last_ids
         state.highest_deleted = max(state.highest_deleted, self.highest_deleted)
         state.recent = Recent(before=dict(self.value_ts))
         state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)

@@ -321,6 +321,8 @@ def test_nobody_waits_for_a_state_that_was_only_in_memory(returns, seconds):
         (Counts({"a": 2}), Counts({"a": 1, "b": 1}), "rank"),
         (Counts({"a!": 9}, {"a!": 1}), Counts({"a!": 1}), "rank"),
         (Counts({"a!": 2}), Counts({"a!": 2}, certain={"a!": 1}), "mine"),
+        (Counts({"a!": 2}, last_ids={"a!": "x"}), Counts({"a!": 2}, {}, {"a!": 1}, {"a!": "y"}), "mine"),
+        (Counts({"a!": 2}, last_ids={"a!": "x"}), Counts({"a!": 2}, {}, {"a!": 1}, {"a!": "x"}), "rank"),
         (Counts({"b": 1}), Counts({"a!": 1}, certain={"a!": 0}), "mine"),
         (Counts({"a!": 1}, certain={"a!": 0}), Counts({}), "mine"),
         (Counts({"a!": 1}, certain={"a!": 0}), Counts({"a!": 1}, certain={"a!": 0}), "rank"),
@@ -350,6 +352,10 @@ def test_the_storage_knows_the_rows_that_an_idle_scheduler_writes():
 
 def test_a_node_without_a_member_list_asks_to_join_before_it_resumes():
     assert StartOrders(321, 14).run() == []
+
+
+def test_a_commit_that_the_other_side_found_prepared_is_not_reported_as_lost():
+    assert StartOrders(2191, 14).run() == []
 
 
 def test_the_simulator_notices_if_rank_alone_decides(monkeypatch):
