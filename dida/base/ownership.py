@@ -52,16 +52,12 @@ def open_file(path: AnyPath, flags: int, mode: int = 0o666, owner: Owner | None 
     if not flags & os.O_CREAT or not is_for_another_account(path, owner):
         return os.open(path, flags, mode)
 
-    name = Path(path).name or os.curdir
     with _parent_of(path, owner) as (parent, new_owner):
-        try:
-            descriptor = os.open(name, flags | os.O_EXCL, mode, dir_fd=parent)
-        except FileExistsError:
-            if flags & os.O_EXCL:
-                raise
-            return _open_existing(parent, name, flags, mode)
-        _give(descriptor, new_owner)
-        return descriptor
+        if os.path.islink(path) and not flags & os.O_EXCL:
+            descriptor = _open_link_within_account(path, flags, mode)
+            if descriptor is not None:
+                return descriptor
+        return _open_or_create(parent, Path(path).name or os.curdir, flags, mode, new_owner)
 
 
 def make_empty_file(path: AnyPath, mode: int = 0o666) -> None:
@@ -104,11 +100,11 @@ def make_new_directory(path: AnyPath, mode: int, owner: Owner | None = None) -> 
     with _parent_of(path, owner) as (parent, new_owner):
         os.mkdir(name, mode, dir_fd=parent)
         descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-    try:
-        if not os.listdir(descriptor):  # otherwise another directory may have been renamed into its place
-            _give(descriptor, new_owner)
-    finally:
-        os.close(descriptor)
+        try:
+            if not os.listdir(descriptor):  # otherwise another directory may have been renamed into its place
+                _give(descriptor, new_owner, parent, name)
+        finally:
+            os.close(descriptor)
 
 
 @contextmanager
@@ -183,6 +179,31 @@ def _open_directory(path: Path) -> tuple[int, bool]:
     return current, is_redirected
 
 
+def _open_or_create(parent: int, name: str, flags: int, mode: int, owner: Owner | None) -> int:
+    try:
+        descriptor = os.open(name, flags | os.O_EXCL, mode, dir_fd=parent)
+    except FileExistsError:
+        if flags & os.O_EXCL:
+            raise
+        if owner is not None and owner.uid != 0 and os.lstat(name, dir_fd=parent).st_uid == owner.uid:
+            flags &= ~os.O_CREAT  # in a directory like /tmp, fs.protected_regular refuses this flag even to root
+        return _open_existing(parent, name, flags, mode)
+    _give(descriptor, owner, parent, name)
+    return descriptor
+
+
+def _open_link_within_account(link: AnyPath, flags: int, mode: int) -> int | None:
+    """Open or create a link's target if it is in a directory of the link's owner, who controls every entry there."""
+    account = os.lstat(link).st_uid
+    if account == 0 or (os.path.exists(link) and not os.path.isfile(link)):
+        return None
+    target = Path(os.path.realpath(link))
+    with _parent_of(target, None) as (parent, owner):
+        if owner is None or owner.uid != account:
+            return None
+        return _open_or_create(parent, target.name, flags, mode, owner)
+
+
 def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
     """Open an entry. Another account's link must lead to that account's own file, or to a stream."""
     entry = os.lstat(name, dir_fd=parent)
@@ -203,7 +224,15 @@ def _open_existing(parent: int, name: str, flags: int, mode: int) -> int:
     return descriptor
 
 
-def _give(descriptor: int, owner: Owner | None) -> None:
-    if owner is not None and owner.uid != 0:
-        with suppress(OSError):  # root may lack that right, as on NFS
-            os.fchown(descriptor, owner.uid, owner.gid)
+def _give(descriptor: int, owner: Owner | None, parent: int, name: str) -> None:
+    """Give a new entry away, unless that locks out a root without CAP_DAC_OVERRIDE or CAP_FOWNER."""
+    if owner is None or owner.uid == 0:
+        return
+    created = os.fstat(descriptor)
+    with suppress(OSError):  # root may lack the right to change owners, as on NFS
+        os.fchown(descriptor, owner.uid, owner.gid)
+        with suppress(PermissionError):
+            os.utime(descriptor, ns=(created.st_atime_ns, created.st_mtime_ns))  # only a test for CAP_FOWNER
+            if os.access(name, os.R_OK | os.W_OK, dir_fd=parent, effective_ids=True):
+                return
+        os.fchown(descriptor, created.st_uid, created.st_gid)

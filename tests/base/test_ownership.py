@@ -2,11 +2,13 @@
 
 import errno
 import os
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
 
-from dida.base.ownership import Owner, make_directory, make_empty_file, owner_of, staging_directory
+from dida.base.ownership import Owner, make_directory, make_empty_file, open_file, owner_of, staging_directory
 from dida.protocols.security.files import replace_file
 from dida.storage.disk.copying import copy_file, move_tree
 
@@ -77,3 +79,29 @@ def test_the_link_of_an_account_reaches_only_its_own_files(home, tmp_path):
         with pytest.raises(PermissionError):
             copy_file(source, home / "copy", 0o600)
     assert (tmp_path / "secret").read_text() == "secret"
+
+
+def test_the_link_of_an_account_reaches_any_log_in_its_own_directories(home):
+    make_directory(home / "disk")
+    (home / "disk/old").touch()
+    for name in ("old", "new"):
+        make_empty_file(link(home / name, f"disk/{name}"))
+    assert (owner_of(home / "disk/old"), owner_of(home / "disk/new")) == (ROOT, ACCOUNT)
+
+
+@pytest.mark.parametrize("capability", ["dac_override", "fowner"])
+def test_a_restricted_root_keeps_what_it_could_not_use_otherwise(home, capability):
+    home.chmod(0o777)
+    code = "from dida.base.ownership import *; make_directory('d', 0o700); make_empty_file('f', 0o600)"
+    restricted = ["setpriv", f"--bounding-set=-{capability}", f"--inh-caps=-{capability}"]
+    subprocess.run([*restricted, sys.executable, "-c", code], cwd=home, check=True)
+    assert owner_of(home / "d") == owner_of(home / "f") == ROOT
+
+
+def test_root_reopens_a_log_that_it_gave_away_in_a_shared_directory(tmp_path, monkeypatch):
+    """With fs.protected_regular, Linux refuses O_CREAT on another account's file there, even to root."""
+    tmp_path.chmod(0o1777)
+    monkeypatch.setattr(os, "open", Mock(wraps=os.open))
+    for _ in range(2):
+        os.close(open_file(tmp_path / "log", os.O_WRONLY | os.O_CREAT, owner=ACCOUNT))
+    assert not os.open.call_args.args[1] & os.O_CREAT
