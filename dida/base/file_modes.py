@@ -7,10 +7,11 @@ that already exists keeps the mode that its owner has given it.
 from __future__ import annotations
 
 import os
+import re
 import stat
 from contextlib import suppress
 
-from dida.base.ownership import open_file
+from dida.base.ownership import MAX_LINKS, open_file
 
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
@@ -42,14 +43,26 @@ def is_open_at(descriptor: int, file: os.stat_result) -> bool:
 
 
 def is_stream(path: str) -> bool:
-    """Return True if the path leads to a FIFO or a device, or is a link to this process's output like /dev/stdout."""
+    """Return True if the path leads to a FIFO or a device, or to an open descriptor like /dev/stdout."""
     try:
         found = os.stat(path)
     except OSError:
         return False
     if stat.S_ISREG(found.st_mode):
-        return os.path.islink(path) and (is_open_at(1, found) or is_open_at(2, found))
+        return _names_descriptor(path)
     return not stat.S_ISDIR(found.st_mode)
+
+
+def _names_descriptor(path: str) -> bool:
+    for _ in range(MAX_LINKS):
+        directory = os.path.realpath(os.path.dirname(path))
+        if re.fullmatch(r"/dev/fd|/proc/.+/fd", directory):
+            return True
+        try:
+            path = os.path.join(directory, os.readlink(path))
+        except OSError:  # it is not a link
+            break
+    return False
 
 
 def prepare_private(path: str | os.PathLike[str]) -> None:

@@ -3,7 +3,7 @@
 All nodes use it, however they were started. The descriptor stays the same when the file changes, so no thread writes
 into a closed one. Standard output and standard error follow the log if they are the same file.
 
-Only a regular file is rotated. A FIFO, a device or a symbolic link, such as /dev/stdout, is left as it is.
+Only a regular file is rotated. A symbolic link to it stays in place, and so does a FIFO, a device or /dev/stdout.
 """
 
 from __future__ import annotations
@@ -123,15 +123,12 @@ class NodeLog:
 
     def rotate(self) -> None:
         """Begin a new file; rename the older ones, and remove the oldest."""
-        if os.path.lexists(self.path) and not is_regular_file(self.path):
+        if is_stream(self.path):
             return
         if not self._mine or not self._changing.acquire(blocking=False):
             return
         try:
-            names = [self.path, *(f"{self.path}.{number}" for number in range(1, self._kept + 1))]
-            for older, newer in zip(names[:0:-1], names[-2::-1], strict=True):
-                if os.path.exists(newer):
-                    os.replace(newer, older)
+            self._rename_files()
             self.reopen()
             self._rotation_failed = False
         except OSError as problem:
@@ -140,6 +137,23 @@ class NodeLog:
             self._rotation_failed = True
         finally:
             self._changing.release()
+
+    def _rename_files(self) -> None:
+        folder, name = os.path.split(os.path.realpath(self.path))
+        directory = os.open(folder, getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY)
+        try:
+            try:
+                is_this_log = is_open_at(self._descriptor, os.lstat(name, dir_fd=directory))
+            except FileNotFoundError:
+                return
+            if not is_this_log:  # a changed link could lead to any file
+                return
+            names = [name, *(f"{name}.{number}" for number in range(1, self._kept + 1))]
+            for older, newer in zip(names[:0:-1], names[-2::-1], strict=True):
+                with suppress(FileNotFoundError):
+                    os.replace(newer, older, src_dir_fd=directory, dst_dir_fd=directory)
+        finally:
+            os.close(directory)
 
     def look(self) -> None:
         """Rotate the file if other programs, started by operators, have made it too large."""

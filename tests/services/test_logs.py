@@ -138,14 +138,32 @@ def test_control_characters_are_escaped(form):
     assert out.getvalue().removesuffix("\n").isprintable() and "é" in out.getvalue()
 
 
-def test_links_are_neither_rotated_nor_truncated(tmp_path):
+def test_a_link_stays_while_its_file_is_rotated(tmp_path):
     (tmp_path / "w1.log").symlink_to("target")
-    (tmp_path / "w2.log.1").symlink_to("target")
+    log = NodeLog(str(tmp_path / "w1.log"), size=10, kept=1)
+    for number in range(5):
+        log.write(f"line {number}\n")
+    contents = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert contents == {"w1.log": "line 4\n", "target": "line 4\n", "target.1": "line 3\n"}
+
+
+def test_links_to_other_files_neither_rotate_nor_truncate_them(tmp_path):
+    (tmp_path / "target").write_text("a line\n" * 5)
     log = NodeLog(str(tmp_path / "w1.log"), size=10)
-    for _ in range(5):
-        log.write("a line\n")
-    NodeLog(str(tmp_path / "w2.log"), size=10).look()
+    (tmp_path / "w1.log.1").symlink_to("target")
+    log.look()
+    (tmp_path / "w1.log.1").replace(tmp_path / "w1.log")
+    log.rotate()
     assert (tmp_path / "target").read_text() == "a line\n" * 5
+
+
+def test_a_linked_log_is_reopened_even_if_it_is_the_standard_output(tmp_path, capfd):
+    (tmp_path / "w1.log").symlink_to("target")
+    log = NodeLog(str(tmp_path / "w1.log"))
+    os.dup2(log.fileno(), 1)  # capfd restores it
+    log.rotate()
+    os.write(1, b"new")
+    assert [(tmp_path / name).read_text() for name in ("target", "target.1")] == ["new", ""]
 
 
 def test_a_fifo_is_left_to_its_reader(tmp_path):
