@@ -56,3 +56,10 @@ def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) 
         if not os.access(path, os.W_OK | os.X_OK, effective_ids=True):
             return f"--uid {account.uid} cannot write in {path}: run chown -R {account.uid} on it, or name another"
     return ""
+
+
+def has_files_of_root(path: str) -> bool:
+    """Return True if root owns a regular file directly in this directory."""
+    with suppress(OSError), os.scandir(path) as entries:
+        return any(entry.is_file(follow_symlinks=False) and entry.stat().st_uid == 0 for entry in entries)
+    return False

@@ -32,7 +32,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DRAIN, Ok, Status
 from dida.protocols.wire.settings import parse_duration
 from dida.services import security
-from dida.services.account import account_of, acting_as, provide_directory
+from dida.services.account import account_of, acting_as, has_files_of_root, provide_directory
 from dida.services.logs import log_format
 from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
 from dida.services.own_process import OwnProcess, is_daemon, is_twist, shared_reactor
@@ -213,8 +213,10 @@ class Options(usage.Options):
             with acting_as(self.account):
                 yield
         except UserError as problem:
-            account = "" if self.account is None else f" with --uid {self.account.uid}"
-            fail(self.command, f"--{option}{account}: {problem}")
+            if self.account is None:
+                fail(self.command, f"--{option}: {problem}")
+            advice = f": run chown -R {self.account.uid} on it" if has_files_of_root(self[option]) else ""
+            fail(self.command, f"--{option} with --uid {self.account.uid}: {problem}{advice}")
 
     def opt_version(self) -> None:
         """Show the version and exit."""
@@ -292,9 +294,8 @@ class NodeOptions(Options):
 
     def postOptions(self) -> None:
         super().postOptions()
-        if self["wait"] is not None and self.parent is not None and not self.in_background:
-            advice = "use twistd instead of twist" if is_twist(self.parent) else "leave out -n"
-            raise usage.UsageError(f"--wait is for a node in the background: {advice}")
+        if self["wait"] is not None and self.parent is not None and not (self.in_background or is_twist(self.parent)):
+            raise usage.UsageError("--wait is for a node in the background: leave out -n")
         if self.parent is not None:
             patience = stretched(END_TIME) + float(self.get("drain") or DRAIN)
             self.process = OwnProcess(self.command, self["id"], self.parent, self["wait"], patience, self["log-format"])

@@ -15,7 +15,7 @@ from typing import Any
 from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver
 
-from dida.base.file_modes import is_regular_file
+from dida.base.file_modes import is_stream
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
@@ -92,9 +92,9 @@ class OwnProcess:
         """Become the node's process; the reactor, which is installed now. UserError when that can't be."""
         outlive_signals()
         raise_descriptor_limit()
-        if self._in_background:
+        if self._in_background or self.wait is not None:
             seconds = stretched(BEGIN_TIME) if self.wait is None else self.wait
-            self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path)
+            self._waiter = fork_and_wait(self.command, self.name, seconds, self.log_path, self._in_background)
         if self.log_path is not None:
             self._log = open_log(self.log_path, self._account)
             self._check_rotation(self.log_path)
@@ -126,8 +126,9 @@ class OwnProcess:
             say_ready(waiter)
 
     def _check_rotation(self, log: str) -> None:
-        if self._account is None or not is_regular_file(log):
+        if self._account is None or is_stream(log):
             return
+        log = os.path.realpath(log)
         with acting_as(self._account):
             for path in (os.path.dirname(log), log):
                 if not os.access(path, os.W_OK, effective_ids=True):

@@ -155,7 +155,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
         security.protect(options, "puppetmaster")
     except UserError as problem:
         fail(options.command, str(problem))
-    options.provide("logs")
+    options.provide("logs", is_required=False)  # only a PCS that it starts writes there as the account
     if not options["check"]:
         options.provide("data", 0o777, is_required=False)
     logs: str = options["logs"]

@@ -3,6 +3,8 @@
 Twisted's own wait for it never ends when the node dies too early to tell. So the command forks before anything else:
 its child becomes twistd, whose child becomes the node. All hold one end of a pipe, and the command waits at the other:
 for the word that the node is ready, or for the end of all who could say it.
+
+`twist` makes no daemon, so under `twist ... --wait` the command's child is the node itself.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ INTERVAL = 0.02
 """Seconds between two looks at whether it has."""
 
 
-def fork_and_wait(command: str, name: str, seconds: float, log: str | None) -> int:
+def fork_and_wait(command: str, name: str, seconds: float, log: str | None, is_daemon: bool = True) -> int:
     """Fork; in the child, return the descriptor on which to say READY. The parent waits, and ends with the command."""
     ends = monotonic() + seconds
     hears, says = os.pipe()
@@ -31,10 +33,11 @@ def fork_and_wait(command: str, name: str, seconds: float, log: str | None) -> i
     child = os.fork()
     if child == 0:
         os.close(hears)
-        _leave_to_children(says)
+        if is_daemon:
+            _leave_to_children(says)
         return says
     os.close(says)
-    status, problem = _outcome(hears, child, name, seconds, ends)
+    status, problem = _outcome(hears, child, name, seconds, ends, is_daemon)
     if problem:
         where = "" if log is None else f"; its log is {log}"
         sys.stderr.write(f"twistd {command}: {problem}{where}\n")
@@ -42,15 +45,16 @@ def fork_and_wait(command: str, name: str, seconds: float, log: str | None) -> i
     os._exit(status)
 
 
-def _outcome(hears: int, child: int, name: str, seconds: float, ends: float) -> tuple[int, str]:
+def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_daemon: bool) -> tuple[int, str]:
     """The exit status, and what to say."""
     readable, _, _ = select.select([hears], [], [], max(0.0, ends - monotonic()))
     if not readable:
         return 1, f"{name} is not ready after {seconds:g} s, and keeps running"
     if os.read(hears, 1) == READY:
-        # The processes between this one and the node hold its port and its locks until they have ended.
-        _status(child)
-        select.select([hears], [], [], END_TIME)
+        if is_daemon:
+            # The processes between this one and the node hold its port and its locks until they have ended.
+            _status(child)
+            select.select([hears], [], [], END_TIME)
         return 0, ""
     status = _status(child)
     if status > 0:

@@ -4,7 +4,7 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM, SIGUSR1
@@ -40,9 +40,9 @@ class Plugin:
         self.is_console = name == "puppetmaster"
         (folder / "code").mkdir()
 
-    def launch(self, options, program=TWISTD):
+    def launch(self, options, program=TWISTD, more=()):
         own = OWN_OPTIONS[self.name].format(port=self.port, other=free_port())
-        words = [*program, *options.split(), self.name, *own.split()]
+        words = [*program, *options.split(), self.name, *own.split(), *more]
         with open(self.folder / "output", "ab") as output:
             output.truncate(0)
             self.process = subprocess.Popen(
@@ -158,6 +158,10 @@ def as_another_account(plugin):
     needed = {"dida-storage": "d", "dida-scheduler": "d", "dida-pcs": "logs", "puppetmaster": "logs"}.get(plugin.name)
     if needed:
         os.chown(plugin.folder / needed, 0, 0)
+        if plugin.is_console:  # only a PCS that it starts needs the directory
+            plugin.start(f"-n --uid {NOBODY}", twistd_for_nobody())
+            plugin.stop()
+            return
         assert plugin.launch(f"-n --uid {NOBODY}").wait(60) == 1
         assert f"--uid {NOBODY} cannot write in {plugin.folder / needed}: run chown" in plugin.read("output")
 
@@ -190,11 +194,33 @@ TABLE = [
 @pytest.mark.parametrize("name", PLUGINS)
 @pytest.mark.parametrize("row", TABLE)
 def test_every_plugin_follows_twistd(row, name):
+    with temporary_plugin(name) as plugin:
+        row(plugin)
+
+
+def test_twist_returns_with_wait_and_leaves_the_node_running():
+    with temporary_plugin("dida-storage") as plugin:
+        assert plugin.launch("", TWIST, ["--wait", "60"]).wait(60) == 0
+        assert plugin.is_up()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
+def test_files_that_root_left_in_the_data_directory_get_advice():
+    with temporary_plugin("dida-scheduler") as plugin:
+        (plugin.folder / "d").mkdir()
+        (plugin.folder / "d/identity.json").touch(0o600)
+        os.chown(plugin.folder / "d", NOBODY, NOBODY)
+        assert plugin.launch(f"-n --uid {NOBODY}").wait(60) == 1
+        assert f"permission denied: run chown -R {NOBODY}" in plugin.read("output")
+
+
+@contextmanager
+def temporary_plugin(name):
     with TemporaryDirectory(dir="/tmp") as folder:  # pytest's own directories are closed to other accounts
         os.chmod(folder, 0o755)
         plugin = Plugin(name, Path(folder))
         try:
-            row(plugin)
+            yield plugin
         finally:
             for process in plugin.processes():
                 with suppress(psutil.NoSuchProcess):
