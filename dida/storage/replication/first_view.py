@@ -23,7 +23,7 @@ PATIENCE = 2.0
 """Seconds after which a node reports which others it waits for."""
 LOOK_AROUND = 1.0
 """Seconds that a node looks for named nodes that are not there before it begins without them."""
-ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force)"
+ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
 ON_THEIR_VOLUMES = "they may have the latest records (if their data is gone for good, see dida recover)"
 DAMAGED = (
     "its folder was damaged, and it waits for a node that has the records; if there is none, "
@@ -166,7 +166,8 @@ class FirstView:
         if missing or is_takeover:
             self.era = max(view.era, highest.era, int(config.day + now)) + 1
         if ids := ", ".join(member.id for member in missing):
-            self.context.note_once(f"forced start without {ids}: updates that only they have are discarded")
+            risk = "once this group takes an update, those that only they have are lost"
+            self.context.note_once(f"forced start without {ids}: {risk}")
 
         holders = _holders_of(newest, requests)
         if is_takeover:  # an older release would not lead this change, so it joins afterwards
@@ -190,7 +191,8 @@ class FirstView:
         full = ", ".join(each.member.id for each in witnesses if each.full)
         witnesses = [each for each in witnesses if not each.full]
         if not _has_quorum(view, requests, [each.member for each in witnesses]):
-            why = ON_THEIR_DISKS if self.context.servers is None else ON_THEIR_VOLUMES
+            newest = _holders_of(view, requests)[0].member.id
+            why = ON_THEIR_DISKS.format(newest=newest) if self.context.servers is None else ON_THEIR_VOLUMES
             if full:
                 why = f"{full} cannot step in until there is room on the full disk"
             self._wait_for(_missing(view, requests) or self._absent(requests), why, waited)

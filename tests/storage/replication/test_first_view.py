@@ -184,3 +184,9 @@ def test_half_of_a_view_does_not_go_on_with_only_one_of_the_two_witnesses_that_i
     assert one.context.view is None
     assert [member.id for member in two.context.view.members] == ["s2", "s4", "s5"]
     assert (cluster.serving(), cluster.broken) == ({two.context.view_name}, [])
+
+
+def test_a_stale_node_names_the_newest_one_as_the_one_to_force():
+    replica = started(member(1, 2), recovered=view_of("123"), majority=True)
+    assert chosen(replica, 5.0, asks(3, view_of("23", 6))) == ""
+    assert "dida data force on s3" in replica.context.notes[-1]
