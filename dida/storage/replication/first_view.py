@@ -17,7 +17,7 @@ from dida.storage.replication.detection import FOREVER
 from dida.storage.replication.joining import Joining
 from dida.storage.replication.messages import Join, Member, View, votes_of
 from dida.storage.replication.quorums import Voters, is_quorum
-from dida.storage.replication.sides import joiner_prevails
+from dida.storage.replication.sides import gives_way
 
 PATIENCE = 2.0
 """Seconds after which a node reports which others it waits for."""
@@ -290,13 +290,7 @@ def _views_of(requests: Sequence[Join]) -> list[View]:
 def _contenders(requests: Sequence[Join]) -> list[Join]:
     """Return the nodes that have recovered a view, except those that must give way to another of them."""
     recovered = [each for each in requests if each.recovered is not None]
-    return [each for each in recovered if not _gives_way(each, recovered)] or recovered
-
-
-def _gives_way(request: Join, others: Sequence[Join]) -> bool:
-    if request.recovered is None or request.counts is None:
-        return False
-    return any(joiner_prevails(other, request.recovered, request.counts) for other in others)
+    return [each for each in recovered if not gives_way(each, recovered)] or recovered
 
 
 def _members_without_state(view: View, requests: Sequence[Join]) -> list[Member]:

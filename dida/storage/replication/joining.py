@@ -250,7 +250,10 @@ class Joining:
         if now - self._probed >= JOIN_AGAIN:
             self._probed = now
             request = self.request()
-            for url in self._addresses():
+            urls, present = self._addresses(), self.present(now)
+            if self.kept_running and sides.gives_way(request, present):
+                urls = [each.member.url for each in present]  # the rest of its view would take it in again
+            for url in urls:
                 self.context.out.append(Send(url, "", request, self.context.config.call_timeout))
 
     def probe(self, now: float) -> None:

@@ -9,6 +9,8 @@ then gives way like any lower view. Since ranks only rise, two sides never give 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dida.base.timestamps import Timestamp, covers, merge_into, merged
 from dida.storage.replication.gossip import ReplicaState
 from dida.storage.replication.losses import beyond
@@ -92,6 +94,13 @@ def joiner_prevails(request: Join, view: View, counts: Counts) -> bool:
     if request.recovered is None or request.counts is None:
         return False
     return are_rivals(request.recovered, view) and prevails(request.counts, counts)
+
+
+def gives_way(request: Join, others: Iterable[Join]) -> bool:
+    """Return True if the state that one node has recovered must give way to that of another."""
+    if request.recovered is None or request.counts is None:
+        return False
+    return any(joiner_prevails(other, request.recovered, request.counts) for other in others)
 
 
 def _stake(mine: Counts, other: Counts) -> int:

@@ -136,6 +136,19 @@ def test_a_member_that_joined_the_stale_node_knows_its_heartbeats_and_stores_not
     assert daemons.outcome(within=8.0) == (["new"], [])
 
 
+def test_a_member_that_has_stepped_down_does_not_rejoin_one_that_the_joiner_cannot_reach():
+    daemons = stale_node_first(4, diskless="3")
+    one, two, three, _ = daemons.nodes
+    daemons.start(three)
+    assert daemons.serve(one, three)
+    daemons.cluster.cut.update({(two.url, three.url): True, (three.url, two.url): True})
+    daemons.start(two)
+    daemons.run(3.0)
+    assert one.replica.membership.times_fenced == 1
+    daemons.cluster.cut.clear()
+    assert daemons.outcome(within=8.0) == (["new"], [])
+
+
 def test_a_serving_node_does_not_wait_for_the_older_deadline_after_it_has_stepped_down():
     daemons = stale_node_first()
     one, two, three = daemons.nodes
