@@ -42,6 +42,13 @@ def is_open_at(descriptor: int, file: os.stat_result) -> bool:
         return False
 
 
+def open_missing_streams() -> None:
+    """Open the null device for closed standard streams, or a file would take the place of one and be replaced."""
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
+        os.set_inheritable(descriptor, True)
+    os.close(descriptor)
+
+
 def is_stream(path: str) -> bool:
     """Return True if the path leads to a FIFO or a device, or to an open descriptor like /dev/stdout."""
     try:

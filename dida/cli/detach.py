@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 import click
 
-from dida.base.file_modes import private
+from dida.base.file_modes import open_missing_streams, private
 from dida.errors import Unavailable
 from dida.machine.project.files import StateFolder
 from dida.protocols.clock import sleep
@@ -45,7 +45,7 @@ def continue_in_background(flags: Mapping[str, Any], script: Path | None, browse
     if os.environ.pop(IN_BACKGROUND, ""):
         return
     words = ["up", "--detach", *["--open"] * browser, *up_arguments(flags, script)]
-    _open_missing_streams()
+    open_missing_streams()
     safe_path = [] if os.getcwd() in sys.path else ["-P"]  # the project's files must shadow no more modules than here
     child = subprocess.Popen(  # noqa: S603
         [sys.executable, *safe_path, "-m", "dida.cli.main", *words],
@@ -69,13 +69,6 @@ def switch_to_log(folder: Path) -> None:
         os.dup2(nothing.fileno(), 0)
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
-
-
-def _open_missing_streams() -> None:
-    """Open the null device for closed standard streams, or the lock would take the place of one and be replaced."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(descriptor, True)
-    os.close(descriptor)
 
 
 def _await_switch(child: subprocess.Popen[bytes]) -> bool:

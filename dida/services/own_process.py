@@ -15,13 +15,13 @@ from typing import Any
 from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver
 
-from dida.base.file_modes import is_stream
+from dida.base.file_modes import is_stream, open_missing_streams
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
 from dida.protocols.slowdown import stretched
 from dida.services.account import account_of, acting_as
-from dida.services.logs import NodeLog, observer, open_log
+from dida.services.logs import STREAMS, NodeLog, observer, open_log
 from dida.services.pid_file import take_over_pid_file
 from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_ready
@@ -91,6 +91,7 @@ class OwnProcess:
     def begin(self) -> Any:
         """Become the node's process; the reactor, which is installed now. UserError when that can't be."""
         outlive_signals()
+        _replace_closed_streams()
         raise_descriptor_limit()
         if self._in_background or self.wait is not None:
             seconds = stretched(BEGIN_TIME) if self.wait is None else self.wait
@@ -112,6 +113,12 @@ class OwnProcess:
         """The log of a twistd application is this process's."""
         if self._log is not None or self._to_console:
             application.setComponent(ILogObserver, observer(self._log or sys.stdout, self.name, self.log_format))
+
+    def log_standard_streams(self) -> None:
+        """Send what subprocesses and C libraries print to a daemon's text log, instead of twistd's null device."""
+        if self._in_background and self._log is not None and self.log_format == "text":
+            for stream in STREAMS:
+                os.dup2(self._log.fileno(), stream)
 
     def write_pid(self, reactor: Any) -> None:
         """This is the process that stays."""
@@ -155,6 +162,13 @@ class OwnProcess:
     def _in_child(self) -> None:
         if self._log is not None:
             self._log.disown()
+
+
+def _replace_closed_streams() -> None:
+    open_missing_streams()
+    for name in ("stdout", "stderr"):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, "w", encoding="utf-8", errors="replace"))  # noqa: SIM115
 
 
 def _current_umask() -> int:

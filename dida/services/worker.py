@@ -275,6 +275,8 @@ class Options(NodeOptions):
 def makeService(options: Options, reactor: Any = None) -> NodeService:
     """The service that the options describe; its port is bound already."""
     reactor = default_reactor(reactor, options)
+    if options.process is not None:
+        reactor.callWhenRunning(options.process.log_standard_streams)
     sandbox = "" if options["operator-sandbox"] == "none" else options["operator-sandbox"]
     build = build_of(options.app, os.environ) if options.foreground and options.app else ""
     me = NodeAddress(options["id"], options.address)
