@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import os
 import pwd
+import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
+import dida
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import Owner, is_root, make_directory
 from dida.errors import UserError
+
+PYTHON_CHECK_SECONDS = 10.0
 
 
 def account_of(twistd: Mapping[str, Any]) -> Owner | None:
@@ -55,6 +61,39 @@ def provide_directory(path: str, account: Owner, mode: int = PRIVATE_DIRECTORY) 
             return f"--uid {account.uid} cannot reach a directory at {path}: check those above it, or name another"
         if not os.access(path, os.W_OK | os.X_OK, effective_ids=True):
             return f"--uid {account.uid} cannot write in {path}: run chown -R {account.uid} on it, or name another"
+    return ""
+
+
+def python_problem(account: Owner) -> str:
+    """Return why the account cannot start DIDA's child processes, or nothing. Raises UserError.
+
+    This starts one, since file modes alone do not tell: Python also needs its libraries, and capabilities may apply.
+    """
+    with acting_as(account):
+        groups = os.getgroups()
+    installation = str(Path(dida.__file__).parent.parent)
+    python = sys.executable
+    if os.path.islink(python):
+        python += f" (a link to {os.path.realpath(python)})"
+
+    try:
+        subprocess.run(
+            [sys.executable, "-B", "-P", "-c", "import dida.errors"],
+            user=account.uid,
+            group=account.gid,
+            extra_groups=groups,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join([installation, *sys.path])},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=PYTHON_CHECK_SECONDS,
+            check=True,
+        )
+    except PermissionError:
+        return f"--uid {account.uid} cannot run {python}"
+    except subprocess.CalledProcessError:
+        return f"--uid {account.uid} cannot run {python} with DIDA from {installation}"
+    except (OSError, subprocess.TimeoutExpired):
+        pass  # an overloaded machine says nothing about the account
     return ""
 
 

@@ -32,7 +32,7 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DRAIN, Ok, Status
 from dida.protocols.wire.settings import parse_duration
 from dida.services import security
-from dida.services.account import account_of, acting_as, has_files_of_root, provide_directory
+from dida.services.account import account_of, acting_as, has_files_of_root, provide_directory, python_problem
 from dida.services.logs import log_format
 from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
 from dida.services.own_process import OwnProcess, is_daemon, is_twist, shared_reactor
@@ -167,8 +167,23 @@ class Options(usage.Options):
             if self[name] in (None, ""):
                 raise usage.UsageError(f"missing --{name}")
         self.account = account_of(self.parent or {})
+        self._check_python()
         self._note_relative_paths()
         self._own_files()
+
+    @property
+    def needs_child_process(self) -> bool:
+        """Whether the service cannot even start without a second Python process."""
+        return False
+
+    def _check_python(self) -> None:
+        if self.account is None or self.parent is None or self.parent.get("chroot"):  # a chroot has its own files
+            return
+        if problem := python_problem(self.account):
+            text = f"{problem}, so child processes cannot start: install Python and DIDA where it can read them"
+            if self.needs_child_process:
+                raise UserError(text)
+            self.warn(text)
 
     def warn(self, text: str) -> None:
         """Print a warning about the command line."""

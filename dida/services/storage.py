@@ -149,6 +149,10 @@ class Options(NodeOptions):
         """R=ID@URL of a member of the first view; repeatable"""
         self["storage"].append(StorageAddress.parse(text))
 
+    @property
+    def needs_child_process(self) -> bool:
+        return bool(self["data"])  # the log writer
+
     def postOptions(self) -> None:
         super().postOptions()
         if self["ping-timeout"] < 2 * self["ping-interval"]:

@@ -214,6 +214,54 @@ def test_files_that_root_left_in_the_data_directory_get_advice():
         assert f"permission denied: run chown -R {NOBODY}" in plugin.read("output")
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
+@pytest.mark.parametrize(("name", "status"), [("dida-storage", 1), ("dida-pcs", 0)])
+def test_a_python_that_the_account_cannot_run_gets_one_line(name, status):
+    with temporary_plugin(name) as plugin:
+        twistd = twistd_closed_to_nobody(plugin)
+        assert plugin.launch(f"--uid {NOBODY}", twistd).wait(60) == status
+        (line,) = plugin.read("output").splitlines()
+        assert f"--uid {NOBODY} cannot run {twistd[0]}" in line
+        assert (plugin.folder / "n.pid").exists() == (plugin.folder / "d").exists() == (status == 0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
+def test_a_script_fails_if_the_account_cannot_start_its_pcs():
+    with temporary_plugin("puppetmaster") as plugin:
+        words = [*twistd_closed_to_nobody(plugin), "-n", f"--uid={NOBODY}", "puppetmaster"]
+        words.append(f"--pcs=localhost:{free_port()}")
+        script = f"worker w localhost:{plugin.port} 0\n"
+        ended = subprocess.run(
+            words, input=script, cwd=plugin.folder, env=environment(), capture_output=True, text=True, timeout=60
+        )
+        assert ended.returncode != 0
+        assert "no PCS could be started" in ended.stdout + ended.stderr
+
+
+def twistd_closed_to_nobody(plugin):
+    os.chown(plugin.folder, NOBODY, NOBODY)
+    (plugin.folder / "private").mkdir(0o700)
+    (plugin.folder / "private/venv").symlink_to(sys.prefix)
+    python = plugin.folder / "private/venv" / os.path.relpath(sys.executable, sys.prefix)
+    return [python, "-c", "from twisted.scripts.twistd import run; run()"]
+
+
+@pytest.mark.parametrize("closing", ["<&-", ">&- 2>&-"])
+def test_a_daemon_starts_and_logs_with_closed_standard_streams(closing):
+    with temporary_plugin("dida-storage") as plugin:
+        assert plugin.launch("", ["sh", "-c", f'exec "$@" {closing}', "sh", *TWISTD]).wait(60) == 0
+        assert plugin.is_up()
+        assert f"starting on {plugin.port}" in plugin.read("n.log")
+
+
+def test_a_worker_in_the_background_logs_the_output_of_subprocesses():
+    with temporary_plugin("dida-worker") as plugin:
+        assert plugin.launch("").wait(60) == 0
+        pid = int(plugin.read("n.pid"))
+        for stream in (1, 2):
+            assert (plugin.folder / "n.log").samefile(f"/proc/{pid}/fd/{stream}")
+
+
 @contextmanager
 def temporary_plugin(name):
     with TemporaryDirectory(dir="/tmp") as folder:  # pytest's own directories are closed to other accounts

@@ -109,7 +109,10 @@ class LocalPcs:
         ]
         words += [f"--node-option={option}" for option in self._node_options]
         log = os.path.join(self.logs, "pcs.log")
-        process = self._process = PcsProcess(self.reactor, address, self.name, log, self.keep, words, self._ended)
+        try:
+            process = self._process = PcsProcess(self.reactor, address, self.name, log, self.keep, words, self._ended)
+        except OSError as problem:
+            raise UserError(f"no PCS could be started at {address}: {problem}") from None
         try:
             await process.until_ready()
         except UserError:
