@@ -59,7 +59,7 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     """Return the plan of the seed, with the given parts overridden."""
     rng, given = Random(f"{seed} plan"), given or {}
     plan = Plan.draw(rng)
-    if not given and Random(f"{seed} starts").random() < STARTING_SHARE:
+    if "durable" not in given and Random(f"{seed} starts").random() < STARTING_SHARE:
         plan = evolve(plan, starts=14)
     rare = Random(f"{seed} rare")
     is_rare = rare.random() < RARE_SHARE
