@@ -1,6 +1,8 @@
 """Daemons that are started by hand: the page that explains them, and the order in which they start."""
 
+import os
 import re
+import signal
 
 from tests.test_docs import Place, blocks
 from tools.doc_tables import DOCS
@@ -52,5 +54,18 @@ def test_a_stale_node_gives_way_under_a_scheduler_which_then_leads_again(tmp_pat
         until("they are one group", lambda: '"alive":["s1","s2"]' in ask("5001", "status"))
         assert "problems" not in ask("5001", "status") + ask("5002", "status")
         assert place.shell("dida run --url localhost:2000 --durable new IncrementOperator").split()[-1] == "3"
+    finally:
+        place.end()
+
+
+def test_a_signal_that_rotates_the_log_may_reach_the_whole_process_group(tmp_path):
+    place = Place(tmp_path)
+    try:
+        place.shell("twistd dida-storage --id s1 --replica 1 --url localhost:5001 --data d --wait 60")
+        with Netcat(place.ports["5001"]) as netcat:
+            assert netcat.ask("write a 1").startswith("ok")
+            os.killpg(os.getpgid(int((tmp_path / "s1.pid").read_text())), signal.SIGUSR1)
+            until("the log is rotated", (tmp_path / "s1.log.1").exists)
+            assert netcat.ask("write a 2").startswith("ok")
     finally:
         place.end()

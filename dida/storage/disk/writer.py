@@ -38,7 +38,7 @@ FAILED = 74
 def main(words: Sequence[str]) -> int:
     """Write until the node ends."""
     folder, mark, end = Path(words[0]), int(words[1]), int(words[2])
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)
     try:
         _write(folder, mark, end)
