@@ -19,7 +19,7 @@ from dida.worker.runner import holdups, loops
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.source import CodeSource
-from dida.worker.runner.executor import SharedExecutor
+from dida.worker.runner.executor import SharedExecutor, calling_task
 from dida.worker.server.execution import Operators
 from tests.support.fakes import until
 
@@ -118,21 +118,37 @@ async def test_the_single_thread_of_asgiref(loop, released):
     await until(have_ended)
 
 
-def test_each_run_gets_a_thread_of_a_full_executor_and_further_waits_are_named(loop, released):
+def in_task(task, run, call, *arguments):
+    context = Context()
+    context.run(calling_task.set, task)
+    context.run(current_run.set, run)
+    return context.run(call, *arguments)
+
+
+def test_each_task_gets_a_thread_of_a_full_executor_and_further_waits_are_named(loop, released):
     executor = SharedExecutor(size=1)
     loop.asyncio.set_default_executor(executor)
     entered = Event()
-    in_run("r1", executor.submit, lambda: (entered.set(), released.wait()))
+    in_task("slow", "r1", executor.submit, lambda: (entered.set(), released.wait()))
     entered.wait()
     for _ in range(3):
-        in_run("r1", executor.submit, released.wait)
-    for _ in range(100):
-        assert in_run("r2", executor.submit, int).result(30) == 0
+        in_task("slow", "r1", executor.submit, released.wait)
+    quick = [in_task("quick", f"q{number}", executor.submit, int) for number in range(100)]
+    assert [each.result(30) for each in quick] == [0] * 100
     assert not lasting([], loop)
 
-    for _ in range(2):
-        in_run("r3", executor.submit, released.wait)
+    in_task("slow", "r3", executor.submit, released.wait)
     assert "executor has been filled by run r1" in lasting([], loop)
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_runs_of_one_task_share_the_size_of_the_executor(loop, released):
+    loop.asyncio.set_default_executor(executor := SharedExecutor(size=2))
+    _, have_ended = await on_loop(loop, *[lambda: asyncio.to_thread(released.wait)] * 6)
+    await until(lambda: len(executor.calls) == 6 and sum(call.running() for call in executor.calls) >= 2)
+    assert executor._running.total() == 2
+    released.set()
+    await until(have_ended)
 
 
 def test_a_silent_runner_names_its_runs_if_it_has_several():
