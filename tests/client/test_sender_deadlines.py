@@ -178,3 +178,20 @@ def test_a_restart_does_not_extend_the_timeout_of_a_wait_for_a_celery_result(mac
     with Celery(backend="dida://", set_as_current=False) as app, pytest.raises(OperationalError):
         app.AsyncResult("id").get(timeout=100)
     assert machine.now == pytest.approx(100, abs=1)
+
+
+def test_a_default_begins_again_whenever_the_process_has_had_a_run_accepted(machine):
+    for machine.now in range(0, 100, 10):
+        assert with_django(machine, began=0.0) == "r1"
+    with pytest.raises(Unavailable):
+        with_django(machine, began=0.0, timeout=15.0)
+
+
+def test_calls_that_waited_behind_accepted_ones_all_end_in_time_if_the_scheduler_freezes(machine):
+    machine.now = 10.0
+    with_django(machine, began=0.0)
+    freeze(machine, SCHEDULER)
+    for _ in range(100):
+        with pytest.raises(FAILURES):
+            with_django(machine, began=0.0)
+    assert machine.now == pytest.approx(25)

@@ -102,6 +102,8 @@ _systems: dict[Destination, tuple[Conversation, _TimedDriver]] = {}
 """Frameworks make a backend for every thread or asyncio task, so the connections are kept here."""
 _were_local: set[Destination] = set()
 """A development server that outlives `dida up --local` must not go on to send its tasks to the cluster."""
+_accepted_at: dict[tuple[str, ...], float] = {}
+"""By `Destination.url`, when the system has last accepted a run of this process."""
 
 
 def _counted_time() -> float:
@@ -120,6 +122,8 @@ class _TimedDriver(Driver):
     search: Callable[[], Location] | None = None
     """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
     restart_seen_at: float | None = None
+    url: tuple[str, ...] = ()
+    """That of its `Destination`."""
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)
@@ -127,6 +131,7 @@ class _TimedDriver(Driver):
             return await super()._reply(step)
         if self.restart_seen_at is not None:  # perhaps by another call, while this one waited for a thread
             call.renew(self.restart_seen_at)
+        call.renew(_accepted_at.get(self.url, -inf))
         try:
             reply = await super()._reply(msgspec.structs.replace(step, timeout=call.limit(step.timeout)))
         except DidaError as problem:
@@ -137,6 +142,8 @@ class _TimedDriver(Driver):
             refusal = DidaError(reply.code, *reply.words, object=reply.object)
             call.problem = refusal if isinstance(refusal, Unavailable) else call.problem
             await self._on_failure(step, refusal, call)
+        elif isinstance(step.request, Run):
+            _accepted_at[self.url] = monotonic()
         return reply
 
     async def _use_blobs(self, step: UseBlobs) -> Any:
@@ -152,6 +159,7 @@ class _TimedDriver(Driver):
             call.is_refused_in_doubt = True
         elif isinstance(step.request, Run) and may_have_begun(problem):
             call.uncertain = True
+        call.renew(_accepted_at.get(self.url, -inf))
         token = _call.set(None)  # the question has its own timeout, and is not the call's failure
         try:
             if await self.result(call.is_returning(problem, partial(self.find_pcs, step.address))):
@@ -184,6 +192,7 @@ class _LazyClient:
 @atexit.register
 def close_all() -> None:
     """Close every shared connection of this process. The next call connects again."""
+    _accepted_at.clear()
     while _systems:
         _, (_, driver) = _systems.popitem()
         driver.connections.close()
@@ -199,18 +208,20 @@ def test_client() -> Client | None:
 def shared_client(destination: Destination, ends: float, action: str, latest: float = inf) -> Iterator[Client]:
     """Yield a client whose calls end by `ends`, on the monotonic clock. `action` is for errors, as in "enqueue x".
 
-    A default timeout is at least TIMEOUT_IN_TASK inside a task, and a restart renews it, but not beyond `latest`.
+    A default timeout is at least TIMEOUT_IN_TASK inside a task. It begins again during a restart, and whenever this
+    process has had a run accepted, since the call may have waited behind that. It never lasts beyond `latest`.
     Raises Unavailable if the system does not answer, or UnknownOutcome if it may have stored a run nevertheless.
     """
     if (local := test_client()) is not None:
         yield local
         return
     began = min(monotonic(), ends - destination.timeout)
-    if collector.get(None) is not None:
+    if collector.get() is not None:
         timeout = destination.timeout if destination.is_explicit else max(destination.timeout, TIMEOUT_IN_TASK)
         ends += timeout - destination.timeout
         destination = msgspec.structs.replace(destination, timeout=timeout, retry_connecting=True)
     token = _call.set(call := _Call(ends, began, monotonic, destination.is_explicit, latest))
+    call.renew(_accepted_at.get(destination.url, -inf))
     try:
         talk, drive = _connection_to(destination)
         # It depends on nothing that a restarted system could have lost.
@@ -224,7 +235,7 @@ def shared_client(destination: Destination, ends: float, action: str, latest: fl
 
 def sender_threads(settings: Hashable) -> ThreadPoolExecutor:
     """Return the threads for awaited calls with these settings. No call waits behind one with a longer timeout."""
-    return _threads(os.getpid(), settings, collector.get(None) is not None)
+    return _threads(os.getpid(), settings, collector.get() is not None)
 
 
 @cache
@@ -345,6 +356,7 @@ def _connect(destination: Destination) -> tuple[Conversation, _TimedDriver]:
 
         access = renewing(access, talk.nodes.servers)
     drive = _TimedDriver(talk.nodes.urls, access)
+    drive.url = destination.url
     drive.find_pcs = lambda address: pcs_beside(talk.nodes, address) or _pcs_of_project(found.root, address)
     drive.search = search if found.source == "supervisor" else None
     if found.root and found.source == "supervisor" and not found.is_local:
