@@ -1,5 +1,6 @@
 """Which steps wait for the repair of code that cannot be loaded, without processes."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -7,6 +8,7 @@ import pytest
 
 from dida.errors import Unavailable
 from dida.protocols.wire.flows import Turn
+from dida.worker.core.attempts import Attempts
 from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.core.step import MAX_PASSES, REPAIR_INTERVAL
 from dida.worker.runner.code.loading import AmbiguousOperator, BrokenFile, NoOperator, NoSuchOperator
@@ -49,3 +51,12 @@ def test_the_first_turn_of_a_flow_waits_too():
     with pytest.raises(Unavailable, match="could not be loaded: why") as refusal:
         Versions.answer(versions, Turn("r1", "order", "1.1", 0, ())).send(None)
     assert refusal.value.object == {"wait": "import"}
+
+
+@pytest.mark.parametrize(("position", "waits"), [(0, True), (1, False)])
+def test_a_short_deadline_does_not_fail_a_run_that_has_not_executed(position, waits):
+    request = SimpleNamespace(upgraded=True, parent=SimpleNamespace(position=position))
+    budget = Mock(exempt=False, stopping=False, left=lambda now: 1.0)
+    failure = NotLoaded("why")
+    with nullcontext() if waits else pytest.raises(NotLoaded, match="past the run's deadline"):
+        assert Attempts(Mock(), request, budget)._requested(failure, REPAIR_INTERVAL) == REPAIR_INTERVAL

@@ -46,7 +46,7 @@ class TurnSender:
             died = isinstance(reply, Unavailable) and not isinstance(reply, Unreachable)
             ledger.turns.on_lost(turn, died, " ".join(reply.words) if isinstance(reply, Error) else "")
             if reply.object.get("wait") == WaitKind.IMPORT:
-                ledger.turns.last_unloaded = turn.run
+                ledger.turns.on_unloaded(turn.run)
         else:
             ledger.turns.on_reply(turn, Turned(problem=f"could not be run ({reply.code}: {' '.join(reply.words)})"))
         self._context.tasks.notify(("turn", turn.run))

@@ -17,6 +17,7 @@ from dida.protocols.wire.journal import History, Hole, resume
 from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.options import MAX_DELAY
+from dida.protocols.wire.reasons import WaitKind
 from dida.protocols.wire.records import versions_after
 from dida.protocols.wire.runs import CallInfo
 from dida.worker.core.budget import Budget
@@ -181,11 +182,16 @@ class Attempts:
             failed.args = (f"{failed}, which {NEEDS_FORMAT}",)
         elif failed.continuation and self.request.size > 1:
             failed.args = (f"{failed}, which a step of a plain chain cannot do: submit the chain as a durable run",)
-        elif not self._has_time(seconds):
+        elif not (self._has_time(seconds) or self._returns_to_its_queue(failed)):
             failed.args = (f"{failed}, which is past the run's deadline",)
         elif not self._budget.stopping:
             return seconds
         raise failed
+
+    def _returns_to_its_queue(self, failed: StepFailed) -> bool:
+        """Return True if a run's first step waits for its code. The run's deadline stands still meanwhile."""
+        parent = self.request.parent
+        return failed.wait_kind == WaitKind.IMPORT and parent is not None and not parent.position
 
     def _has_time(self, seconds: float) -> bool:
         return self._budget.exempt or seconds < self._budget.left(self._worker.now())

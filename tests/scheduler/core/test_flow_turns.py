@@ -336,3 +336,20 @@ def test_a_flow_is_replayed_only_by_workers_that_know_its_rules(leader):
     job = leader.submit("main")
     leader.runs.catalog.semantics.update(w1=SEMANTICS - 1, w2=SEMANTICS)
     assert leader.ledger.jobs.flows.builds.candidates(job, leader.workers.reachable) == ["w2"]
+
+
+@pytest.mark.parametrize("has_executed", [False, True])
+def test_the_deadline_of_a_flow_begins_once_its_code_has_loaded(leader, has_executed):
+    job = leader.submit("main", run_deadline=10.0)
+    if has_executed:
+        answer_turn(leader, Command("wait", seconds=1.0))
+        leader.tick(1.5)
+    leader.tasks.resume(leader.asked(Turn)[-1], Error("unavailable", ("could not be loaded",), {"wait": "import"}))
+    leader.tick(20)
+    assert job.phase == ("failed" if has_executed else "running")
+    if not has_executed:
+        answer_turn(leader, Command("wait", seconds=60.0))
+        leader.tick(9)
+        assert job.phase == "waiting"
+        leader.tick(2)
+        assert "deadline" in job.failure.reason

@@ -147,3 +147,15 @@ def test_a_run_by_name_does_not_start_before_the_import_has_shown_its_queue(stor
     catalog.on_task_queues("w1", dict.fromkeys(operators, ("mail", None)))
     assert stored.advance() == [run]
     assert stored.jobs.all[run].queue == queue
+
+
+def test_the_wait_for_broken_code_does_not_use_up_a_deadline(stored):
+    stored.ledger.environment.may_postpone = True
+    stored.submit(operators=("cpu",), run_deadline=10.0)
+    stored.advance()
+    children, (child,) = launched(stored, CPU)
+    child.postponement = Postponement(60.0, f"could not be loaded: {CAUSE}", kind="import")
+    children.on_fenced(child, Epoch(2), [])
+    stored.advance(61)
+    _, (again,) = launched(stored, CPU)
+    assert again.ends - again.started == pytest.approx(10, abs=0.1)

@@ -40,7 +40,7 @@ class Transitions(JobParts):
 
     def start(self, job: Job, wall: float) -> None:
         """Start a run to which its queue has given a slot, with the code that is current now."""
-        job.began = job.began or wall
+        job.began = job.began + self.postponed.wait_for_code(job, wall) if job.began else wall
         if job.unset:
             self.task_queues.keep(job)
         self.labels.pin(job)

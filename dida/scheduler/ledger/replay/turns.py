@@ -25,7 +25,7 @@ from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.replay.atomic import Proposals
 from dida.scheduler.ledger.replay.commands import Commands
 from dida.scheduler.ledger.store.effects import Changed
-from dida.scheduler.ledger.store.rows import RUNNING, Job
+from dida.scheduler.ledger.store.rows import ACTIVE, RUNNING, Job
 from dida.scheduler.ledger.workflows.builds import advice_on_builds
 from dida.scheduler.ledger.workflows.flows import Session
 from dida.scheduler.ledger.workflows.history import difference
@@ -235,6 +235,8 @@ class Turns:
         (job, session), flows = found, self._flows
         self._losses.pop(job.id, None)
         flows.refusals.pop(job, None)
+        if not job.began:
+            flows.on_loaded(job)
         if reply is None:
             del flows.sessions[job]
             flows.histories[job.id].on_wrong_guess()
@@ -244,6 +246,13 @@ class Turns:
         self._on_turned(job, session, reply)
         if reply.atomic and flows.sessions.get(job) is session:
             self.proposals.add(job, session, reply.atomic)
+
+    def on_unloaded(self, run: str) -> None:
+        """Note, after `on_lost`, that the worker could not load the flow's code."""
+        self.last_unloaded = run
+        job = self._jobs.all.get(run)
+        if job is not None and job.flow and job.phase in ACTIVE:
+            self._flows.on_unloaded(job)
 
     def _on_turned(self, job: Job, session: Session, reply: Turned) -> None:
         flows = self._flows

@@ -50,6 +50,13 @@ class PostponedSteps:
         wait = self._rows[job.id]
         return wait.input is None and kind_of(wait) == WaitKind.BACKOFF
 
+    def wait_for_code(self, job: Job, wall: float) -> float:
+        """Return the seconds since a worker has failed to load a run's first step. They count as time in its queue."""
+        wait = self._rows.get(job.id)
+        if wait is None or job.steps or kind_of(wait) != WaitKind.IMPORT:
+            return 0.0
+        return max(0.0, wall - wait.since)
+
     def awaiting_code(self) -> Job | None:
         """Return the latest of the runs that are waiting right now because a worker could not load their code."""
         return next(filter(self.is_waiting, reversed(self.unloaded)), None)

@@ -207,7 +207,24 @@ class Flows:
 
     def _timers_of(self, job: Job) -> list[tuple[float, str, int]]:
         waits = [(each.until, job.id, number) for number, each in self.histories[job.id].open.items() if each.until]
-        return [*waits, (job.began + job.deadline, job.id, DEADLINE_TIMER)] if job.deadline else waits
+        if job.deadline and job.began:
+            waits.append((job.began + job.deadline, job.id, DEADLINE_TIMER))
+        return waits
+
+    def on_unloaded(self, job: Job) -> None:
+        """Take back the beginning of a flow whose first turn has found its code broken, so that its deadline waits."""
+        history = self.histories[job.id]
+        has_executed = job.steps or history.commands or (history.start and history.start.name)
+        if job.deadline and job.began and not has_executed:
+            self._jobs.timers.discard((job.began + job.deadline, job.id, DEADLINE_TIMER))
+            job.began = 0.0
+            self._jobs.table.put(job)
+
+    def on_loaded(self, job: Job) -> None:
+        """Let such a flow begin."""
+        job.began = self._jobs.environment.wall()
+        self._jobs.table.put(job)
+        self._jobs.timers.update(self._timers_of(job))
 
     def suspend(self, job: Job) -> None:
         """Remove a flow's timers, and give it no more turns."""
