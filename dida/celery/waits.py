@@ -27,9 +27,11 @@ from dida.protocols.wire.chains import MAX_AWAITED
 Method = Callable[..., Any]
 EARLIEST = MAX_AWAITED // 2
 """How many of a wait's unfinished tasks are always named. The others take turns."""
+_EARLIER = "_dida_earlier"
+"""The attribute in which a polled result keeps its `_Unfinished`."""
 
 _before_group: ContextVar[Any] = ContextVar("before_group", default=None)
-"""The parent of the group whose members are being awaited one by one. They do not know it themselves."""
+"""The parent of the group whose members are being asked one by one. They do not know it themselves."""
 
 
 @cache
@@ -39,8 +41,36 @@ def install() -> None:
     for backend in backends:
         backend.wait_for_pending = _around_wait(backend.wait_for_pending)
         backend.iter_native = _around_iteration(backend.iter_native)
-    ResultSet.join = _around_join(ResultSet.join)
+    for method in ("join", "ready", "waiting", "successful", "failed", "completed_count"):
+        setattr(ResultSet, method, _around_members(getattr(ResultSet, method)))
     AsyncResult._get_task_meta = _around_look(AsyncResult._get_task_meta)
+
+
+class _Unfinished:
+    """The tasks that lead to some results. A report has room for only some of them."""
+
+    def __init__(self, results: list[Any]) -> None:
+        self._tasks = deque(_tasks_of(results))
+        self._later = cycle(list(self._tasks)[EARLIEST:])
+
+    def next_ids(self) -> list[str]:
+        """Return those to name now. Celery may not notice that one has ended, so none may go unnamed for ever."""
+        while self._tasks and self._tasks[0]._cache is not None:
+            self._tasks.popleft()
+        tasks = list(islice(self._tasks, EARLIEST))
+        tasks += islice(self._later, MAX_AWAITED - 1 - len(tasks))
+        return list(dict.fromkeys(task.id for task in tasks))
+
+
+def _earlier_than(result: Any) -> list[str]:
+    """Return tasks that must end before that of a polled result is even sent."""
+    before = [_before_group.get(), result.parent]
+    if not any(each is not None for each in before):
+        return []
+    if _EARLIER not in vars(result):
+        vars(result)[_EARLIER] = _Unfinished(before)
+    unfinished: _Unfinished = vars(result)[_EARLIER]
+    return unfinished.next_ids()
 
 
 class _Wait:
@@ -52,8 +82,7 @@ class _Wait:
         self._callers_callback = options.get("on_interval")
         self._ends = None if options.get("timeout") is None else monotonic() + options["timeout"]
         self._describe: DescribeWait | None = None
-        self._unfinished = deque(_tasks_of([_before_group.get(), result]))
-        self._later = cycle(list(self._unfinished)[EARLIEST:])
+        self._unfinished = _Unfinished([_before_group.get(), result])
 
     @contextmanager
     def blocking(self) -> Iterator[None]:
@@ -68,17 +97,11 @@ class _Wait:
             self._callers_callback()
 
     def _report(self) -> None:
-        """Name the next tasks. Celery may not notice that one has ended, so none may go unnamed for ever."""
         if self._describe is None:
             return
-        while self._unfinished and self._unfinished[0]._cache is not None:
-            self._unfinished.popleft()
-
-        own = [self._result] if isinstance(self._result, AsyncResult) else []  # the first id identifies a timeout
-        tasks = [*own, *islice(self._unfinished, EARLIEST)]
-        tasks += islice(self._later, MAX_AWAITED - len(tasks))
+        own = [self._result.id] if isinstance(self._result, AsyncResult) else []  # the first id identifies a timeout
         left = None if self._ends is None else max(0.0, self._ends - monotonic())
-        self._describe(dict.fromkeys(task.id for task in tasks), left)
+        self._describe(dict.fromkeys([*own, *self._unfinished.next_ids()]), left)
 
 
 def _tasks_of(results: list[Any]) -> list[Any]:
@@ -139,16 +162,16 @@ def _around_iteration(original: Method) -> Method:
     return iter_native
 
 
-def _around_join(original: Method) -> Method:
+def _around_members(original: Method) -> Method:
     @wraps(original)
-    def join(group: Any, *args: Any, **kwargs: Any) -> Any:
+    def visit(group: Any, *args: Any, **kwargs: Any) -> Any:
         token = _before_group.set(group.parent or _before_group.get())
         try:
             return original(group, *args, **kwargs)
         finally:
             _before_group.reset(token)
 
-    return join
+    return visit
 
 
 def _around_look(original: Method) -> Method:
@@ -158,7 +181,7 @@ def _around_look(original: Method) -> Method:
             return original(result)
         with _sole_wait(result) as describe:
             if describe is not None:
-                describe([result.id], 0)
+                describe([result.id, *_earlier_than(result)], 0)
             return original(result)
 
     return look

@@ -149,3 +149,20 @@ def test_a_task_of_another_broker_is_not_awaited_since_it_goes_on_during_a_stop(
     with reports() as told, pytest.raises(ResultTimeout):
         AsyncResult(uuid(), app=other).get(MOMENT, interval=MOMENT)
     assert not told
+
+
+@pytest.mark.parametrize("length", [3, 100])
+def test_polling_the_end_of_a_chain_names_every_task_before_it(app, length):
+    results = chain_of(app, length)
+    with reports(limit=length, with_looks=True) as told:
+        while True:
+            results[-1].ready()
+    assert {id for ids, _ in told for id in ids} == {each.id for each in results}
+
+
+@pytest.mark.parametrize("method", ["ready", "successful", "completed_count"])
+def test_polling_a_group_names_the_tasks_before_it(app, method):
+    first, member = (app.AsyncResult(uuid()) for _ in range(2))
+    with reports(with_looks=True) as told:
+        getattr(GroupResult(uuid(), [member], parent=first, app=app), method)()
+    assert told == [([member.id, first.id], 0)]

@@ -442,12 +442,15 @@ HOPELESS = "hopeless"
 """The member of that reply which lists a stopping worker's steps whose awaited runs cannot go on."""
 
 
-class RunWait(msgspec.Struct, frozen=True, gc=False):
+class RunWait(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """A step's wait for other runs, which have the ids that its code has used."""
 
     runs: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_AWAITED)]
     is_bounded: bool
     """True if the step may stop waiting by itself, because it has given a timeout or only polls."""
+    is_assumed: bool = False
+    """True if the waiting thread belongs to no step, and may be working for any in its process. Such a wait lends the
+    slot, but is no reason to interrupt the step or to report a deadlock."""
 
 
 class Holding(Request, frozen=True):

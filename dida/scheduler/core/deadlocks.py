@@ -109,7 +109,7 @@ class Deadlocks:
             if self._runs.pools.is_needed_by(run):
                 return [_Shared("processes", run.label)]
             return [_Shared("threads", run.active_worker)]
-        if run.wait is None or not run.wait.runs or run in self._loans.active:
+        if run.wait is None or not run.wait.runs or run.wait.is_assumed or run in self._loans.active:
             return ()
         awaited = self._waits.awaited_by(run)
         if run.wait.is_bounded:  # a step may watch its caller while it works

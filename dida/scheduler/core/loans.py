@@ -2,17 +2,22 @@
 
 The borrower starts ahead of the backlog, and beyond the default size of its queue. Its worker gives it a thread beyond
 the limit while another one is idle in such a wait. Everything else that holds a run back applies to it as usual
-(`Backlog.start_early`). A borrower may wait and lend in its turn, so a slot has at most 1 + MAX_DEPTH threads.
+(`Backlog.start_early`), so the loan goes to a step that holds its slot or its key, if that lacks a thread.
+
+A borrower may wait and lend in its turn, so a slot has at most 1 + MAX_DEPTH threads.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from itertools import islice
 from typing import NamedTuple
 
 from dida.protocols.wire.chains import Holding
 from dida.scheduler.core.stopping_workers import StoppingWorkers
-from dida.scheduler.core.waits import OpenRun, Waits
+from dida.scheduler.core.waits import MAX_NEEDED, OpenRun, Waits
+from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import Job
 from dida.scheduler.runs import placement
 from dida.scheduler.runs.run_record import RunRecord
@@ -34,7 +39,7 @@ class Loans:
 
     def __init__(self, waits: Waits, stopping: StoppingWorkers) -> None:
         self.offers: dict[RunRecord, None] = {}
-        """The waiters that have a slot to lend, and await a queued run."""
+        """The waiters that await a queued run, and lend it their slot once that is free."""
         self.active: set[RunRecord] = set()
         """The waiters that have made a loan since the last search for deadlocks."""
         self._waits = waits
@@ -42,19 +47,60 @@ class Loans:
         self._by_borrower: dict[str, Loan] = {}
         self._by_lender: dict[RunRecord, Loan] = {}
 
-    def on_waiting(self, waiter: RunRecord) -> None:
-        """Lend a waiter's slot to a step that lacks a thread, or else offer it to the queues."""
-        for run in self._candidates(waiter):
+    def on_waiting(self, waiters: list[RunRecord]) -> None:
+        """Lend each waiter's slot to a step that lacks a thread, or else offer it to the queues."""
+        slot_holders = cache(self._slot_holders)
+        for waiter in waiters:
+            awaited = self._candidates(waiter)
+            if self._lend_to_step(waiter, awaited):
+                continue
+            queued = [run for run in awaited if isinstance(run, Job) and self._waits.execution_of(run) is None]
+            if queued:
+                self._lend_to_step(waiter, self._holders(queued, slot_holders))
+                self.offers[waiter] = None  # the awaited run gets the slot or the key that the holder frees
+
+    def _lend_to_step(self, waiter: RunRecord, runs: Iterable[OpenRun]) -> bool:
+        """Lend a waiter's slot to the first of these runs that is launched, but cannot execute without it."""
+        for run in runs:
             execution = self._waits.execution_of(run)
-            if execution is None:
-                self.offers[waiter] = None
-            elif execution.queued is not None and not self._waits.runs.pools.is_needed_by(execution):
+            if execution is None or self.lender_of(run.id):
+                continue
+            if self._lacks_thread(execution):
                 self._lend(waiter, run)
-                return
-            elif (execution.unassigned or execution.redispatch_reason) and run in self._stopping.last_resorts:
+                return True
+            if (execution.unassigned or execution.redispatch_reason) and run in self._stopping.last_resorts:
                 placement.withdraw(self._waits.runs, execution)
                 self._lend(waiter, run)
-                return
+                return True
+        return False
+
+    def _lacks_thread(self, execution: RunRecord | None) -> bool:
+        return (
+            execution is not None
+            and execution.queued is not None
+            and not self._waits.runs.pools.is_needed_by(execution)
+        )
+
+    def _holders(self, queued: list[Job], slot_holders: Callable[[str], list[Job]]) -> Iterator[OpenRun]:
+        """Yield the runs that hold what these need. A workflow holds its key until its calls have ended."""
+        for job in queued:
+            yield from islice(self._waits.with_calls(self._key_holders(job)), MAX_NEEDED)
+            yield from slot_holders(job.queue)
+
+    def _key_holders(self, job: Job) -> list[Job]:
+        jobs = self._waits.jobs
+        if jobs is None or not jobs.backlogs[job.queue].is_due(job):
+            return []
+        return list(jobs.backlogs[job.queue].key_holders(job))
+
+    def _slot_holders(self, queue: str) -> list[Job]:
+        """Return the runs that fill a queue's own `concurrency`, and lack a thread. No loan lifts that limit."""
+        assert self._waits.jobs is not None
+        backlog = self._waits.jobs.backlogs[queue]
+        if not (backlog.settings.concurrency and backlog.is_full):
+            return []
+        holders = [job for job in backlog.running if self._lacks_thread(self._waits.execution_of(job))]
+        return sorted(holders, key=lambda job: job.number)
 
     def start_borrowers(self, room: int, now: float) -> Iterator[Job]:
         """Yield the queued runs that start now in a borrowed slot. The caller must launch each before the next."""
@@ -63,7 +109,9 @@ class Loans:
             return
         last_resorts = self._stopping.last_resorts
         for waiter in list(self.offers):
-            due = [it for it in self._candidates(waiter) if isinstance(it, Job) and jobs.backlogs[it.queue].is_due(it)]
+            if self._is_lending(waiter):
+                continue
+            due = self._due_for(waiter, jobs)
             if not due:
                 del self.offers[waiter]
             for awaited in due:
@@ -71,6 +119,13 @@ class Loans:
                     self._lend(waiter, job)
                     yield job
                     break
+
+    def _due_for(self, waiter: RunRecord, jobs: Jobs) -> list[Job]:
+        """Return the due runs that a waiter needs, followed by the due calls of workflows that hold their keys."""
+        needed = [run for run in self._candidates(waiter) if isinstance(run, Job)]
+        workflows = (holder for job in needed for holder in self._key_holders(job) if holder.flow)
+        calls = [run for run in islice(self._waits.with_calls(workflows), MAX_NEEDED) if isinstance(run, Job)]
+        return [job for job in (*needed, *calls) if jobs.backlogs[job.queue].is_due(job)]
 
     def lender_of(self, id: str) -> RunRecord | None:
         """Return the step whose slot a run has borrowed."""
@@ -99,12 +154,13 @@ class Loans:
 
     def _candidates(self, waiter: RunRecord) -> list[OpenRun]:
         """Return the runs to which a waiter may lend its slot now."""
-        loan = self._by_lender.get(waiter)
-        if loan is not None and self._is_in_use(loan):
-            return []
-        if not self._waits.is_open(waiter) or self.depth_of(waiter) >= MAX_DEPTH:
+        if self._is_lending(waiter) or not self._waits.is_open(waiter) or self.depth_of(waiter) >= MAX_DEPTH:
             return []
         return [run for run in self._waits.needed_by(waiter) if not self.lender_of(run.id)]
+
+    def _is_lending(self, waiter: RunRecord) -> bool:
+        loan = self._by_lender.get(waiter)
+        return loan is not None and self._is_in_use(loan)
 
     def _lend(self, lender: RunRecord, borrower: OpenRun) -> None:
         if earlier := self._by_lender.get(lender):

@@ -18,6 +18,8 @@ from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 
 MAX_NOTES = 5
+WAITERS_STALL_AFTER = 20.0
+"""The seconds after which a queue that stands still gets a note, if all its tasks are waiting for other runs."""
 
 _Place = Literal["thread", "process"]
 
@@ -59,6 +61,21 @@ def stall_notes(runs: Runs, ledger: Ledger | None, environment: LedgerEnvironmen
             notes.append(
                 f"{waiting} are waiting behind {oldest.operator}, which began {minutes:,} minutes ago:"
                 f" see dida show {oldest.id} --stack"
+            )
+    return notes[:MAX_NOTES]
+
+
+def waiter_notes(ledger: Ledger, now: float) -> list[str]:
+    """Return a note for each queue whose slots are all held by waiters, even if no deadlock can be proved."""
+    notes = []
+    for backlog in _stalled_queues(ledger, now, WAITERS_STALL_AFTER):
+        steps = filter(None, map(ledger.jobs.tasks.execution_of, backlog.running))
+        executing = [step for step in steps if not is_waiting(step)]
+        if backlog.is_full and executing and all(step.wait for step in executing):
+            oldest = min(executing, key=attrgetter("current_since", "id"))
+            notes.append(
+                f"every slot of queue {backlog.settings.id} is held by a task that waits for other runs, and none is"
+                f" ending: see dida show {oldest.public_id} --stack, and wait in a workflow with flow.call instead"
             )
     return notes[:MAX_NOTES]
 

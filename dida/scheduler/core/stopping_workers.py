@@ -45,6 +45,8 @@ class StoppingWorkers:
 
     def is_hopeless(self, waiter: RunRecord) -> bool:
         """Return True if nothing that a step awaits is executing, or can start on a worker that is not stopping."""
+        if waiter.wait is not None and waiter.wait.is_assumed:
+            return False
         if waiter.wait is None or not self._waits.awaited_by(waiter):  # the run may not have been sent yet
             is_unbounded = waiter.wait is not None and not waiter.wait.is_bounded
             return is_unbounded and not self._waits.runs.catalog.with_label(waiter.label, self._workers.reachable)
@@ -78,7 +80,7 @@ class StoppingWorkers:
 
     def _is_held_up(self, step: RunRecord) -> bool:
         """Return True if an awaited step depends on the runs that it has asked for. One that polls may not."""
-        if step.wait is None:
+        if step.wait is None or step.wait.is_assumed:
             return False
         if not step.wait.is_bounded:
             return True

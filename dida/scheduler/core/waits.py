@@ -70,13 +70,14 @@ class Waits:
 
     def needed_by(self, waiter: RunRecord) -> list[OpenRun]:
         """Return the first of the runs for which a step is waiting, and of their open calls."""
-        return list(islice(self._with_calls(self.awaited_by(waiter)), MAX_NEEDED))
+        return list(islice(self.with_calls(self.awaited_by(waiter)), MAX_NEEDED))
 
-    def _with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
+    def with_calls(self, runs: Iterable[OpenRun]) -> Iterator[OpenRun]:
+        """Yield each run, followed by its open calls."""
         for run in runs:
             yield run
             if self.jobs is not None:
-                yield from self._with_calls(self.jobs.families.children.get(run.id, ()))
+                yield from self.with_calls(self.jobs.families.children.get(run.id, ()))
 
     def find(self, name: str) -> OpenRun | None:
         """Return the open run that has this id, or that has it from its framework."""

@@ -38,7 +38,7 @@ from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of
 from dida.testing.simulator.losses import Losses
-from dida.testing.simulator.needs import ANY_THREAD, NESTED_QUEUE, POOLED, place_for
+from dida.testing.simulator.needs import ANY_THREAD, KEYED_MAIL, LIMITED_MAIL, NESTED_QUEUE, POOLED, place_for
 from dida.testing.simulator.operators import ATOMIC, INITIAL, SENDER, Done
 from dida.testing.simulator.placements import check_labels, check_reservation
 from dida.testing.simulator.progress import Progress
@@ -242,6 +242,8 @@ class Audit:
             return  # it goes before every other run
         if job.queue == NESTED_QUEUE and job.client_id.endswith(".child"):
             return  # it may have borrowed its parent's slot
+        if job.queue in (LIMITED_MAIL, KEYED_MAIL):
+            return  # so may a mail
         others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]
         if job.queue == NARROW.name:
             # A waiting flow frees its slot, perhaps within the batch in which it started.

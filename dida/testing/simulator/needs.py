@@ -19,6 +19,8 @@ RESERVED_WORKER, RESERVED_QUEUE = "w3", "checkout"
 """That queue exists only in a plan that reserves the worker."""
 NESTED_QUEUE = "nested"
 """Its tasks wait for others in the same queue."""
+LIMITED_MAIL, KEYED_MAIL = "limited-mail", "keyed-mail"
+"""Others of those tasks wait for runs in these."""
 TASKS = (POOL_TASK, GPU_TASK, ANY_TASK, RATED_TASK)
 
 

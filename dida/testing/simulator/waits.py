@@ -17,6 +17,7 @@ from dida.protocols.wire.runs import Run
 from dida.protocols.wire.settings import build
 from dida.scheduler.ledger.store.rows import ENDED
 from dida.testing.simulator.audit import Audit
+from dida.testing.simulator.limited_waits import MAIL, ORDER, LimitedWaits
 from dida.testing.simulator.live import Submit
 from dida.testing.simulator.needs import NESTED_QUEUE
 from dida.testing.simulator.operators import SLEEP, STALLER, TILLS, WAITER
@@ -36,6 +37,7 @@ class WaitingClients:
         self._world = world
         self._submit = submit
         self._audit = audit
+        self._limited = LimitedWaits(world, submit, audit)
         self._is_freed = False
         self._runs: dict[str, str] = {}
         """The run of each client's id; empty until it is acknowledged."""
@@ -48,6 +50,7 @@ class WaitingClients:
             self._submit(ChangeQueue("set", queue, concurrency=slots), lambda reply: None, 0.0)
         for number in range(self._world.plan.waiters):
             self._send(f"waiter{number}", WAITER, NESTED_QUEUE, 1 if number % 5 else 2)
+        self._limited.begin()
         self._send(DEADLOCKED, WAITER, DEADLOCKED, 1)
         self._send(STALLED, STALLER, STALLED, 0)
         self._world.cluster.at(INTERVAL, self._watch)
@@ -81,6 +84,8 @@ class WaitingClients:
         """Send a child, and wait for it or stall."""
         assert request.parent is not None
         job = self._audit.jobs[request.parent.run]
+        if job.input in (ORDER, MAIL):
+            return (yield from self._limited.attempt(request))
         child = f"{job.client_id}.child"
         if job.operator == STALLER:
             if not request.parent.held_keys and request.parent.lines:

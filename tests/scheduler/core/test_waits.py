@@ -6,6 +6,7 @@ import pytest
 
 from dida.protocols.wire.chains import BORROWERS, Execute, Holding, RunWait
 from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.flows import Command, Turn, Turned
 from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
 from dida.scheduler.runs.run_view import still_running
@@ -22,11 +23,11 @@ class Waiting(LeadingScheduler):
     def step_of(self, run):
         return self.runs.get(run.id) or self.runs.children[run.child]
 
-    def hold(self, run, *awaited, is_queued=False, is_bounded=False):
+    def hold(self, run, *awaited, is_queued=False, is_bounded=False, is_assumed=False):
         """Report a step as its worker would, now and with every `idle`. Return the borrowers in the reply."""
         step = self.step_of(run)
         names = tuple(getattr(each, "id", each) for each in awaited)
-        awaits = {step.id: RunWait(names, is_bounded)} if names else {}
+        awaits = {step.id: RunWait(names, is_bounded, is_assumed)} if names else {}
         self.snapshots[run.id] = Holding(step.active_worker, ((step.id, 60.0, is_queued),), awaits=awaits)
         return self.report(self.snapshots[run.id])[0].object.get(BORROWERS, [])
 
@@ -237,3 +238,57 @@ def test_a_step_that_waits_on_its_worker_names_what_it_lacks(leader, operator, e
     job = leader.submit(operator)
     leader.hold(job, is_queued=True)
     assert leader.machine.view_of(job).durable.waiting_for == expected
+
+
+@pytest.mark.parametrize("limits", [{"concurrency": 2}, {"concurrency": 1}, {"per_key": 2}], ids=str)
+def test_a_slot_is_lent_to_what_holds_the_slot_or_the_key_of_an_awaited_run(leader, limits):
+    leader.set_queue(name="mail", **limits)
+    parent = leader.submit("a")
+    holder, _, _, awaited = (leader.submit("b", queue="mail", queue_key="k") for _ in range(4))
+    assert leader.hold(holder, is_queued=True) == []
+    leader.hold(parent, awaited)
+    assert leader.hold(holder, is_queued=True) == [holder.child]
+
+
+def test_an_awaited_run_gets_the_slot_that_its_holder_frees(leader):
+    leader.set_queue(name="mail", concurrency=2)
+    parent = leader.submit("a")
+    holder, _, earlier, awaited = (leader.submit("b", queue="mail") for _ in range(4))
+    leader.hold(holder, is_queued=True)
+    leader.hold(parent, awaited)
+    leader.settle()
+    leader.end(leader.request_of(holder))
+    assert (earlier.phase, leader.request_of(awaited).parent.lender) == ("queued", parent.child)
+
+
+def test_a_slot_is_lent_to_the_call_of_a_workflow_that_holds_the_key(leader):
+    leader.set_queue(name="orders", per_key=1)
+    parent = leader.fill()[0]
+    flow = leader.submit("main", queue="orders", queue_key="k")
+    leader.reply(leader.asked(Turn)[-1], Turned((Command("call", "b"),)))
+    (call,) = leader.ledger.jobs.families.children[flow.id]
+    assert call.phase == "queued"
+    leader.hold(parent, leader.submit("b", queue="orders", queue_key="k"))
+    assert call.phase == "running"
+
+
+def test_an_assumed_wait_lends_the_slot_but_is_not_shown(leader):
+    parent, child = leader.fill()[0], leader.submit("b")
+    leader.hold(parent, child, is_bounded=True, is_assumed=True)
+    assert child.phase == "running"
+    assert "awaits" not in still_running(leader.machine.view_of(parent), True, 0.0).object
+
+
+@pytest.mark.parametrize("is_assumed", [False, True])
+def test_a_queue_whose_slots_are_all_held_by_waiters_gets_a_note_whatever_they_await(leader, is_assumed):
+    *waiters, last = leader.fill()
+    for waiter in waiters:
+        leader.hold(waiter, "a-task-that-was-never-sent", is_bounded=True, is_assumed=is_assumed)
+    leader.hold(last)
+    leader.idle(25)
+    assert "stalls" not in leader.machine.status()
+
+    leader.hold(last, "another", is_bounded=True, is_assumed=is_assumed)
+    assert leader.idle(1) == []
+    (note,) = leader.machine.status()["stalls"]
+    assert note.startswith("every slot of queue default is held by a task that waits")

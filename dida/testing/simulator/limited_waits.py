@@ -1,0 +1,124 @@
+"""Tasks that fill every thread, and then wait for a mail in a queue that has a limit or keys.
+
+Each of them first sends a mail that nobody awaits. Those take the queue's slots or keys, and lack a thread. So unless a
+waiter lends its slot to them, the simulation finds runs that never end. Only these steps compete for threads.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any
+
+from attrs import define
+
+from dida.protocols.wire.chains import BORROWERS, Execute, Holding, RunWait
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.runs import Run
+from dida.protocols.wire.settings import build
+from dida.scheduler.ledger.store.rows import ENDED, RUNNING
+from dida.testing.simulator.audit import Audit
+from dida.testing.simulator.live import Submit
+from dida.testing.simulator.needs import KEYED_MAIL, LIMITED_MAIL, NESTED_QUEUE, THREADS
+from dida.testing.simulator.operators import SLEEP, WAITER
+from dida.testing.simulator.runs import SimulatedRuns
+from dida.testing.simulator.scheduler import RUN_DEADLINE
+
+INTERVAL = 0.25
+ORDER, MAIL = "order", "mail"
+"""The inputs of the two kinds of run."""
+
+Program = Generator[tuple[str, ...], Any, None]
+
+
+@define(eq=False)
+class _Step:
+    """An execution on its worker. One that a crash has ended is no longer `seen`."""
+
+    seen: float
+    is_borrower: bool
+    has_thread: bool = False
+    is_waiting: bool = False
+
+
+class LimitedWaits:
+    """Sends the orders, and executes them and their mails."""
+
+    def __init__(self, world: SimulatedRuns, submit: Submit, audit: Audit) -> None:
+        self._world = world
+        self._submit = submit
+        self._audit = audit
+        self._runs: dict[str, str] = {}
+        """The run of each client's id; empty until it is acknowledged."""
+        self._steps: defaultdict[str, list[_Step]] = defaultdict(list)
+        """By worker."""
+        self._queue = ""
+
+    def begin(self) -> None:
+        """Create the mails' queue, and send the orders."""
+        self._queue = self._world.rng.choice((LIMITED_MAIL, KEYED_MAIL))
+        concurrency, per_key = (self._world.rng.choice((1, 2)), 0) if self._queue == LIMITED_MAIL else (0, 1)
+        self._submit(ChangeQueue("set", self._queue, concurrency=concurrency, per_key=per_key), lambda reply: None, 0.0)
+        for number in range(THREADS * len(self._world.workers)):
+            self._send(f"{ORDER}{number}", ORDER, NESTED_QUEUE)
+
+    def _send(self, id: str, input: str, queue: str, key: str = "") -> None:
+        if id not in self._runs:
+            self._runs[id] = ""
+            run = build(Run, input=input, operator=(WAITER,), id=id, durable=True, queue=queue, queue_key=key)
+            self._submit(run, lambda reply: self._runs.update({id: reply.words[0]}), 0.0)
+
+    def attempt(self, request: Execute) -> Generator[tuple[str, ...], Any, str]:
+        """Get a thread, and then send and await a mail, or be one."""
+        assert request.parent is not None
+        job = self._audit.jobs[request.parent.run]
+        step = _Step(self._world.cluster.now, is_borrower=bool(request.parent.lender))
+        self._steps[request.assignment.worker].append(step)
+        yield from self._report(request, step, "", partial(self._take_thread, request.assignment.worker, step))
+
+        if job.input == ORDER:
+            key, awaited = f"tenant{job.number % 2}", f"{job.client_id}.awaited"
+            self._send(f"{job.client_id}.copy", MAIL, self._queue, key)
+            yield SLEEP, str(INTERVAL)
+            self._send(awaited, MAIL, self._queue, key)
+            step.is_waiting = True
+            yield from self._report(request, step, awaited, partial(self._has_ended, awaited))
+        elif job.queue == KEYED_MAIL:
+            running = (self._audit.jobs[id] for id in self._audit.open if self._audit.jobs[id].phase == RUNNING)
+            holders = [each.id for each in running if (each.queue, each.queue_key) == (job.queue, job.queue_key)]
+            assert len(holders) <= 1, f"a loan has let {holders} exceed the limit of their key"
+        step.has_thread = False
+        return "done"
+
+    def _take_thread(self, worker: str, step: _Step) -> bool:
+        """A borrower may exceed the limit by the threads that are idle in a wait, as on a real worker."""
+        since = self._world.cluster.now - 2 * INTERVAL
+        self._steps[worker] = [each for each in self._steps[worker] if each.seen >= since or each is step]
+        busy = [each for each in self._steps[worker] if each.has_thread]
+        extra = sum(each.is_waiting for each in busy) if step.is_borrower else 0
+        step.has_thread = len(busy) < THREADS + extra
+        return step.has_thread
+
+    def _has_ended(self, id: str) -> bool:
+        job = self._audit.jobs.get(self._runs.get(id, ""))
+        return job is not None and job.phase in ENDED
+
+    def _report(self, request: Execute, step: _Step, awaited: str, is_over: Callable[[], bool]) -> Program:
+        """Send the snapshots that a worker sends for a step that lacks a thread, or waits for a run."""
+        worker, id = self._world.workers[request.assignment.worker], request.meta.run
+
+        def on_reply(reply: object) -> None:
+            step.is_borrower |= isinstance(reply, Ok) and id in reply.object.get(BORROWERS, ())
+
+        while not is_over():
+            step.seen = self._world.cluster.now
+            if step not in self._steps[worker.name]:  # its worker was paused
+                self._steps[worker.name].append(step)
+            run = self._runs.get(awaited)
+            awaits = {id: RunWait((run,), is_bounded=False)} if run else {}
+            report = Holding(worker.name, ((id, RUN_DEADLINE, not step.has_thread),), awaits=awaits)
+            scheduler = self._world.scheduler_of(worker, request)
+            self._world.ask(worker, scheduler, partial(scheduler.on_report, report), on_reply)
+            yield SLEEP, str(INTERVAL)
