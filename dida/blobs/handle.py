@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, BinaryIO
 
+from dida.base.step_variables import StepVariable
 from dida.blobs.access import NO_CLIENT as NO_CLIENT
 from dida.blobs.access import StoreAccess as StoreAccess
 from dida.blobs.access import accesses as accesses
@@ -21,7 +21,7 @@ IN_FLOW = "a flow cannot read a blob, because its code is replayed: pass the blo
 _EXPIRING = f'"reference":"{PREFIX}file:'
 _KEPT = re.compile(f'"reference":"({PREFIX}kept:[0-9a-f:]+)"')
 
-current_store: ContextVar[Callable[[], BlobStore] | None] = ContextVar("current_store", default=None)
+current_store: StepVariable[Callable[[], BlobStore] | None] = StepVariable("current_store", None)
 """Set while a step or a flow runs."""
 
 

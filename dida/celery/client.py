@@ -62,7 +62,7 @@ def broker_of(app: Any) -> Destination:
 @contextmanager
 def connected(destination: Destination, action: str, wait: float = 0.0, latest: float = inf) -> Iterator[Client]:
     """Yield a client whose calls may take `wait` seconds beyond the timeout. Raises OperationalError, as kombu does."""
-    if collector.get(None) is not None:  # a timeout that suits a web request must not lose a result or a canvas
+    if collector.get() is not None:  # a timeout that suits a web request must not lose a result or a canvas
         destination = replace(destination, is_explicit=False)
     try:
         with shared_client(destination, monotonic() + destination.timeout + wait, action, latest) as client:

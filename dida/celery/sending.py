@@ -74,7 +74,7 @@ def sent_once(key: str, is_canvas: bool = True) -> Iterator[Series]:
 
 def _sender() -> tuple[object, object]:
     """Identify the running task and its attempt. In a test, a task's attempt runs inside that of its sender."""
-    return get_current_task(), collector.get(None)
+    return get_current_task(), collector.get()
 
 
 def _uuid() -> str:

@@ -266,4 +266,4 @@ def _refuse_in_flow(task: Any) -> None:
 
 def _in_async_step() -> bool:
     """Under `dida_client` the task would run on that step's event loop, where Django refuses queries."""
-    return asyncio._get_running_loop() is not None and collector.get(None) is not None
+    return asyncio._get_running_loop() is not None and collector.get() is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from enum import IntEnum
 from typing import Any
@@ -90,6 +91,8 @@ class StepLink:
         self.on_progress: Callable[[float, float | None], object] = lambda done, total: None
         """Passes on the progress that the step reports, and returns at once."""
         self.on_begin: Callable[[float | None, bool], object] = lambda timeout, is_repeatable: None
+        self.awaiting_run: Callable[[bool], AbstractContextManager[Any]] = lambda is_assumed: nullcontext()
+        """See `dida.worker.runner.sends.Sends.awaiting_run`."""
         self.ending: tuple[str, str] | None = None
         """The kind and the description of an ending that the step's code could not see.
 

@@ -12,32 +12,31 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from dida.base.step_variables import StepVariable
 from dida.errors import InvalidValue
-from dida.functions.warnings import warn
+from dida.functions.warnings import advise
 from dida.protocols.wire.options import option_of
 from dida.protocols.wire.runs import CallInfo, Run
 
 if TYPE_CHECKING:
     from dida.protocols.wire.defaults import Defaults
 
-current_run: ContextVar[str] = ContextVar("current_run", default="")
+current_run = StepVariable("current_run", "")
 """The id of the run whose step executes in this context."""
 on_direct_call: ContextVar[Callable[[str, str], None] | None] = ContextVar("on_direct_call", default=None)
 """Set while a flow's code runs. It gets the name of each operator that is called as a plain function."""
-atomic_body: ContextVar[Defaults | None] = ContextVar("atomic_body", default=None)
+atomic_body: StepVariable[Defaults | None] = StepVariable("atomic_body", None)
 """Has the project's defaults while the body of an atomic step runs."""
 sql_body: ContextVar[Any] = ContextVar("sql_body", default=None)
 """The `db` of the SQL step whose body is running, or None."""
-sending: ContextVar[Callable[[], AbstractContextManager[float]]] = ContextVar(
-    "sending", default=lambda: nullcontext(0.0)
-)
+sending: StepVariable[Callable[[], AbstractContextManager[float]]] = StepVariable("sending", lambda: nullcontext(0.0))
 """Returns the context in which a sender waits for the system. In a step, it stops the timeout.
 
 Its value is the least seconds for which the sender should keep trying.
 """
 DescribeWait = Callable[[Iterable[str], float | None], None]
-awaiting_run: ContextVar[Callable[[], AbstractContextManager[DescribeWait | None]]] = ContextVar(
-    "awaiting_run", default=nullcontext
+awaiting_run: StepVariable[Callable[[], AbstractContextManager[DescribeWait | None]]] = StepVariable(
+    "awaiting_run", nullcontext
 )
 """Returns the context in which a caller waits for other runs. In a step, its value takes their ids and the timeout."""
 
@@ -66,6 +65,6 @@ def check_send(request: Run, has_key: bool) -> None:
         f"an atomic task sends {' '.join(request.operator)} on every try, even one that does not commit:"
         " call both from a workflow with flow.call, or give the send a key or make it unique"
     )
-    if defaults.atomic_sends_are_refused:
+    if defaults.atomic_sends_are_refused and atomic_body.get_own():  # release 0.8 let the step's threads send
         raise InvalidValue(text)
-    warn(text)
+    advise(text)

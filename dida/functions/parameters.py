@@ -13,7 +13,7 @@ from dida.functions.call_shapes import WRAPPER_WARNING, CallRule, is_wrapped
 from dida.functions.call_shapes import Arguments as Arguments
 from dida.functions.encoding import codec
 from dida.functions.signature import Signature, signature_of
-from dida.functions.warnings import warn
+from dida.functions.warnings import advise
 
 JSON_TYPES = (str, int, float, bool, NoneType, list, dict, Any, Union, UnionType)
 VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -54,7 +54,7 @@ class Parameters:
         if rule.as_written:
             return written
         if self._is_wrapped and written != by_position:
-            warn(WRAPPER_WARNING)
+            advise(WRAPPER_WARNING)
         return by_position
 
 

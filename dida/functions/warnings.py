@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import warnings
+from collections import deque
 from collections.abc import Callable
-from contextvars import ContextVar
+
+from dida.base.step_variables import StepVariable
 
 MAX_WARNINGS = 10
 """The most warnings that are kept for one step or flow."""
@@ -12,8 +14,10 @@ MAX_LENGTH = 500
 NO_RECEIPT = "has no receipt, because"
 """Part of the warnings about `@db.transaction` helpers. They are logged, and must not fail a test that calls one."""
 
-collector: ContextVar[Callable[[str], None] | None] = ContextVar("warnings", default=None)
+collector: StepVariable[Callable[[str], None] | None] = StepVariable("warnings", None)
 """Takes the warnings of the step or flow that runs in this context."""
+_recent_advice: deque[str] = deque(maxlen=100)
+"""A test gets its runs' warnings as plain texts, and recognizes advice by this."""
 
 
 class DidaWarning(UserWarning):
@@ -26,6 +30,39 @@ def warn(text: str) -> None:
         collect(text)
     else:
         warnings.warn(text, DidaWarning, stacklevel=2)
+
+
+def advise(text: str) -> None:
+    """Report a warning that never fails a program: where warnings are errors, it is logged instead.
+
+    Use this for every new check, since programs that passed under `-W error` must go on passing.
+    """
+    if (collect := collector.get()) is None:
+        warn_or_log(text)
+        return
+    if (beginning := text[: MAX_LENGTH // 2]) not in _recent_advice:
+        _recent_advice.append(beginning)
+    collect(text)
+
+
+def is_advice(warning: str) -> bool:
+    """Return True if a warning of a run in this process has come from `advise`."""
+    return any(each in warning for each in list(_recent_advice))
+
+
+def warn_or_log(text: str) -> None:
+    """Issue a Python warning, or log it if that would raise."""
+    try:
+        warnings.warn(text, DidaWarning, stacklevel=3)
+    except DidaWarning:
+        log_warning(text)
+
+
+def log_warning(text: str) -> None:
+    """Log a warning for the application's developer."""
+    import logging  # slow to import
+
+    logging.getLogger("dida").warning("dida: warning: %s", text)
 
 
 def add_warning(kept: list[str], text: str) -> None:

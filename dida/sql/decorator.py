@@ -77,7 +77,7 @@ class TransactionFunction:
             if not step.has_committed:
                 return await self._call_as_step(step, args, kwargs)
             self._warnings.warn(CALLED_AGAIN)
-        elif collector.get() is not None:
+        elif collector.get_own() is not None:
             if step is None:  # the caller is a step, but no SQL step
                 refuse_unmarked_task(self._function)
             self._warnings.warn(AS_HELPER)

@@ -19,12 +19,11 @@ from dida.client.outcomes import Outcome, Started
 from dida.client.requests.conversation import Ask, Call, Compute, Conversation
 from dida.client.sync import Client, Driver
 from dida.errors import DidaError, NoSuchRun, TimedOut
-from dida.functions.warnings import DidaWarning, collector
+from dida.functions.warnings import DidaWarning, collector, is_advice, warn_or_log
 from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.control import WorkerStats
-from dida.protocols.wire.defaults import SET_LATEST
 from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
@@ -98,6 +97,8 @@ class LocalClient(Client):
 class _Conversation(Conversation):
     """Hands the functions themselves to the system, so they may be defined anywhere and patches apply."""
 
+    executes_senders_code = True
+
     def __init__(self, system: LocalSystem) -> None:
         super().__init__([str(ADDRESS.address)], "test", lambda: system.storage.node.now)
         self._system = system
@@ -158,7 +159,7 @@ class LocalSystem(Driver):
 
     def is_held_by_caller(self) -> bool:
         """A step runs while its thread has the lock."""
-        return collector.get(None) is not None
+        return collector.get() is not None
 
     async def result(self, call: Call[T]) -> T:
         if not self.is_held_by_caller():
@@ -289,9 +290,8 @@ class LocalSystem(Driver):
 
 
 def _warn_test(text: str) -> None:
-    """Issue a run's warning. Advice on newer defaults must not fail a test that passed under `-W error` before."""
-    try:
+    """Issue a run's warning."""
+    if is_advice(text):
+        warn_or_log(text)
+    else:
         warn(text, DidaWarning, stacklevel=1)
-    except DidaWarning:
-        if SET_LATEST not in text:
-            raise

@@ -10,15 +10,15 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
 from threading import RLock
 
+from dida.base.step_variables import StepVariable
 from dida.testing.lendable_loop import LendableLoop
 
 RECHECK_SECONDS = 0.01
 """How often a waiting thread checks that it still waits for the right lock."""
 
-_step_locks: ContextVar[tuple[RLock, ...]] = ContextVar("step_locks", default=())
+_step_locks: StepVariable[tuple[RLock, ...]] = StepVariable("step_locks", ())
 """The locks of the steps that this context is inside, outermost first."""
 
 

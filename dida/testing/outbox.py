@@ -24,7 +24,7 @@ class LocalOutbox:
 
     def relay(self, is_waiting: bool = False) -> None:
         """Start the runs of the rows that exist. A step's rows stay until it ends, unless it waits for a result."""
-        is_in_step = collector.get(None) is not None
+        is_in_step = collector.get() is not None
         if not self._rows or sql_body.get() is not None or (is_in_step and not is_waiting):
             return
         with self._lock.held():

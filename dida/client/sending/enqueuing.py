@@ -26,7 +26,7 @@ from dida.errors import BadRequest, DidaError, NoSuchRun, UserError
 from dida.functions.definition import definition_of, encode_call, name_of
 from dida.functions.large import in_thread, may_block
 from dida.functions.origin import on_direct_call
-from dida.functions.warnings import warn
+from dida.functions.warnings import advise
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import merged_options
 from dida.protocols.wire.run_ids import LENGTH, is_run_id, is_whole_id
@@ -127,7 +127,7 @@ def _check_found(talk: Conversation, id: str, task: str) -> Call[None]:
 
     operators = [step["operator"] for step in status.get("steps", ())] + list(status.get("remaining", ()))
     if operators and task not in operators:
-        warn(f"{task}.find has found a run of {' '.join(operators)}: use the find of that task, or of a client")
+        advise(f"{task}.find has found a run of {' '.join(operators)}: use the find of that task, or of a client")
 
 
 def _connected(action: str, began: float) -> AbstractContextManager[Client]:

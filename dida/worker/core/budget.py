@@ -69,6 +69,8 @@ class Budget:
         """True if the step may take the place of one that is waiting for other runs."""
         self.awaited: AwaitedRuns | None = None
         """Set once the current attempt has asked for another run."""
+        self.assumed: AwaitedRuns | None = None
+        """The waits of threads in the attempt's process that belong to no attempt."""
         self.lends_until = inf
         """Once its worker is stopping, the time until which runs may start in its slot."""
         self.is_hopeless = False
@@ -113,7 +115,11 @@ class Budget:
 
     def run_wait(self, now: float) -> RunWait | None:
         """Return the step's wait for other runs, if it has one."""
-        return None if self.awaited is None else self.awaited.current(now)
+        if self.awaited is not None and (wait := self.awaited.current(now)):
+            return wait
+        if self.assumed is not None and (wait := self.assumed.current(now)):
+            return RunWait(wait.runs, is_bounded=True, is_assumed=True)
+        return None
 
     # --- waits for DIDA ---------------------------------------------------------------------------
 

@@ -175,7 +175,10 @@ class Connection:
     def _on_awaiting_run(self, message: m.AwaitingRun) -> None:
         if not self.is_open or self.interruption:
             return
-        awaited = self.budget.awaited = self.budget.awaited or AwaitedRuns()
+        if message.is_assumed:
+            awaited = self.budget.assumed = self.budget.assumed or AwaitedRuns()
+        else:
+            awaited = self.budget.awaited = self.budget.awaited or AwaitedRuns()
         if message.is_over:
             awaited.end(message.number)
         else:
@@ -394,7 +397,7 @@ class Connection:
                 if self.is_open:
                     self.give_up("cancelled")
                 self.budget.queued = False
-                self.budget.awaited = None
+                self.budget.awaited = self.budget.assumed = None
                 storage.close(ENDED)
                 storage.after_effects = self._settled = None  # they would be reference cycles
             output = self._output(done)

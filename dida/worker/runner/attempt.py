@@ -20,6 +20,7 @@ from math import inf
 from threading import RLock, get_ident
 from typing import Any, TypeVar
 
+from dida.base.step_variables import current_attempt
 from dida.blobs.handle import current_store
 from dida.blobs.references import PREFIX, expanded
 from dida.errors import NonRetryable, Unavailable
@@ -43,6 +44,7 @@ from dida.worker.core.effects import StepFailed
 from dida.worker.runner import messages as m
 from dida.worker.runner.debugger import reset_debugger
 from dida.worker.runner.failures import UnawaitedCalls, failure_of
+from dida.worker.runner.own_threads import watch_threads
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.printing import Printed
 from dida.worker.runner.process.children import end_forked_child
@@ -75,6 +77,7 @@ class Attempt:
         variables: Variables,
         on_error: Callable[[BaseException], None] = drop_tracebacks,
     ) -> None:
+        watch_threads()
         self.start = start
         self.variables = variables
         self.programs = Programs()
@@ -98,6 +101,7 @@ class Attempt:
         self._has_references = PREFIX in start.input or PREFIX in start.previous_output
         self._pid = os.getpid()
         self._sends = Sends(start.id, channel, self._pid, self._link.durability != Durability.PLAIN)
+        self._link.awaiting_run = self._sends.awaiting_run
         self._due = inf
         self._waited = 0.0
         self._gathering = RLock()
@@ -178,6 +182,7 @@ class Attempt:
         self._printed.enter()
         self._link.enter(operator.name)
         self.programs.enter()
+        current_attempt.set(self._sends)
         current_run.set(self.start.meta.run)
         atomic_body.set(None)  # in a test, an attempt may run inside that of its sender
         sending.set(self._sends.waiting)

@@ -204,6 +204,7 @@ class AwaitingRun(Message):
     number: int = 0
     runs: tuple[str, ...] = ()
     timeout: float | None = None
+    is_assumed: bool = False
 
 
 class Settled(Message):

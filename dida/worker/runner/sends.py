@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count, islice
 
 from dida.functions.origin import DescribeWait
@@ -45,20 +46,23 @@ class Sends:
             self._tell(m.Sending(self._id, number, is_over=True))
 
     @contextmanager
-    def awaiting_run(self) -> Iterator[DescribeWait]:
-        """Count a block as a wait for other runs. Yield a function that names them."""
-        number = next(self._numbers)
+    def awaiting_run(self, is_assumed: bool = False) -> Iterator[DescribeWait]:
+        """Count a block as a wait for other runs. Yield a function that names them.
+
+        A wait `is_assumed` if its thread belongs to no attempt, so that it may or may not hold this one up.
+        """
+        report = partial(m.AwaitingRun, self._id, number=next(self._numbers), is_assumed=is_assumed)
 
         def describe(runs: Iterable[str], timeout: float | None) -> None:
             names = tuple(map(str, islice(runs, MAX_AWAITED)))
-            self._tell(m.AwaitingRun(self._id, True, number))  # a worker of 0.7.0 counts beginnings and ends
-            self._tell(m.AwaitingRun(self._id, False, number, names, None if timeout is None else float(timeout)))
+            self._tell(report(True))  # a worker of 0.7.0 counts beginnings and ends
+            self._tell(report(False, runs=names, timeout=None if timeout is None else float(timeout)))
 
-        self._tell(m.AwaitingRun(self._id, False, number))
+        self._tell(report(False))
         try:
             yield describe
         finally:
-            self._tell(m.AwaitingRun(self._id, True, number))
+            self._tell(report(True))
 
     def _tell(self, message: m.Message) -> None:
         if not self.is_closed and os.getpid() == self._pid:  # threads and forks may outlive the step

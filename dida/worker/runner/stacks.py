@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import traceback
 from itertools import dropwhile
+from threading import Lock
 from types import FrameType
 from typing import Any
 
@@ -15,6 +17,7 @@ MAX_STACK = MAX_TRACE - 1000
 """The most characters of a stack. It leaves room for the other lines of a traceback."""
 _CALLERS = ("dida.worker.runner", "dida.functions", "contextlib", *CALLING_MODULES)
 """The modules whose frames lie between the start of an attempt and the user's code."""
+_collector_lock = Lock()
 _ENTRANCES = ("dida.worker.runner.attempt", "dida.worker.runner.single")
 
 
@@ -45,8 +48,26 @@ def frames_of_task(task: Any, thread: int | None) -> list[FrameType]:
     return [frame for each in awaited_chain(task) for frame in _frames_of_coroutine(each.get_coro(), thread)]
 
 
+def current_frames() -> dict[int, FrameType]:
+    """Return each thread's innermost frame.
+
+    Python 3.11 holds the lock of its thread list meanwhile, and a garbage collection that begins there can deadlock
+    on it (https://github.com/python/cpython/issues/106883).
+    """
+    if sys.version_info >= (3, 12):
+        return sys._current_frames()
+    with _collector_lock:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames()
+        finally:
+            if was_enabled:
+                gc.enable()
+
+
 def _frames_of_thread(thread: int | None) -> list[FrameType]:
-    innermost = sys._current_frames().get(thread or 0)
+    innermost = current_frames().get(thread or 0)
     if innermost is None:
         return []
     return [frame for frame, _ in traceback.walk_stack(innermost)][::-1]

@@ -7,7 +7,6 @@ If that is late or missing, the leader sends the turn again, and whatever is wro
 from __future__ import annotations
 
 import ctypes
-import sys
 import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -38,6 +37,7 @@ from dida.worker.runner.finding import check_origin
 from dida.worker.runner.interrupts import Blocked
 from dida.worker.runner.loader import Loader
 from dida.worker.runner.printing import FlowPrinted
+from dida.worker.runner.stacks import current_frames
 from dida.worker.runner.thread_times import Starvation, StarvationMeter
 from dida.worker.runner.threads import Threads, TimedOut
 
@@ -227,7 +227,7 @@ class Turns:
         replay.closed, left = True, time_left()
         with self._lock:  # the thread cannot leave the call meanwhile
             if running := self._running.get(replay):
-                frames = list(traceback.walk_stack(sys._current_frames()[running[0]]))
+                frames = list(traceback.walk_stack(current_frames()[running[0]]))
                 _interrupt(running[0])
         if running is None or abs(left) > STALL:
             raise Unavailable("the worker was too busy for the turn")

@@ -1,0 +1,139 @@
+"""The threads of a task follow its rules while the attempt lasts, and get nothing of the application's context."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context, ContextVar
+from multiprocessing.pool import ThreadPool
+from queue import SimpleQueue
+from threading import Event, Thread
+
+import pytest
+
+import dida
+from dida.functions.origin import current_run, waiting_for
+from dida.worker.hosts.connection import Connection
+from tests.support.projects import client_with_defaults
+
+session = ContextVar("session", default=None)
+
+
+@pytest.fixture
+def client(tmp_path):
+    with client_with_defaults(tmp_path, "0.8") as client:
+        yield client
+
+
+@pytest.fixture
+def shared_pool():
+    with ThreadPoolExecutor(1) as pool:
+        yield pool
+
+
+def in_thread(call):
+    results = SimpleQueue()
+    Thread(target=lambda: results.put(call()), daemon=True).start()
+    return results.get(timeout=30)
+
+
+def in_executor(call):
+    pool = ThreadPoolExecutor(1)
+    try:
+        return pool.submit(call).result(30)
+    finally:
+        pool.shutdown(wait=False)
+
+
+def in_pool(call):
+    with ThreadPool(1) as pool:
+        return pool.apply_async(call).get(30)
+
+
+def nested(call):
+    return in_thread(lambda: in_executor(call))
+
+
+@dida.task
+def price(item: int) -> int:
+    return item
+
+
+@pytest.fixture
+def reported(monkeypatch):
+    """The messages with which attempts have named the runs that they wait for."""
+    messages = []
+    original = Connection._on_awaiting_run
+
+    def keep(connection, message):
+        if message.runs:
+            messages.append((message, connection.request.place[0]))
+        original(connection, message)
+
+    monkeypatch.setattr(Connection, "_on_awaiting_run", keep)
+    return messages
+
+
+@pytest.mark.parametrize("elsewhere", [in_thread, in_executor, in_pool, nested])
+def test_a_thread_sends_and_waits_for_its_task(client, reported, elsewhere):
+    def work():
+        run = price.enqueue(1)
+        return [run.id, run.value(), session.get()]
+
+    @dida.task
+    def order() -> list:
+        session.set("of the task")
+        return elsewhere(work)
+
+    run = order.enqueue()
+    child, *results = run.value()
+    assert results == [1, None]
+    assert client.find(child).status()["sent_by"] == run.id
+    assert next((message.is_assumed, step) for message, step in reported if child in message.runs) == (False, run.id)
+
+
+def test_a_shared_pool_works_for_whoever_has_submitted(client, shared_pool):
+    @dida.task
+    def owner(ctx, inner: bool) -> list[bool]:
+        own = shared_pool.submit(current_run.get).result() == ctx.run
+        nobodys = Context().run(shared_pool.submit, current_run.get).result() == ""
+        return [own, nobodys, *(owner.enqueue(False).value() if inner else [])]
+
+    assert owner.enqueue(True).value() == [True] * 4
+
+
+def test_a_thread_that_outlives_its_attempt_belongs_to_none(client):
+    has_ended, seen = Event(), SimpleQueue()
+
+    def linger():
+        seen.put(current_run.get())
+        has_ended.wait()
+        seen.put(current_run.get())
+
+    @dida.task
+    def starts() -> str:
+        Thread(target=linger).start()
+        return seen.get(timeout=30)
+
+    run = starts.enqueue()
+    has_ended.set()
+    assert (run.value(), seen.get(timeout=30)) == (run.id, "")
+
+
+def test_a_send_from_the_thread_of_an_atomic_task_only_warns(client):
+    @dida.task(atomic=True)
+    def order() -> int:
+        return in_executor(lambda: price.enqueue(1).value())
+
+    with pytest.warns(dida.DidaWarning, match="an atomic task sends price"):
+        assert order.enqueue().value() == 1
+
+
+def test_a_wait_outside_of_any_task_is_assumed_for_those_that_run(client, reported):
+    def wait():
+        with waiting_for(["r7"], None):
+            pass
+
+    @dida.task
+    def order() -> None:
+        Context().run(wait)
+
+    run = order.enqueue()
+    assert [(message.runs, message.is_assumed, step) for message, step in reported] == [(("r7",), True, run.id)]
