@@ -78,8 +78,8 @@ def start_encoded(
     talk: Conversation, target: Callable[..., Any] | str, input: Input, result: Codec, wait: float = 0
 ) -> Call[Started]:
     """Start a run with what `encode_call` has returned."""
-    text = yield from talk.stored(input.text)
-    run = yield from talk.start(talk.request(text, [target], None, "", wait, form=input.form, shape=input.shape))
+    stored = yield from talk.stored_input(input)
+    run = yield from talk.start(talk.request(stored, [target], None, "", wait))
     run.result = result
     return run
 

@@ -12,7 +12,7 @@ from dida.blobs.references import Packed
 from dida.client.requests.run_calls import Operator, with_options
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.runs import EMPTY_SHAPE, Run
+from dida.protocols.wire.runs import EMPTY_SHAPE, Input, Run
 
 if TYPE_CHECKING:
     from dida.blobs.store import BlobStore
@@ -64,7 +64,7 @@ def run_without_arguments(client: Client, operator: str, key: str | None) -> syn
     """Start a run that fails if its function needs an argument. An empty input could be taken for an empty string."""
     from dida.client import sync
 
-    request = client._talk.request("", [operator], key, "", form="named", shape=EMPTY_SHAPE)
+    request = client._talk.request(Input("", "named", EMPTY_SHAPE), [operator], key, "")
     return sync.Run(client._talk, client._drive, client._drive(client._talk.start(request)))
 
 

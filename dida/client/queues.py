@@ -7,11 +7,11 @@ from inspect import Parameter, signature
 from typing import Any, Literal, Unpack
 
 from dida.client.connections.driver import driven
+from dida.client.requests.blob_calls import input_of
 from dida.client.requests.conversation import Call, Conversation, Operator, check_options_known
 from dida.client.requests.leader_calls import check_limits_known
 from dida.client.results import QueueInfo, ScheduleInfo
 from dida.errors import BadRequest
-from dida.functions.encoding import encode
 from dida.protocols.wire.durable import LABEL_IGNORED, ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.options import F, ScheduleOptions, documented, to_members
@@ -120,11 +120,13 @@ class QueuesAndSchedules:
         `declared` marks it as part of `dida.toml`, so that `dida deploy` names it if the file lacks it.
         `declared_by` is that file, as HOST:PATH.
         """
+        whole = input_of(input)
         reply = yield from self._change(
             ChangeSchedule,
             "set",
             name,
-            input=(yield from self._talk.stored(encode(input, "the input"))),
+            input=(yield from self._talk.stored(str.__str__(whole.text))),
+            shape=whole.shape,
             operators=self._talk.names([operators] if isinstance(operators, str) or callable(operators) else operators),
             cron=cron,
             timezone=timezone,
@@ -136,6 +138,8 @@ class QueuesAndSchedules:
             **to_members(options, ScheduleOptions),
         )
         check_options_known(reply)
+        if "shape" in reply.object.get("ignored", ()):
+            self._talk.warn_once(f"schedule {name} sets the unset fields of its input: upgrade the scheduler")
 
     @driven
     def pause_schedule(self, name: str) -> Call[None]:

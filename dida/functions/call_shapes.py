@@ -13,9 +13,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dida.errors import InvalidValue
+from dida.functions.encoding import encode
 from dida.functions.unset_fields import describe_unset
 from dida.protocols.wire.defaults import SET_LATEST
-from dida.protocols.wire.runs import MAX_SHAPE
+from dida.protocols.wire.runs import MAX_SHAPE, Input
 
 WRAPPER_WARNING = (
     "its decorator does not get the call that was written, since keywords and defaults are passed by position:"
@@ -24,6 +25,14 @@ WRAPPER_WARNING = (
 UNSET_WARNING = (
     "the unset fields of a Pydantic model arrive as set, so exclude_unset does not leave them out:"
     f" to keep them unset, {SET_LATEST}"
+)
+UNKNOWN_SHAPE_WARNING = (
+    "its sender has not said which fields of a Pydantic model were unset, so all arrive as set:"
+    " upgrade DIDA in the program that sends it"
+)
+TOO_MANY_WARNING = (
+    "the input has too many Pydantic models to say which of their fields are unset, so all arrive as set:"
+    " send them in smaller batches"
 )
 
 
@@ -60,6 +69,13 @@ def shape_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     shape = Shape(len(args), tuple(map(str.__str__, kwargs)), describe_unset([*args, *kwargs.values()]))
     encoded = msgspec.json.encode(shape)
     return encoded.decode() if len(encoded) <= MAX_SHAPE else ""
+
+
+def whole_input(value: Any, what: str, legacy: bool = False) -> Input:
+    """Return the input of a chain or a schedule, which is one value without a form. Raises InvalidValue."""
+    text = encode(value, what, legacy)
+    unset = "" if legacy or "{" not in text else describe_unset([value])
+    return Input(text, shape=msgspec.json.encode(Shape(1, unset=unset)).decode() if unset else "")
 
 
 def read_shape(text: str) -> Shape:

@@ -25,7 +25,7 @@ from dida.functions.live import Wait
 from dida.functions.needs import STANDARD, Needs
 from dida.functions.origin import on_direct_call as on_direct_call
 from dida.functions.signature import Input, Signature, encode_untyped
-from dida.functions.warnings import warn
+from dida.functions.warnings import advise
 from dida.protocols.wire.defaults import Defaults
 from dida.protocols.wire.options import ScheduleOptions, TaskQueue, to_members
 from dida.protocols.wire.runs import CallInfo
@@ -187,7 +187,7 @@ def _seconds(duration: Duration, option: str, name: str) -> Duration:
     except BadRequest as problem:
         if option != "timeout":
             raise TypeError(problem.words[0]) from None
-        warn(problem.words[0])  # release 0.7 imported its module, so only this task's runs may be held up
+        advise(problem.words[0])  # release 0.7 imported its module, so only this task's runs may be held up
         return duration
 
 
@@ -282,6 +282,15 @@ class Definition:
     def path_end(self) -> str:
         """See `file_of`."""
         return _end_of(inspect.unwrap(self.function).__code__.co_filename)
+
+    @cached_property
+    def is_interactive(self) -> bool:
+        """True if it was defined in a notebook or a shell, so that no worker can have this very code."""
+        function = inspect.unwrap(self.function)
+        if function.__module__ != "__main__":
+            return False
+        file: str = function.__code__.co_filename
+        return file.startswith("<") or file != function.__globals__.get("__file__")
 
     @cached_property
     def may_run_ahead(self) -> bool:
@@ -466,7 +475,7 @@ def call_info(targets: Sequence[object], form: str = "", shape: str = "") -> Cal
     """Return what the worker must know about a call of these functions, classes or names; None if nothing."""
     files = {name_of(each): file for each in targets if (file := file_of(each))}
     sensitive = any(map(is_sensitive, targets))
-    return CallInfo(form, files, sensitive=sensitive, shape=shape) if form or files or sensitive else None
+    return CallInfo(form, files, sensitive=sensitive, shape=shape) if form or shape or files or sensitive else None
 
 
 def encode_call(

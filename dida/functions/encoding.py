@@ -11,7 +11,7 @@ import reprlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, time
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, get_origin
 
 import msgspec
@@ -24,7 +24,17 @@ from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
 from dida.functions.comparison import Difference, differences, records_in
 from dida.functions.defaults import Generated, stabilized
-from dida.functions.json_text import SCALARS, TOO_DEEP, dump, is_plain, is_too_deep, read_exactly, to_json, unsupported
+from dida.functions.json_text import (
+    SCALARS,
+    TOO_DEEP,
+    Writer,
+    dump,
+    is_plain,
+    is_too_deep,
+    read_exactly,
+    to_json,
+    unsupported,
+)
 from dida.functions.pydantic_types import (
     Adapter,
     adapter_of,
@@ -35,7 +45,7 @@ from dida.functions.pydantic_types import (
     preparer,
     validator,
 )
-from dida.functions.unset_fields import unset_advice
+from dida.functions.unset_fields import written_to_validate
 from dida.functions.warnings import warn
 
 _INVALID = (msgspec.ValidationError, ValueError)
@@ -204,18 +214,18 @@ class Codec:
 
     def encode_json(self, value: Any, what: str) -> str:
         """Return JSON that decodes to the value. Raises InvalidValue."""
-        text = self._dump(value, what)
+        if self._legacy or type(value) in SCALARS:
+            return self._checked(value, what, dump)
+        return written_to_validate(value, partial(self._checked, value, what))
+
+    def _checked(self, value: Any, what: str, write: Writer) -> str:
+        text = self._dump(value, what) if write is dump else to_json(value, what, write)
         if self._type is Any and (self._legacy or type(value) in SCALARS):
             return text
-        try:
-            received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
-        except InvalidValue as problem:
-            if not self._legacy and (advice := unset_advice(value)):
-                raise InvalidValue(f"{problem.words[0]}; {advice}") from None
-            raise
+        received = self.decode(text, what) if self._legacy and not self.is_text else self.decode_json(text, what)
         if not (self._legacy or self._equality_suffices and is_plain(value, received)):
             self._compare(value, received, what)
-            if self.is_untyped and (change := _first_change(value, what)):
+            if self.is_untyped and (change := _first_change(value, what, write)):
                 warn(f"{what} is not annotated, and a receiver that has its type would get it changed: {change}")
         return text
 
@@ -289,9 +299,9 @@ class Codec:
         found = differences(value, received, self._type, self._classes)
         return [each for each in found if not (each.is_time_zone or each.is_base64)]
 
-    def change(self, value: Any, what: str) -> str:
+    def change(self, value: Any, what: str, write: Writer = dump) -> str:
         """Return the change for which a value would be refused; empty if there is none. Raises InvalidValue."""
-        received = self.decode_json(to_json(value, "the value"), "the value")
+        received = self.decode_json(to_json(value, "the value", write), "the value")
         refused = self._refused(self._changes(value, received), received, what)
         return "" if refused is None else _described(refused)
 
@@ -325,7 +335,7 @@ def _note_time_zone(where: str, zone: str) -> None:
     logging.getLogger("dida").warning(text, where, zone)
 
 
-def _first_change(value: Any, what: str) -> str:
+def _first_change(value: Any, what: str, write: Writer) -> str:
     """Return how a record in a value would change if it were decoded as its own class; empty if none would."""
     for record in records_in(value):
         if isinstance(record, Mapping):
@@ -333,7 +343,7 @@ def _first_change(value: Any, what: str) -> str:
                 return f"two keys of {reprlib.repr(record)} would become the same string: use keys of one type"
         elif (own := _own_codec(record.__class__)) is not None:
             with suppress(InvalidValue):  # then a typed receiver refuses it, and an untyped one is right
-                if change := own.change(record, what):
+                if change := own.change(record, what, write):
                     return f"{type(record).__name__}.{change}"
     return ""
 
@@ -365,9 +375,13 @@ def encode(value: Any, what: str, legacy: bool = False) -> str:
         return value
     if scalar_base(type(value)) is str:
         return str.__str__(value)
-    text = to_json(value, what)
-    if not legacy and "{" in text and not is_plain(value, read_exactly(text)):
-        change = _first_change(value, what)
+    return to_json(value, what) if legacy else written_to_validate(value, partial(_checked_untyped, value, what))
+
+
+def _checked_untyped(value: Any, what: str, write: Writer) -> str:
+    text = to_json(value, what, write)
+    if "{" in text and not is_plain(value, read_exactly(text)):
+        change = _first_change(value, what, write)
         if change:
             raise InvalidValue(f"cannot encode {what}: {change}")
     return text

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from math import isfinite
 from typing import Any
@@ -27,6 +28,8 @@ MASK = "**********"
 """What pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
 """The types whose values JSON always keeps."""
+
+Writer = Callable[[Any], bytes]
 
 _SQUARE = bytes.maketrans(b"{}", b"[]")
 _OTHER_BYTES = bytes(set(range(256)) - set(b'[]{}"'))
@@ -68,10 +71,10 @@ def is_too_deep(text: str) -> bool:
     return max(accumulate(1 if each == ord("[") else -1 for each in brackets)) + removed > MAX_DEPTH
 
 
-def to_json(value: Any, what: str) -> str:
+def to_json(value: Any, what: str, write: Writer | None = None) -> str:
     """Return a value as JSON. Sets are sorted, because their order differs from process to process."""
     try:
-        text = dump(value).decode()
+        text = (write or dump)(value).decode()
         if is_too_deep(text):
             raise RecursionError
         if "[" in text or "null" in text or MASK in text:
@@ -117,11 +120,21 @@ def builtin(value: Any) -> Any:
     return value.item()
 
 
-def _convert(value: Any) -> Any:
+def model_data(model: Any, **options: bool) -> Any:
+    """Return the JSON data of a Pydantic model. The options are those of `model_dump`."""
+    return model.model_dump(mode="json", by_alias=True, round_trip=True, **options)
+
+
+def writer(data_of_model: Callable[[Any], Any]) -> Writer:
+    """Return a function like `dump` that writes Pydantic models in another way."""
+    return msgspec.json.Encoder(enc_hook=partial(_convert, data_of_model)).encode
+
+
+def _convert(data_of_model: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, Number):
         return msgspec.Raw(value.text)
     if is_model(type(value)):
-        return value.model_dump(mode="json", by_alias=True, round_trip=True)
+        return data_of_model(value)
     if type(plain := builtin(value)) is not type(value):
         return plain
     if hasattr(value, "__get_pydantic_core_schema__"):  # a URL or a secret, for example
@@ -131,7 +144,7 @@ def _convert(value: Any) -> Any:
     raise TypeError(unsupported(type(value)))
 
 
-dump = msgspec.json.Encoder(enc_hook=_convert).encode
+dump = writer(model_data)
 """Return a value as JSON bytes, without sorting or checking anything."""
 
 

@@ -39,6 +39,8 @@ from dida.blobs.references import (
 from dida.errors import InvalidValue, UserError
 from dida.functions.annotations import is_model, reachable, type_name
 from dida.functions.call_shapes import (
+    TOO_MANY_WARNING,
+    UNKNOWN_SHAPE_WARNING,
     UNSET_WARNING,
     WRAPPER_WARNING,
     Arguments,
@@ -55,19 +57,12 @@ from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
 from dida.functions.signature_advice import SUPPLIED, USE_WRAPS, annotation_problem, check_not_method_call
-from dida.functions.unset_fields import describe_unset, in_received_order, restore_unset
-from dida.functions.warnings import warn
+from dida.functions.unset_fields import TOO_MANY, describe_unset, in_received_order, may_have_unset, restore_unset
+from dida.functions.warnings import advise, warn
+from dida.protocols.wire.runs import Input as Input
 
 _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _read_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
-
-
-class Input(NamedTuple):
-    """The encoded arguments of a call."""
-
-    text: str
-    form: str = ""
-    shape: str = ""
 
 
 class Bound(NamedTuple):
@@ -271,7 +266,7 @@ class Signature:
     def _reordered(self, name: str, value: Any) -> Any:
         decoder = self._codecs[name]
         if decoder.by_pydantic and not is_model(type(value)) and describe_unset(value):
-            with suppress(InvalidValue):
+            with suppress(Exception):  # a validator may refuse an unset field, which the input then leaves out
                 return in_received_order(value, decoder.decode_json(to_json(value, name), name))
         return value
 
@@ -337,27 +332,31 @@ class Signature:
         self, arguments: Mapping[str, _Argument], values: dict[str, Any], form: str, rule: CallRule
     ) -> Arguments | None:
         """Return the call that the sender wrote, or None if the function is to get all its arguments by position."""
-        if self._legacy or _is_from_older_release(form, rule.shape):
+        if self._legacy:
+            return None
+        if _is_from_older_release(form, rule.shape):
+            if rule.as_written and may_have_unset([values[name] for name in arguments]):
+                advise(UNKNOWN_SHAPE_WARNING)
             return None
 
         shape = read_shape(rule.shape)
         positional, keywords = _names_as_written(arguments, form, shape)
         given = [*positional, *keywords]
-        has_unset = bool(shape.unset) and len(given) == shape.positional + len(shape.keywords)
+        has_unset = bool(shape.unset) and (not form or len(given) == shape.positional + len(shape.keywords))
         if not (self._is_wrapped or has_unset or len(given) < len(arguments)):
             return None
 
         written = self._arranged(positional, keywords, values)
         if rule.as_written:
             if has_unset:
-                restore_unset([values[name] for name in given], shape.unset)
+                _restore_unset([values[name] for name in given], arguments, form, shape)
             return written
 
         is_same_call = len(written.args) == len(self._positional) and len(given) == len(values)
         if self._is_wrapped and not is_same_call:
-            warn(WRAPPER_WARNING)
+            advise(WRAPPER_WARNING)
         if has_unset:
-            warn(UNSET_WARNING)
+            advise(UNSET_WARNING)
         return None
 
     def written_call(self, text: str, form: str, shape: str) -> Arguments | None:
@@ -502,6 +501,17 @@ class Signature:
 
 def _is_from_older_release(form: str, shape: str) -> bool:
     return not shape and form not in ("", FAILURE_FORM)
+
+
+def _restore_unset(given: list[Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
+    """The shape of an input without a form describes it as one value, although it may have held several arguments."""
+    if form:
+        restore_unset(given, shape.unset)
+    elif shape.unset == TOO_MANY:
+        advise(TOO_MANY_WARNING)
+    else:
+        is_spread = any(each.form == "member" for each in arguments.values())
+        restore_unset([given] if is_spread else given, shape.unset, may_have_moved=True)
 
 
 def _names_as_written(arguments: Mapping[str, _Argument], form: str, shape: Shape) -> tuple[list[str], list[str]]:

@@ -11,7 +11,9 @@ import sys
 import zlib
 from base64 import b64decode, b64encode
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -19,7 +21,7 @@ import msgspec
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_model
 from dida.functions.comparison import records_in
-from dida.functions.json_text import SCALARS, to_json
+from dida.functions.json_text import SCALARS, Writer, dump, is_plain, model_data, to_json, writer
 
 MAX_BYTES = 32 * 1024
 """The longest description after compression. It shares a line with the input."""
@@ -43,8 +45,11 @@ def describe_unset(value: Any) -> str:
     return text if len(text) <= MAX_BYTES else TOO_MANY
 
 
-def restore_unset(value: Any, description: str) -> None:
-    """Mark those fields in a decoded value as unset that its sender had not set. Raises InvalidValue."""
+def restore_unset(value: Any, description: str, may_have_moved: bool = False) -> None:
+    """Mark those fields in a decoded value as unset that its sender had not set. Raises InvalidValue.
+
+    If a validator `may_have_moved` items, the description may meet other models, so only defaults become unset.
+    """
     if description == TOO_MANY:
         raise InvalidValue(
             "the arguments have too many Pydantic models to say which of their fields are unset:"
@@ -64,7 +69,8 @@ def restore_unset(value: Any, description: str) -> None:
                 key = field.name
                 if key + _UNSET in node:
                     key += _UNSET
-                    getattr(part, "model_fields_set", set()).discard(field.name)
+                    if is_model(type(part)) and (not may_have_moved or _has_default(part, field.name)):
+                        part.model_fields_set.discard(field.name)
                 waiting.append((getattr(part, field.name, None), node.get(key)))
             if _EXTRA in node:
                 waiting.append((getattr(part, "model_extra", None), node[_EXTRA]))
@@ -93,24 +99,68 @@ def in_received_order(sent: Any, received: Any) -> Any:
     return ordered
 
 
-def unset_advice(value: Any) -> str:
-    """Return what to do if a model in a refused value is valid only without its unset fields, or an empty string."""
-    for record in records_in(value):
-        if is_model(type(record)) and _is_valid(record, exclude_unset=True) and not _is_valid(record):
-            return (
-                f"the unset fields of {type(record).__name__} are sent with their defaults, which it refuses:"
-                " let it accept them, or send model_dump(exclude_unset=True) to a parameter that takes a dict"
-            )
-    return ""
-
-
-def _is_valid(model: Any, exclude_unset: bool = False) -> bool:
-    try:
-        text = model.model_dump_json(by_alias=True, round_trip=True, exclude_unset=exclude_unset, warnings=False)
-        model.model_validate_json(text)
-    except Exception:  # noqa: BLE001 - a validator is the user's code
+def may_have_unset(value: Any) -> bool:
+    """Return True if a model in a decoded value has a field that its sender may have left unset."""
+    if "pydantic" not in sys.modules:
         return False
-    return True
+    for record in records_in(value):
+        names = [field.name for field in fields_of(type(record)) or ()]
+        if is_model(type(record)) and any(_has_default(record, name) for name in record.model_fields_set):
+            return True
+        if may_have_unset([getattr(record, name, None) for name in names]):
+            return True
+    return False
+
+
+def _has_default(model: Any, name: str) -> bool:
+    """Return True if a field has its default, or may have got its value from a factory."""
+    field = type(model).model_fields.get(name)
+    if field is None or field.is_required():
+        return False
+    value = getattr(model, name, None)
+    return field.default_factory is not None or value is field.default or is_plain(value, field.default)
+
+
+def written_to_validate(value: Any, write: Callable[[Writer], str]) -> str:
+    """Return the text that `write` makes of a value, and has checked.
+
+    Pydantic does not validate defaults, so a model may refuse its own unset fields. They are then left out. Any other
+    value keeps its whole text, on which run ids and replays depend.
+    """
+    try:
+        return write(dump)
+    except Warning:
+        raise
+    except Exception:  # a validator is the user's code
+        for leaner in _LEANER_WRITERS if describe_unset(value) else ():
+            with suppress(Exception):
+                return write(leaner)
+        raise
+
+
+def _without_unset(only_none: bool, model: Any) -> Any:
+    kept = model_data(model, exclude_unset=True), model_data(model, exclude_defaults=True)
+    return _pruned(model_data(model), kept, only_none)
+
+
+def _pruned(data: Any, kept: Iterable[Any], only_none: bool) -> Any:
+    """Return JSON data without the members that none of its `kept` forms has."""
+    forms = [form for form in kept if type(form) is type(data)]
+    if isinstance(data, list):
+        forms = [form for form in forms if len(form) == len(data)]
+        return [_pruned(item, (form[at] for form in forms), only_none) for at, item in enumerate(data)]
+    if not (isinstance(data, dict) and forms):
+        return data
+    members = {}
+    for key, member in data.items():
+        inner = [form[key] for form in forms if key in form]
+        if inner or (only_none and member is not None):
+            members[key] = _pruned(member, inner, only_none)
+    return members
+
+
+_LEANER_WRITERS = writer(partial(_without_unset, True)), writer(partial(_without_unset, False))
+"""The first one keeps the defaults that are not None, since one of those may be the tag of a union."""
 
 
 def _tree_of(value: Any) -> Any:

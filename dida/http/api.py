@@ -39,7 +39,7 @@ from dida.protocols.wire.frames import application_frames
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
 from dida.protocols.wire.options import Deadline, Option, RunOptions, add_fields, options_of
-from dida.protocols.wire.runs import TRACE_PARENT, CauseId, ListRuns, Operators, Phase
+from dida.protocols.wire.runs import MAX_SHAPE, TRACE_PARENT, CauseId, Input, ListRuns, Operators, Phase
 from dida.protocols.wire.settings import build
 from dida.protocols.wire.tracebacks import without_class_note, without_traceback
 
@@ -73,6 +73,8 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
+    input_form: tuple[Annotated[str, Meta(max_length=1000)], Annotated[str, Meta(max_length=MAX_SHAPE)]] | None = None
+    """That of the run whose `input` this is. Without it, the unset fields of Pydantic models arrive as set."""
     run_deadline: Deadline | None = None
     add_fields(vars(), RunOptions, _in_new_run)
 
@@ -161,7 +163,7 @@ def start_run(request: Exchange) -> Call[Response]:
     options = {name: value for name, value in options_of(body).items() if value}
     talk = with_options(request.talk, options) if options else request.talk
     input = request.stored_input or (yield from talk.stored(encode(body.input, "the input")))
-    new = talk.request(input, operators, key, application)
+    new = talk.request(Input(input, *(body.input_form or ())), operators, key, application)
     new = msgspec.structs.replace(new, mark=True, deadline=body.deadline, traceparent=trace)
     unique = "unique" in options  # then the scheduler also says `repeated` of an open run that holds the unique key
     may_be_replay = not unique or (key is not None and bool((yield from talk.runs(build(ListRuns, key=key)))["runs"]))

@@ -130,6 +130,8 @@ class Run(RunStatus, _RunLabels, _Warned):
     """The lines of the traceback, counted from 0, at which the application's own frames begin."""
     retry_problem: str | None
     step_context: dict[str, str | float] | None
+    input_form: list[str] | None
+    """How a Python caller wrote the input. To start another run with the same input, send this with it."""
 
 
 class AcceptedRun(_Warned):

@@ -2,13 +2,15 @@
 
 import asyncio
 import functools
+import json
 import random
 import socket
 import sys
+import uuid
 import warnings
 from copy import copy
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Literal
 
 import pydantic
 import pytest
@@ -428,14 +430,105 @@ class OneOf(pydantic.BaseModel):
         return self
 
 
-@pytest.mark.parametrize("model", [NotNull, OneOf])
-def test_a_model_that_is_valid_only_without_its_unset_fields_is_refused_with_advice(new, model):
-    @dida.task
-    def update(patches: list[model]) -> None: ...
+class Stripped(pydantic.BaseModel):
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+    kind: Literal["stripped"] = "stripped"
+    name: str | None = None
+    note: str | None = None
+    age: int | None = None
 
-    with pytest.raises(dida.InvalidValue, match=rf"unset fields of {model.__name__}.*exclude_unset=True"):
-        update.enqueue([model(age=1)])
-    for wrong in [model.model_construct(age="old")], Patch():
-        with pytest.raises(dida.InvalidValue) as refusal, warnings.catch_warnings(action="ignore"):
+    @pydantic.field_validator("name")
+    @classmethod
+    def strip(cls, name):
+        return name.strip()
+
+
+class Positive(pydantic.BaseModel):
+    count: int = pydantic.Field(0, gt=0)
+    age: int | None = None
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("model", [NotNull, OneOf, Stripped, Positive])
+def test_an_unset_field_is_not_validated(new, model):
+    @dida.task
+    def update(patches: list[model]) -> list[model]:
+        assert patches[0].model_dump(exclude_unset=True) == {"age": 1}
+        return patches
+
+    sent = [model(age=1)]
+    assert [each.model_dump() for each in update.enqueue(sent).value()] == [sent[0].model_dump()]
+    for wrong in [model.model_construct(name="Ada", count=1, age="old")], Patch():
+        with pytest.raises(dida.InvalidValue), warnings.catch_warnings(action="ignore"):
             update.enqueue(wrong)
-        assert "unset" not in str(refusal.value)
+
+
+def test_a_null_that_was_set_survives_beside_a_field_that_is_left_out(new):
+    @dida.task
+    def fields_set(patch: Stripped) -> list[str]:
+        return sorted(patch.model_fields_set)
+
+    assert fields_set.enqueue(Stripped(note=None)).value() == ["note"]
+    assert new.call("fields_set", Stripped(note=None)) == new.run(Stripped(note=None), [fields_set]).value() == ["note"]
+
+
+@dida.task
+def both(first: Patch, second: Patch) -> list[dict]:
+    return [shown(first), shown(second)]
+
+
+@dida.flow
+async def chained(flow: dida.Flow) -> str:
+    return await flow.run(Patch(price=3), [changes])
+
+
+def scheduled(client, input, task):
+    client.set_schedule("patch", input, task, every=10)
+    client.advance(11)
+    return client.find(client.runs(application="patch").runs[-1].run).value()
+
+
+SENDERS = {
+    "run": lambda client, input, task: client.run(input, [task]).value(),
+    "map": lambda client, input, task: json.loads(next(client.map([input], [task])).output),
+    "schedule": scheduled,
+}
+
+
+@pytest.mark.parametrize("send", SENDERS.values(), ids=SENDERS)
+@pytest.mark.parametrize(
+    ("input", "task", "expected"),
+    [
+        (Patch(price=3), changes, {"price": 3}),
+        ({"second": Patch(inStock=None), "first": Patch(price=3)}, both, [{"price": 3}, {"stock": None}]),
+        ([Patch(price=3), Patch(inStock=None)], both, [{"price": 3}, {"stock": None}]),
+    ],
+)
+def test_a_whole_input_keeps_its_unset_fields(new, send, input, task, expected):
+    assert send(new, input, task) == expected
+
+
+def test_the_chain_of_a_workflow_keeps_unset_fields(new):
+    assert json.loads(chained.enqueue().value()) == {"price": 3}
+
+
+def test_a_whole_input_never_loses_a_value_to_a_validator_that_sorts(new):
+    @dida.task
+    def backwards(patches: Annotated[list[Patch], pydantic.AfterValidator(lambda items: items[::-1])]) -> list[dict]:
+        return [each.model_dump(exclude_unset=True, exclude_none=True) for each in patches]
+
+    assert new.run([Patch(price=3), Patch(inStock=1)], [backwards]).value() == [{"stock": 1}, {"price": 3}]
+
+
+def test_a_whole_input_with_too_many_models_only_warns(new, monkeypatch):
+    monkeypatch.setattr(unset_fields, "MAX_BYTES", 1)
+    with pytest.warns(dida.DidaWarning, match="too many Pydantic models"):
+        assert new.run(Patch(price=3), [changes]).value() == ALL_SET
+
+
+def test_a_sender_of_an_earlier_release_is_warned_of_fields_that_may_have_been_unset(new, monkeypatch, recwarn):
+    monkeypatch.setattr(definition, "shape_of", lambda args, kwargs: "")
+    changes.enqueue(Patch(price=3, inStock=1)).value()
+    assert dida.DidaWarning not in [each.category for each in recwarn]
+    with pytest.warns(dida.DidaWarning, match="upgrade DIDA in the program that sends it"):
+        assert changes.enqueue(Patch(price=3)).value() == ALL_SET

@@ -25,6 +25,11 @@ def quote(order: Order) -> Order:
 
 
 @dida.operator
+def kind_of(value) -> str:
+    return type(value).__name__
+
+
+@dida.operator
 async def reserve(item: str) -> str:
     """Set an item aside."""
     if item == "777":

@@ -292,6 +292,16 @@ def test_a_run_is_started_from_its_schema(visit):
     assert order == {"customer": MARKUP, "cents": 2**53 + 1, "items": {"tea": 2}, "shipping": "express"}
 
 
+def test_a_run_is_started_again_as_its_sender_wrote_it(system, visit):
+    first = system.client.submit("kind_of", "1.10")
+    assert first.value() == "str"
+    page = visit(f"/runs/{first.id}")
+    button(page, "Run again…").click()
+    button(page, "Start run").click()
+    page.wait_for_url(lambda url: "/runs/" in url and first.id not in url)
+    assert system.client.find(page.url.rpartition("/")[2]).value() == "str"
+
+
 @pytest.mark.release
 def test_the_one_failure_in_a_large_flow_is_a_click_away(system, visit):
     run = system.client.submit("restock", CHILDREN)

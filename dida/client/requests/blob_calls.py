@@ -21,6 +21,7 @@ from dida.errors import (
 from dida.protocols.wire.grammar import MAX_LINE
 from dida.protocols.wire.runs import (
     FindBlobs,
+    Input,
 )
 from dida.protocols.wire.texts import plain
 
@@ -30,13 +31,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def input_text(input: object) -> str:
-    """Return a run's input as text: a `str` as it is, and anything else as JSON. Raises InvalidValue."""
-    if isinstance(input, str):
-        return input
-    from dida.functions.encoding import encode  # slow to import, and the adapters encode their own inputs
+def input_of(value: object, what: str = "the input") -> Input:
+    """Return a run's input: a `str` as it is, and anything else as JSON. Raises InvalidValue."""
+    if isinstance(value, Input):
+        return value
+    if isinstance(value, str):
+        return Input(value)
+    from dida.functions.call_shapes import whole_input  # slow to import, and the adapters encode their own inputs
 
-    return encode(input, "the input")
+    return whole_input(value, what)
 
 
 class BlobCalls(LeaderCalls):
@@ -65,13 +68,16 @@ class BlobCalls(LeaderCalls):
                     raise
             yield next(pauses)
 
-    def stored(self, input: object) -> Call[Any]:
-        """Return a run's input as it is sent: if it is large, a reference. One that fits a line needs no store."""
-        if isinstance(input, type | FunctionType) or (
-            isinstance(input, list | tuple) and any(map(callable, input[:1]))
-        ):
-            return input  # `request` has the words for that
-        text = input_text(input)
+    def stored_input(self, value: object) -> Call[Any]:
+        """Return the `Input` of a run, with its text as it is sent."""
+        first = value[0] if isinstance(value, list | tuple) and value else None
+        if isinstance(value, type | FunctionType) or callable(first):
+            return value  # `request` has the words for that
+        input = input_of(value)
+        return input._replace(text=(yield from self.stored(input.text)))
+
+    def stored(self, text: str) -> Call[str]:
+        """Return a text as it is sent: if it is large, a reference. One that fits a line needs no store."""
         work = partial(pack, text, "the input", MAX_ON_LINE)
         text = work() if len(text) <= MAX_ON_LINE else cast(str, (yield Compute(work)))
         if not isinstance(text, Packed):

@@ -8,6 +8,7 @@ from typing import Literal
 from msgspec import Struct
 
 from dida.base.addresses import is_transient
+from dida.base.permissions import CANNOT_IDENTIFY
 from dida.client.requests.disagreements import (
     Node,
     differing_clocks,
@@ -116,6 +117,8 @@ def health_of(nodes: Sequence[Node]) -> Health:
     notes = sorted(set(last_majority(nodes)) - set(reasons)) if has_several_servers else []
     if _is_scaled_to_zero(nodes):
         notes.append("the cluster has no workers, and no work is waiting for one")
+    if any(node.get("is_open") for node in nodes):
+        notes.append(CANNOT_IDENTIFY)
     notes += _ignored_defaults(nodes)
     notes += [text for node in nodes for text in node.get("stalls", ())]
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))

@@ -19,8 +19,7 @@ from dida.errors import (
     DidaError,
     Unreachable,
 )
-from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, Revoke
-from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.messages import (
     Error,
     Ok,
@@ -45,7 +44,6 @@ LAST_REPLY = 0.7
 """The least seconds for a reply. A scheduler waits half a second for a leader before it refuses a run."""
 ANSWERED = frozenset({"delivered", "hopeless"})
 """Members of a `timed-out` that is the leader's answer, and not the lack of one. Only a test's system says the last."""
-_REPEATABLE_CHANGES = (Cancel, ChangeQueue, ChangeSchedule, DeleteRuns, Revoke)
 
 
 class LeaderCalls(Discovery):
@@ -58,7 +56,7 @@ class LeaderCalls(Discovery):
         """
         if lacks_id := getattr(request, "id", None) == "":
             request = replace(request, id=self.new_id())
-        is_change = hasattr(request, "id") or isinstance(request, _REPEATABLE_CHANGES)
+        is_change = hasattr(request, "id") or request.is_repeatable_change
         may_have_arrived = False
         if len(self.nodes.schedulers) > 1 and not slow:
             request = replace(request, deadline=min(request.deadline, STANDBY_LOOK))

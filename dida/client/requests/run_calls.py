@@ -7,7 +7,7 @@ from contextlib import nullcontext, suppress
 from copy import copy
 from math import inf
 from types import FunctionType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from warnings import warn
 
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
 from dida.client.effects import Call, Pause
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
-from dida.client.requests.blob_calls import BlobCalls, input_text
+from dida.client.requests.blob_calls import BlobCalls, input_of
 from dida.client.requests.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.requests.restarts import Deadline, pcs_beside
 from dida.client.results import RunInfo, RunPage
@@ -27,9 +27,7 @@ from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.functions.origin import check_send, current_run, sending, sql_body, waiting_for, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
-from dida.protocols.wire.declarations import UNDECLARED_QUEUE
-from dida.protocols.wire.durable import Tree
-from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.durable import UNDECLARED_QUEUE, Tree
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.options import RunOptions, members_at, merged_options, sent
 from dida.protocols.wire.run_ids import own_run
@@ -39,6 +37,7 @@ from dida.protocols.wire.runs import (
     CallInfo,
     Cancel,
     Changes,
+    Input,
     ListRuns,
     Result,
     Run,
@@ -47,12 +46,19 @@ from dida.protocols.wire.runs import (
 from dida.protocols.wire.settings import Duration, as_seconds, build
 from dida.protocols.wire.texts import plain
 
+if TYPE_CHECKING:
+    from dida.protocols.wire.history import DeleteRuns
+
 _Talk = TypeVar("_Talk", bound="RunCalls")
 
 RELAY_TIMEOUT = 120.0
 """The seconds for which a wait without a timeout expects an outbox row's run, which may have been rolled back."""
 UNSENT = "its transaction has not committed, or its outbox row has not been sent: see dida outbox"
 HELD = "its outbox row is part of this open transaction: wait for the run after the commit"
+INTERACTIVE = (
+    "{} is defined in this notebook or shell, but the workers run their own code of that name, if they have any:"
+    " put it in a module of your application, and import it"
+)
 FOREVER = 1e9
 LOOK = 30.0
 """The longest wait for the end of a run in one request, in seconds."""
@@ -87,14 +93,21 @@ def _may_be_unsent(run: str, problem: DidaError) -> bool:
     return isinstance(problem, errors.NoSuchRun) and len(problem.words) == 1 and is_outbox_run(own_run(run))
 
 
+def _missing_worker(problem: DidaError) -> str:
+    """Return what an open run waits for, if that is a worker with its task. The name may well be a mistake."""
+    awaited = str(problem.object.get("waiting_for", ""))
+    return awaited if awaited.startswith("a worker") and (" that has " in awaited or " can import " in awaited) else ""
+
+
 def _is_flow(operator: Operator) -> bool:
     definition = getattr(operator, "__dida__", None)
     return bool(getattr(definition, "is_flow", False))
 
 
-def _call_info(operators: Sequence[Operator], form: str, shape: str) -> CallInfo | None:
+def _call_info(operators: Sequence[Operator], input: Input) -> CallInfo | None:
+    _, form, shape = input
     if not any(map(callable, operators)):
-        return CallInfo(form, shape=shape) if form else None
+        return CallInfo(form, shape=shape) if form or shape else None
     from dida.functions.definition import call_info  # slow to import, and the CLI does without
 
     return call_info(operators, form, shape)
@@ -103,12 +116,18 @@ def _call_info(operators: Sequence[Operator], form: str, shape: str) -> CallInfo
 class RunCalls(BlobCalls):
     """The part of a conversation that concerns runs."""
 
+    executes_senders_code = False
+    """True for the system of a test."""
+
     def names(self, operators: Sequence[Operator]) -> list[Any]:
         """Return the names of a chain's operators."""
         if not any(map(callable, operators := list(operators))):
             return operators
         from dida.functions.definition import name_of  # slow to import, and the CLI does without
 
+        for definition in (getattr(each, "__dida__", None) for each in operators):
+            if definition is not None and definition.is_interactive and not self.executes_senders_code:
+                self.warn_once(INTERACTIVE.format(definition.name))
         return list(map(name_of, operators))
 
     def request(
@@ -119,11 +138,9 @@ class RunCalls(BlobCalls):
         application: str,
         wait: float = 0.0,
         deadline: Duration | None = None,
-        form: str = "",
-        shape: str = "",
     ) -> Run:
         """Return the request for a run. `key`: the client's id for it, the same each time that it asks; None: a new
-        one. `deadline`: for the whole run, in seconds. `form` and `shape` are those of `CallInfo`."""
+        one. `deadline`: for the whole run, in seconds."""
         key = self.options.get("key") if key is None else key
         options = {name: value for name, value in members_at(self.options, time_of_day()).items() if name in _SENT}
         if deadline is not None:
@@ -139,9 +156,9 @@ class RunCalls(BlobCalls):
             raise BadRequest(f'operators are a list of names, not a string: write ["{operators}"]')
         if callable(operators):
             raise BadRequest(f"operators are a list: write [{getattr(operators, '__name__', 'operator')}]")
-        text = input_text(input)
+        input = input_of(input)
         id = as_base_type(key) if key is not None else self.new_id()
-        texts = plain(text, *self.names(operators := list(operators)))
+        texts = plain(input.text, *self.names(operators := list(operators)))
         if any(map(_is_flow, operators)):
             options["durable"] = True  # a scheduler without workers cannot tell that it is a flow
         return Run(
@@ -152,7 +169,7 @@ class RunCalls(BlobCalls):
             retry=key is not None,
             wait=0.0 if current_run.get() else wait,  # a step must know the id of the run that it waits for
             traceparent=current_traceparent(),
-            call=with_origin(_call_info(operators, form, shape)),
+            call=with_origin(_call_info(operators, input)),
             client=self._ids.session if self.seen.after and not self._shared else "",
             **options,
         )
@@ -162,7 +179,7 @@ class RunCalls(BlobCalls):
     ) -> Call[Started]:
         """Start a run; the arguments are those of `request`."""
         check_outside_sql_step()
-        input = yield from self.stored(input)
+        input = yield from self.stored_input(input)
         return (yield from self.start(self.request(input, operators, key, application, deadline=deadline)))
 
     def start(
@@ -268,6 +285,8 @@ class RunCalls(BlobCalls):
                     (yield from self._ask_scheduler(Result(run.id, timeout=min(left, look), detail=True), ends))
                 )
             except DidaError as problem:
+                if left and (worker := _missing_worker(problem)):
+                    self.warn_once(f"a run is waiting for {worker}: see dida tasks, and the modules under [app]")
                 if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
                     if dropped and "deleted" in problem.object:
                         raise
@@ -365,7 +384,7 @@ class RunCalls(BlobCalls):
 
     def outcome(
         self,
-        input: str,
+        input: str | Input,
         operators: Sequence[Operator],
         application: str = "",
         deadline: Duration | None = None,
@@ -374,7 +393,7 @@ class RunCalls(BlobCalls):
         """Start a run, and wait for its end as long as it takes. An input that is too long gives a failed outcome."""
         check_outside_sql_step()
         try:
-            input = yield from self.stored(input)
+            input = yield from self.stored_input(input)
             run = yield from self.start(self.request(input, operators, key, application, LOOK, deadline))
         except DidaError as problem:
             if problem.code != errors.LINE_TOO_LONG:

@@ -9,9 +9,9 @@ from typing import TypeVar
 from dida.base.records import Change
 from dida.base.timestamps import Timestamp
 from dida.client.outcomes import Outcome
+from dida.client.requests.blob_calls import input_of
 from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.errors import BadRequest, DidaError, Unavailable, Untrusted
-from dida.functions.encoding import encode
 from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
@@ -75,8 +75,8 @@ class Map:
             return None
         try:
             key = self._talk.options.get("key")
-            text = input if isinstance(input, str) else encode(input, f"input {index}")
-            return (yield from self._talk.outcome(text, *self._options, None if key is None else f"{key}:{index}"))
+            whole = input_of(input, f"input {index}")
+            return (yield from self._talk.outcome(whole, *self._options, None if key is None else f"{key}:{index}"))
         except DidaError as problem:
             self._problem = self._problem or problem
             return problem

@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred
 
 from dida.client.outcomes import Outcome
+from dida.client.requests.blob_calls import input_of
 from dida.client.requests.conversation import Call
 from dida.client.requests.streams import Map, Mapped
 from dida.client.scheduler_client import DirectConversation
@@ -19,6 +20,7 @@ from dida.console.syntax import Line
 from dida.console.tables import counted, progress_bar
 from dida.errors import DidaError, plain
 from dida.protocols.wire.records import short_id
+from dida.protocols.wire.runs import Input
 
 CONCURRENCY = 100
 MAX_SHOWN = 40
@@ -41,11 +43,15 @@ class Batch(DirectConversation):
         self._done = self._failed = 0
         self._shown_at = 0.0
 
-    def outcome(self, input: str, operators: Sequence[Any], application: str = "", *_: Any, **__: Any) -> Call[Outcome]:
+    def outcome(
+        self, input: str | Input, operators: Sequence[Any], application: str = "", *_: Any, **__: Any
+    ) -> Call[Outcome]:
         """Run one input and wait for it as the console does. An error fails only this input."""
         cluster, storage = self._context.cluster, self._context.storage
         try:
-            run = yield from self.start(cluster.scheduler.request(input, operators, storage.after, application))
+            run = yield from self.start(
+                cluster.scheduler.request(input_of(input).text, operators, storage.after, application)
+            )
             if not self.begun.happened:  # later, because the next command must not run inside this call
                 cluster.reactor.callLater(0, self.begun.happen)
             result = yield from self._context.runs.until_ended(run.id)

@@ -19,7 +19,7 @@ from dida.base.records import MAX_OPERATORS, is_operator_name
 from dida.blobs.references import expanded
 from dida.errors import BadRequest, InvalidValue
 from dida.functions.annotations import type_name
-from dida.functions.call_shapes import shape_of
+from dida.functions.call_shapes import shape_of, whole_input
 from dida.functions.context import EPOCH
 from dida.functions.definition import Definition, call_info, encode_call, name_of
 from dida.functions.encoding import codec, encode
@@ -29,6 +29,7 @@ from dida.functions.flows.replay import MAX_OPEN, Replay
 from dida.functions.flows.tasks import Task
 from dida.functions.live import check_name, to_json_text
 from dida.functions.signature import Input
+from dida.functions.warnings import advise
 from dida.protocols.wire.flows import ENTRY_BYTES, MAX_BYTES, SHOWN, CallOptions, Command, Event
 from dida.protocols.wire.options import DURATIONS, MAX_DELAY, SingleRunOptions, documented, options_of, to_members
 from dida.protocols.wire.settings import Duration, as_seconds, seconds_until
@@ -36,6 +37,11 @@ from dida.protocols.wire.settings import Duration, as_seconds, seconds_until
 T = TypeVar("T")
 M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, Any]])
 Target = Callable[..., Any] | str
+
+SET_ORDER = (
+    "flow.map was given a set, so its results are not in the order in which you iterate over that set:"
+    " pass sorted(items), and pair the results with that list"
+)
 
 
 class FlowOptions(SingleRunOptions, total=False):
@@ -128,8 +134,8 @@ class Flow:
         if isinstance(operators, str) or not 0 < len(operators) <= MAX_OPERATORS:
             raise InvalidValue(f"flow.run takes a list of 1 to {MAX_OPERATORS} operators")
         with self._replay.converting:
-            text = encode(input, "the input", self._replay.legacy)
-        _, event = await self._call(operators, Input(text), (input,), {})
+            whole = whole_input(input, "the input", self._replay.legacy)
+        _, event = await self._call(operators, whole, (input,), {})
         return expanded(event.value)
 
     async def _call(
@@ -179,6 +185,8 @@ class Flow:
             raise InvalidValue(f"the concurrency of flow.map must be a positive integer, not {concurrency!r}")
         if isinstance(items, set | frozenset):  # their order differs from process to process
             items = sorted(items, key=lambda item: encode(item, "an item", legacy=True))
+            if len(items) > 1:
+                advise(SET_ORDER)
         if not self._replay.legacy:
             items = _within(items, MAX_BYTES - self._replay.history_bytes)
         since = self._replay.events

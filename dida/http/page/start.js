@@ -19,6 +19,11 @@ function copyOf(run) {
   return shown === run.input ? { text: run.input, args: masked(args) } : { text: "", args: masked(args) || shown };
 }
 
+/** Whether the sender of a run has left fields of a Pydantic model unset. Its input has them all the same. */
+function hasUnsetFields(run) {
+  return /^\[\d+,\[.*\],"[^"]/s.test(run?.input_form?.[1] ?? "");
+}
+
 export default async function start(main, { query, signal }) {
   const [{ operators }, { queues }, like] = await Promise.all([get("v1/operators", signal), get("v1/queues", signal).catch(() => ({ queues: [] })),
     query.has("like") ? get(path`v1/runs/${query.get("like")}`, signal) : null]);
@@ -52,8 +57,11 @@ export default async function start(main, { query, signal }) {
   }
 
   async function submit() {
+    const text = same.checked ? like.input : input.read();
+    const isSameCall = like?.input_form && text === like.input && operator.value === first && !CUT.test(like.input_form[1]);
     const { run, warning } = await post("v1/runs", {
-      input: same.checked ? like.input : input.read(), operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
+      ...(isSameCall ? { input_form: like.input_form } : {}),
+      input: text, operators: [operator.value, ...chain.value.split(/[\s,]+/).filter(Boolean)],
       durable: durable.checked, queue: queue.value || null, queue_key: key.value || null, priority: Number(priority.value), delay: delay.value || 0,
     });
     navigate(runPath(run));
@@ -64,6 +72,9 @@ export default async function start(main, { query, signal }) {
   main.append(h("form", { className: "stacked", onsubmit: performing(submit) },
     h("label", {}, "Task", operator), about,
     copy.isLost && h("p", { className: "message warning" }, `${like.sensitive ? "That run's input is hidden" : "The archive has only the beginning of that run's input"}. Enter the input again.`),
+    hasUnsetFields(like) && h("p", { className: "message warning" }, CUT.test(like.input_form[1])
+      ? "That run's input has unset fields, but the archive no longer knows which. Remove them, or they arrive as set."
+      : "That run's input has unset fields. If you edit it, remove those too, or they arrive as set."),
     copy.args && h("label", { className: "inline" }, same, "Use the same arguments"), place, rawChoice,
     h("details", { open: Boolean(like) }, h("summary", {}, "Options"), h("div", { className: "stacked" },
       Object.entries({ "Further steps": chain, Queue: queue, "Queue key": key, Priority: priority, Delay: delay }).map((each) => h("label", {}, each)),

@@ -7,14 +7,13 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from dida.errors import BadRequest
+from dida.protocols.wire.durable import UNDECLARED_QUEUE as UNDECLARED_QUEUE
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.settings import build
 
 MAX_DECLARATION = 256 * 1024
 """The maximum size of a declaration as JSON, in bytes. It shares a line with the names of the operators."""
 QUEUE_IS_UNDECLARED = "the queue {0} is new: unless an admin sets it, it holds its runs until a worker declares it"
-UNDECLARED_QUEUE = "undeclared_queue"
-"""The member of the reply to `run` that comes with that warning."""
 HAS_DEPLOYMENT = "has_deployment"
 """The member of the error with the text `CODE_IS_DEPLOYED`."""
 CODE_IS_DEPLOYED = (

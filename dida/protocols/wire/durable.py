@@ -12,7 +12,7 @@ from dida.base.records import label_problem
 from dida.protocols.wire.messages import Name, Request
 from dida.protocols.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
 from dida.protocols.wire.results import GetResults, PutResult
-from dida.protocols.wire.runs import Phase
+from dida.protocols.wire.runs import MAX_SHAPE, Phase
 
 Label = Annotated[str, Meta(pattern=r"^\w[\w.:-]{0,99}$(?!\n)", description="letters, digits and _.:-")]
 Limit = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -24,6 +24,8 @@ EntityTags = Annotated[tuple[Name, ...], Meta(max_length=100)]
 NO_QUEUE = "there is no queue {0}: create it with dida queue set {0}"
 MISSING_QUEUE = "missing_queue"
 """The member of that error which has the queue's name."""
+UNDECLARED_QUEUE = "undeclared_queue"
+"""The member of the reply to `run` which says that the run has created its queue, and waits until that is declared."""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
 Stage = Literal["active", "reserved", "scheduled"]
 """Whether a task is executing, waits for its turn, or waits for its time."""
@@ -48,6 +50,7 @@ class ChangeQueue(Request, frozen=True):
         "set {concurrency, rate: per second, per_key, per_key_rate, fair, on: label}, pause, resume, purge or delete"
     )
     permission: ClassVar[Permission] = Permission.ADMIN
+    is_repeatable_change: ClassVar[bool] = True
     action: Literal["set", "pause", "resume", "purge", "delete"]
     name: Label
     concurrency: Limit | None = None
@@ -93,6 +96,7 @@ class ChangeSchedule(Request, frozen=True):
     usage: ClassVar[str] = "schedule ACTION NAME"
     about: ClassVar[str] = "set {cron or every: seconds, input, operators, …}, pause, resume or delete a schedule"
     permission: ClassVar[Permission] = Permission.ADMIN
+    is_repeatable_change: ClassVar[bool] = True
     action: Literal["set", "pause", "resume", "delete"]
     name: Label
     input: str = ""
@@ -107,6 +111,8 @@ class ChangeSchedule(Request, frozen=True):
     """True if it comes from a project's `dida.toml`."""
     declared_by: Annotated[str, Meta(max_length=5000)] = ""
     """That file, as HOST:PATH."""
+    shape: Annotated[str, Meta(max_length=MAX_SHAPE)] = ""
+    """That of the input, as in `CallInfo`. Releases up to 0.8 ignore it."""
 
 
 class ChangeScheduleIf(ChangeSchedule, frozen=True):
@@ -169,6 +175,7 @@ class Revoke(Request, frozen=True):
     usage: ClassVar[str] = "revoke"
     about: ClassVar[str] = "for 3 hours, cancel runs whose tag task_id is in {tasks}; {terminate}: also executing ones"
     permission: ClassVar[Permission] = Permission.RUNNER
+    is_repeatable_change: ClassVar[bool] = True
     tasks: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=200)], ...], Meta(max_length=MAX_REVOKED_AT_ONCE)
     ] = ()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from operator import attrgetter
-from typing import Annotated, ClassVar, Literal, Self, get_args
+from typing import Annotated, ClassVar, Literal, NamedTuple, Self, get_args
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -57,6 +57,14 @@ OUTBOX_SUFFIX = "sql"
 """The end of that id. No other kind of id has the same length."""
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
+
+
+class Input(NamedTuple):
+    """The encoded arguments of a call. Pass it on whole: its text alone is ambiguous, and sets all unset fields."""
+
+    text: str
+    form: str = ""
+    shape: str = ""
 
 
 class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -258,6 +266,7 @@ class Cancel(Request, frozen=True):
     about: ClassVar[str] = "cancel a run; its writes remain"
     run: Name
     permission: ClassVar[Permission] = Permission.RUNNER
+    is_repeatable_change: ClassVar[bool] = True
 
 
 class ListWorkers(Request, frozen=True):

@@ -330,6 +330,8 @@ def outcome(run: RunView, detail: bool = False) -> dict[str, object]:
         members["warnings"] = list(dict.fromkeys(warnings))[:MAX_WARNINGS]
     if detail:
         members |= {"start": run.start, "phase": run.phase}
+        if run.call.form or run.call.shape:
+            members["input_form"] = [run.call.form, run.call.shape]
         if context := to_builtins(run.step_context):
             members["step_context"] = context
         if run.retry_problem:
@@ -381,7 +383,7 @@ def still_running(run: RunView, detail: bool, now: float) -> DidaError:
             "attempt": max(step.attempt, execution.retry_at(0 if run.durable else step.position)[0]),
             "ms": round(max(0.0, now - execution.current_since) * 1000, 3),
         }
-        if execution.wait and execution.wait.runs:
+        if execution.wait and execution.wait.runs and not execution.wait.is_assumed:
             members["awaits"] = list(execution.wait.runs)
     if (
         execution

@@ -13,6 +13,7 @@ from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.options import ScheduleOptions, options_of, sent
 from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_of
 from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.runs import CallInfo
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.declared.conditions import etag
 from dida.scheduler.ledger.life.jobs import Jobs
@@ -170,6 +171,7 @@ class Schedules:
         if self._jobs.get(id) is None:
             self._jobs.check_room()
             job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
+            job.call = CallInfo(shape=spec.shape) if spec.shape else None
             job.set_options(spec)
             job.serial = spec.overlap == "queue"
             self._jobs.add(job)

@@ -1,0 +1,102 @@
+"""A check that is newer than a working program warns, but never fails it under `-W error`."""
+
+import subprocess
+import sys
+import warnings
+
+import pytest
+
+import dida
+from dida.client.outcomes import Started
+from dida.client.requests.conversation import Conversation
+from dida.errors import TIMED_OUT
+from dida.protocols.wire.messages import Error
+from tests.support.projects import client_with_defaults
+
+
+@dida.task
+def double(number: int) -> int:
+    return 2 * number
+
+
+@dida.task(atomic=True)
+def sends() -> None:
+    double.enqueue(1)
+
+
+@dida.task
+def finds(run: str) -> None:
+    sends.find(run)
+
+
+@dida.flow
+async def doubles(flow: dida.Flow, numbers: list[int]) -> list[int]:
+    return await flow.map(double, set(numbers))
+
+
+CHECKS = {
+    "an atomic task sends double": lambda: sends.enqueue().value(),
+    "sends.find has found a run of double": lambda: sends.find(double.enqueue(1).id),
+    "finds: sends.find has found": lambda: finds.enqueue(double.enqueue(1).id).value(),
+    "invalid timeout of late": lambda: dida.task(name="late", timeout="soon")(lambda: None),
+    "flow.map was given a set": lambda: doubles.enqueue([1, 2, 11]).value(),
+}
+
+
+@pytest.fixture
+def client(tmp_path):
+    with client_with_defaults(tmp_path, "0.7") as client:
+        yield client
+
+
+@pytest.mark.parametrize("text", CHECKS)
+def test_it_is_a_warning(client, text):
+    with pytest.warns(dida.DidaWarning, match=text):
+        CHECKS[text]()
+
+
+@pytest.mark.parametrize("text", CHECKS)
+def test_it_is_logged_where_warnings_are_errors(client, text, caplog):
+    with warnings.catch_warnings(action="error"):
+        CHECKS[text]()
+    assert text in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_the_run_of_a_map_over_a_set_has_the_warning(client):
+    assert "sorted(items)" in doubles.enqueue([1, 2]).outcome().members["warnings"][0]
+    assert "warnings" not in doubles.enqueue([1]).outcome().members
+
+
+NOTEBOOK = """
+import dida
+from dida.client.requests.conversation import Conversation
+
+@dida.task
+def square(n): ...
+
+talk = Conversation(["localhost:1"], "session", float)
+for _ in range(2):
+    talk.request("1", [square], None, "")
+"""
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("arguments", "warnings"), [(["-"], 1), (["script.py"], 0)])
+def test_a_task_without_a_file_is_logged_once(tmp_path, arguments, warnings):
+    (tmp_path / "script.py").write_text(NOTEBOOK)
+    command = [sys.executable, *arguments]
+    done = subprocess.run(command, input=NOTEBOOK, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stderr.count("square is defined in this notebook") == warnings
+
+
+@pytest.mark.parametrize(("waiting_for", "warnings"), [("a worker that has cube", 1), ("a free slot in queue q", 0)])
+def test_a_wait_for_an_unknown_task_is_logged_once(caplog, waiting_for, warnings):
+    talk = Conversation(["localhost:1"], "session", float)
+    talk.nodes.schedulers = list(talk.nodes.urls)
+    wait = talk.ended(Started("r1"), 3)
+    next(wait)
+    for _ in range(3):
+        wait.send(Error(TIMED_OUT, (), {"state": "going on", "waiting_for": waiting_for}))
+    wait.close()
+    assert caplog.text.count(waiting_for) == warnings
