@@ -40,13 +40,21 @@ def granted(permission: Permission) -> frozenset[Permission]:
 
 ACCESS = "DIDA_ACCESS"
 """The variable by which `dida up` closes the ports of its nodes. It has the role of each uid, as JSON."""
+OPEN_ACCESS = "DIDA_OPEN_ACCESS"
+"""The variable by which `dida up` tells its PCS that it could not close them."""
+CANNOT_IDENTIFY = (
+    "this system cannot tell which account opens a connection, so DIDA is open to every local account: if you share"
+    " the machine, set tls = true, or on Linux allow AF_NETLINK"
+)
 EVERYBODY = "*"
 """Stands for every local connection, also one whose account is unknown."""
 
 
 def account_refusal(account: str, needed: Permission) -> str:
     """Return why a local account is refused, and the setting that would admit it."""
-    who = "a connection whose account cannot be identified" if account == EVERYBODY else f"the account {account}"
+    who = f"the account {account}"
+    if account == EVERYBODY:
+        who = "a connection whose account cannot be identified, such as one from Windows in WSL's mirrored mode,"
     line = f'{needed} = ["{account}"]'
     if needed is Permission.VIEWER:  # a sender's first request needs no more than this
         line = f'runner = ["{account}"] (or {line}, only to read)'

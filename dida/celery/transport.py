@@ -58,6 +58,11 @@ class Channel(virtual.Channel):
         destination: Destination = self.connection.destination
         return destination
 
+    @property
+    def client(self) -> QueueLengths:
+        """Stands in for the client of kombu's Redis transport, through which applications look at a queue."""
+        return QueueLengths(self)
+
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: Any) -> None:
         """Return once the task's run is stored, or its row is in the outbox."""
         headers, properties = message["headers"], message["properties"]
@@ -188,6 +193,17 @@ class Channel(virtual.Channel):
             series.sent += 1
 
 
+class QueueLengths:
+    """The one method of a Redis client that has a meaning here."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+
+    def llen(self, name: str) -> int:
+        """Return the number of tasks that are queued, or 0 if there is no such queue."""
+        return int(self._channel.queue_declare(name).message_count)
+
+
 def _is_inside_declare() -> bool:
     """Return True within `Queue.declare()`. Sending calls that and discards the length, so it must not cost a request.
 
@@ -264,7 +280,7 @@ class Transport(virtual.Transport):
         """
         notice_beat()
         may_be_down = Beat.is_running or self._has_outbox
-        if may_be_down or collector.get(None) is not None or on_direct_call.get() is not None:
+        if may_be_down or collector.get() is not None or on_direct_call.get() is not None:
             self.is_checked = True
         elif not _is_inside_publish():
             with connected(self.destination, "connect") as client:

@@ -95,7 +95,8 @@ def _check_project(file: Path) -> None:
 
 
 def _note_open_access(project: Project, file: Path) -> None:
-    from dida.machine.project.access import CANNOT_IDENTIFY, access_table, overriding_setting
+    from dida.base.permissions import CANNOT_IDENTIFY
+    from dida.machine.project.access import CANNOT_ENFORCE, access_table, must_identify_accounts, overriding_setting
     from dida.protocols.socket_owners import can_identify_accounts
 
     setting = overriding_setting(project)
@@ -104,7 +105,7 @@ def _note_open_access(project: Project, file: Path) -> None:
     if setting:
         warn(f"note: {file}: with {setting}, DIDA is open to anyone who can connect")
     elif not can_identify_accounts():
-        warn(f"note: {file}: {CANNOT_IDENTIFY}")
+        warn(f"warning: {CANNOT_ENFORCE}" if must_identify_accounts(project) else f"note: {file}: {CANNOT_IDENTIFY}")
     elif access_table(project) is None:
         warn(f"note: {file}: DIDA is open to every local account: add an [access] table to admit only those you name")
 

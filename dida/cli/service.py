@@ -94,13 +94,21 @@ def service() -> None:
     path = os.pathsep.join(dict.fromkeys([os.path.dirname(python), "/usr/local/bin", "/usr/bin", "/bin"]))
     unit = UNIT.format(
         directory=directory.replace("%", "%%"),
-        user=getpass.getuser(),
+        user=_user(),
         python=_quoted(python),
         path=_quoted(f"PATH={path}"),
         mounts=" ".join(map(_quoted, mounts)),
         environment=ENVIRONMENT,
     )
     click.echo(unit, nl=False)
+
+
+def _user() -> str:
+    """Return the name of this account, or its uid if it has no entry in the user database."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        return str(os.getuid())
 
 
 def _check_name(directory: str) -> None:

@@ -15,7 +15,8 @@ import os
 import socket
 import ssl
 import uuid
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from dida.base.addresses import Address
@@ -29,6 +30,7 @@ from dida.client.requests.restarts import find_system
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
 from dida.machine.project.locate import locate
 from dida.protocols.clock import monotonic
+from dida.protocols.dialling import IPV4_LOOPBACK, prefers_ipv4, set_option
 from dida.protocols.security.client import Access
 from dida.protocols.security.identity import Identity
 from dida.protocols.security.pinning import HandshakeTimeout
@@ -215,13 +217,11 @@ async def _open(
         except OSError as problem:
             raise refused(address, problem) from None
     context = await asyncio.to_thread(access.current) if access.before_connecting else access.current()  # may renew
-    made = asyncio.get_running_loop().create_connection(
-        asyncio.Protocol if context else lambda: protocol, address.host, address.port
-    )
+    made = _dial(address, asyncio.Protocol if context else lambda: protocol)
     try:
-        transport, _ = await asyncio.wait_for(made, CONNECT)
+        transport = await asyncio.wait_for(made, CONNECT)
         if not transport.is_closing():  # a node may vanish with its address
-            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            set_option(transport.get_extra_info("socket"), socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     except TimeoutError:
         raise Unreachable(f"cannot connect to {address}: no connection within {CONNECT:g} s") from None
     except OSError as problem:
@@ -234,6 +234,14 @@ async def _open(
         transport.abort()
         raise
     return transport, node
+
+
+async def _dial(address: Address, factory: Callable[[], asyncio.Protocol]) -> asyncio.Transport:
+    connect = asyncio.get_running_loop().create_connection
+    if prefers_ipv4(address):
+        with suppress(ConnectionRefusedError):
+            return (await connect(factory, IPV4_LOOPBACK, address.port))[0]
+    return (await connect(factory, address.host, address.port))[0]
 
 
 async def _shake_hands(

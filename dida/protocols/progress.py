@@ -7,6 +7,7 @@ progress, so every deadline also has an outer bound.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
@@ -47,7 +48,8 @@ def activity(pid: int | None, *, children: bool = True) -> Activity:
                 cpu_seconds += times.user + times.system
                 if children:
                     cpu_seconds += times.children_user + times.children_system
-                runnable |= process.status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+                if sys.platform == "linux":  # elsewhere, psutil calls a sleeping process running too
+                    runnable |= process.status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
     return Activity(cpu_seconds, runnable)
 
 

@@ -10,6 +10,9 @@ from contextlib import closing
 from itertools import count
 from typing import Any
 
+PROBE_TIMEOUT = 2.0
+"""Seconds to wait for the trial connection. Under a masquerade rule it arrives with another address."""
+
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _NLM_F_REQUEST = 1
@@ -33,7 +36,7 @@ class SocketOwners:
     """Keeps one netlink socket, so that a lack of descriptors cannot lock the owner out. Raises OSError."""
 
     def __init__(self) -> None:
-        if sys.platform != "linux":
+        if sys.platform != "linux" or not hasattr(socket, "AF_NETLINK"):
             raise OSError("only Linux has sock_diag")
         self._netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)
         self._netlink.setblocking(False)  # the kernel answers before `send` returns
@@ -93,6 +96,7 @@ def can_identify_accounts() -> bool:
             socket.create_server(("127.0.0.1", 0)) as listener,
             socket.create_connection(listener.getsockname(), timeout=30) as client,
         ):
+            listener.settimeout(PROBE_TIMEOUT)
             while True:
                 accepted, address = listener.accept()
                 with accepted:

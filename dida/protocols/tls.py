@@ -33,6 +33,7 @@ from dida.base.addresses import Address, is_loopback
 from dida.base.permissions import UNKNOWN_TOKEN
 from dida.errors import Forbidden, SpeaksHttp, Unreachable, UserError
 from dida.protocols.clock import utc
+from dida.protocols.dialling import set_option
 from dida.protocols.endpoints import HostnameEndpoint
 from dida.protocols.refusals import Refusals
 from dida.protocols.wire import grammar
@@ -216,7 +217,7 @@ def _server_side() -> Any:
                 cast(Any, self).dataReceived = super().dataReceived
                 _revocations.watch(cast(Any, self).factory.reactor, self)
                 if hasattr(socket, "TCP_QUICKACK"):
-                    cast(Any, self.transport).getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+                    set_option(cast(Any, self.transport).getHandle(), socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
         def connectionLost(self, reason: Failure = connectionDone) -> None:
             side: Any = self

@@ -10,6 +10,7 @@ import select
 import socket
 from typing import Any
 
+from dida.protocols.dialling import set_option
 from dida.protocols.tls import is_secured
 
 IDLE = 30
@@ -44,7 +45,7 @@ def tune(transport: Any) -> None:
     if handle is None:
         return
     for setting in _SETTINGS:
-        handle.setsockopt(*setting)
+        set_option(handle, *setting)
 
 
 def has_ended(transport: Any) -> bool:

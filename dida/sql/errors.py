@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from enum import Enum, auto
 from traceback import walk_tb
 from typing import Any
@@ -78,14 +79,19 @@ _NO_WAITING = re.compile(r"\b(NOWAIT|WAIT\s+\d+)\b", re.IGNORECASE)
 def classify(vendor: str, error: BaseException) -> Failure:
     """Return the kind of an exception that a driver has raised. Any failure to connect is an outage."""
     failure = _by_code(vendor, error)
-    if failure is Failure.OTHER and _is_from_connecting(error):
+    if failure is Failure.OTHER and _has_frame(error, _CONNECTING):
         return Failure.DISCONNECTED
     return failure
 
 
-def _is_from_connecting(error: BaseException) -> bool:
+def is_from_connect_hook(error: BaseException) -> bool:
+    """Return True for an error of any class from SQLAlchemy's `do_connect`, which may fetch a token, for example."""
+    return _has_frame(error, {("sqlalchemy.engine.create", "connect")})
+
+
+def _has_frame(error: BaseException, functions: Collection[tuple[str, str]]) -> bool:
     frames = (frame for frame, _ in walk_tb(error.__traceback__))
-    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in _CONNECTING for frame in frames)
+    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in functions for frame in frames)
 
 
 def _by_code(vendor: str, error: BaseException) -> Failure:

@@ -9,7 +9,9 @@ from pathlib import Path
 
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import make_directory
-from dida.machine.project.access import CANNOT_IDENTIFY, access_rules, access_table
+from dida.base.permissions import CANNOT_IDENTIFY
+from dida.errors import UserError
+from dida.machine.project.access import CANNOT_ENFORCE, access_rules, access_table, must_identify_accounts
 from dida.machine.project.config import Project
 from dida.protocols.socket_owners import can_identify_accounts
 from dida.supervisor.reporter import Reporter
@@ -17,11 +19,16 @@ from dida.supervisor.settings import own_blobs
 
 
 def enforceable_rules(project: Project, reporter: Reporter) -> str | None:
-    """Return the rules for the nodes, or None if no change to `[access]` could close this system."""
+    """Return the rules for the nodes, or None if no change to `[access]` could close this system.
+
+    Raises UserError if the project must not be left open.
+    """
     if os.environ.get("DIDA_INSECURE_NETWORK"):
         return None
     rules = access_rules(project)
     if rules and not can_identify_accounts():
+        if must_identify_accounts(project):
+            raise UserError(CANNOT_ENFORCE)
         reporter.warn(f"note: {CANNOT_IDENTIFY}")
         return None
     return rules

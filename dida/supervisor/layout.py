@@ -53,13 +53,29 @@ class FreePorts:
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Return True if a node could listen there."""
+    """Return True if a node could listen there, and would take the port from nobody."""
+    if not _can_bind(port, host):
+        return False
+    # macOS lets one address be bound beside another program's wildcard. Linux refuses a wildcard beside any address.
+    wildcard = "::" if ":" in host else "0.0.0.0"  # noqa: S104 - it never listens
+    return _can_bind(port, wildcard) or not _is_listening(port, host)
+
+
+def _can_bind(port: int, host: str) -> bool:
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
         except OSError:
             return False
+    return True
+
+
+def _is_listening(port: int, host: str) -> bool:
+    try:
+        socket.create_connection((host, port), timeout=1).close()
+    except OSError:
+        return False
     return True
 
 

@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from msgspec import json, structs
 
-from dida.base.permissions import ACCESS
+from dida.base.permissions import ACCESS, OPEN_ACCESS
 from dida.blobs.access import BLOB_GATEWAY
 from dida.client.admin.declared import Declared
 from dida.client.connections.membership import peers_of
 from dida.machine.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import store_system_name
+from dida.machine.project.access import access_rules
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import StateFolder
 from dida.machine.project.locate import SystemState
@@ -332,6 +333,8 @@ class Supervisor:
         """Return the variables that all nodes inherit, also those that are started later."""
         gateway = next((str(node.address) for node in layout.of_role("http")), "")
         variables = {ACCESS: self._access or "", BLOB_GATEWAY: gateway}
+        if self._access is None and access_rules(self._project):
+            variables[OPEN_ACCESS] = "1"
         if certificate:
             variables["DIDA_TLS"] = os.path.dirname(certificate)
         return variables

@@ -114,6 +114,7 @@ def test_declaring_a_queue_counts_its_tasks_but_sending_does_not(app, monkeypatc
         assert channel.queue_declare(queue="celery", durable=True, auto_delete=False) == ("celery", 1, 0)
         assert Queue("celery")(channel).queue_declare().message_count == 1
         assert channel.queue_declare("unused").message_count == 0
+        assert (channel.client.llen("celery"), channel.client.llen("unused")) == (1, 0)
 
 
 def test_only_a_passive_declaration_fails_during_an_outage(app, monkeypatch, caplog):

@@ -95,3 +95,12 @@ def test_the_unit_keeps_a_link_only_if_the_state_outlives_the_release(tmp_path, 
     is_kept = len(shared) == 2
     assert f"WorkingDirectory={linked if is_kept else real}\n" in result.stdout
     assert ("release-1" not in result.stdout) == ("does not follow" not in result.stderr) == is_kept
+
+
+def test_an_account_without_a_name_is_given_by_its_uid(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "dida.toml").write_text('data = "data"')
+    for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("os.getuid", lambda: 987654)
+    assert "User=987654" in CliRunner().invoke(service, catch_exceptions=False).output.splitlines()

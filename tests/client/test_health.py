@@ -151,3 +151,10 @@ def test_a_recovery_is_not_suggested_while_the_storage_serves_or_outside_a_clust
     assert str(health_of(cut_off)) == "degraded: s3 is not ready (it waits for s1 on host1)"
     assert "recover" not in str(health_of([node for node in stalled(s1=["s2"]) if node["role"] == "storage"]))
     assert "recover" not in str(health_of(stalled(s1=[])))
+
+
+def test_a_system_that_could_not_be_closed_has_a_note():
+    health = health_of(
+        [{"id": "pcs", "role": "pcs", "url": "localhost:1", "pid": 1, "state": "ready", "is_open": True}]
+    )
+    assert any("open to every local account" in note for note in health.notes)

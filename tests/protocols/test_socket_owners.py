@@ -74,3 +74,10 @@ def test_the_trial_fails_without_sock_diag(monkeypatch):
     assert can_identify_accounts()
     monkeypatch.setattr(sys, "platform", "darwin")
     assert not can_identify_accounts()
+
+
+def test_the_trial_ends_if_its_connection_arrives_with_another_address(monkeypatch):
+    accept = socket.socket.accept
+    monkeypatch.setattr("dida.protocols.socket_owners.PROBE_TIMEOUT", 0.01)
+    monkeypatch.setattr(socket.socket, "accept", lambda listener: (accept(listener)[0], ("10.0.0.1", 1)))
+    assert not can_identify_accounts()

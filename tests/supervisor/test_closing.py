@@ -1,11 +1,13 @@
 """Which projects are closed to other accounts, and what that does to their blob directory."""
 
 import stat
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from dida.errors import UserError
 from dida.machine.project.access import access_rules, access_warnings
 from dida.supervisor import closing
 from dida.supervisor.settings import settings
@@ -89,3 +91,17 @@ def test_root_is_warned_before_it_starts_the_system_of_another_account(reporter,
     folder = Mock(**{"stat.return_value.st_uid": owner})
     closing.warn_of_root(folder, reporter)
     assert ["chown -R 54321" in line for line in reporter.said] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("platform", "table", "is_refused"),
+    [("linux", "[access]", True), ("linux", "[access]\nadmin = ['*']", False), ("darwin", "[access]", False)],
+)
+def test_a_written_table_that_cannot_be_enforced_is_refused(
+    project, reporter, monkeypatch, platform, table, is_refused
+):
+    written = project(table)
+    monkeypatch.setattr(closing, "can_identify_accounts", lambda: False)
+    monkeypatch.setattr("sys.platform", platform)
+    with pytest.raises(UserError, match="AF_NETLINK") if is_refused else nullcontext():
+        assert closing.enforceable_rules(written, reporter) is None

@@ -14,6 +14,7 @@ from dida.base.addresses import Address
 from dida.client.forks import PerProcess
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable, Untrusted
 from dida.protocols.clock import monotonic
+from dida.protocols.dialling import dial, set_option
 from dida.protocols.security.client import Access
 from dida.protocols.security.pinning import HandshakeTimeout
 from dida.protocols.security.proofs import token_for
@@ -78,14 +79,14 @@ class Connection:
         """The kind of node in the server's certificate; empty without TLS."""
         try:
             access.learn_authority(address, min(CONNECT, timeout), timeout)
-            self._socket = socket.create_connection((address.host, address.port), min(CONNECT, timeout))
+            self._socket = dial(address, min(CONNECT, timeout))
         except HandshakeTimeout:
             raise slow_handshake(address, timeout) from None
         except OSError as problem:
             raise refused(address, problem, connecting=True) from None
         try:
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a node may vanish with its address
+            set_option(self._socket, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            set_option(self._socket, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # a node may vanish with its address
             if access.current() is not None:
                 self._socket.settimeout(timeout)
                 self._show(access, timeout, auth)

@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, is_transient
 from dida.base.metrics import Metric, gauge
+from dida.base.permissions import OPEN_ACCESS
 from dida.errors import BadRequest, Forbidden, Unavailable
 from dida.machine.pcs.messages import (
     PCS,
@@ -133,6 +134,7 @@ class PcsNode(NodeCommands):
             "failed": grammar.unstructure(
                 [each for each in entries if each.state == "ended" or (each.failures and each.state != "ready")]
             ),
+            "is_open": bool(os.environ.get(OPEN_ACCESS)),
             "stopping": self.shutdown.status(),
             "activity": self.slow_nodes(),
             "restarting": [id for id in restarting if id in workers],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 
 from msgspec import json, structs
@@ -11,18 +12,28 @@ from dida.base.permissions import EVERYBODY
 from dida.machine.project.config import NODE_TABLES, AccessTable, Project
 from dida.protocols.wire.defaults import defaults_of
 
-CANNOT_IDENTIFY = (
-    "this system cannot tell which account opens a connection, so DIDA is open to every local account:"
-    " set tls = true if you share the machine"
+CANNOT_ENFORCE = (
+    "[access] in dida.toml cannot be enforced, because Linux does not say which account opens a connection: add"
+    " AF_NETLINK to the service's RestrictAddressFamilies, exempt loopback from masquerade rules, or set tls = true"
 )
 PENDING_ACCESS = "the rules for local accounts have changed: run dida down and dida up to apply [access] to every port"
+_BY_DEFAULT = AccessTable()
+"""The table of a project that has written none, but whose `defaults` close it."""
 
 
 def access_table(project: Project) -> AccessTable | None:
     """Return the table that applies, or None if the project is open to all accounts."""
     if project.access is None and defaults_of(project.app).other_accounts_are_refused:
-        return AccessTable()
+        return _BY_DEFAULT
     return project.access
+
+
+def must_identify_accounts(project: Project) -> bool:
+    """Return True if a system must not start open. Only Linux can be closed, and only a written table demands it."""
+    table = project.access
+    if table is None or table is _BY_DEFAULT or EVERYBODY in table.admin:
+        return False
+    return sys.platform == "linux" and not overriding_setting(project)
 
 
 def overriding_setting(project: Project) -> str:

@@ -8,7 +8,6 @@ from then on uses it like a `ca.pem`. Clients may lack the cryptography package,
 from __future__ import annotations
 
 import re
-import socket
 from base64 import b64decode, urlsafe_b64encode
 from contextlib import suppress
 from hashlib import sha256
@@ -16,6 +15,7 @@ from typing import Any
 
 from dida.base.addresses import Address
 from dida.errors import Forbidden, UserError
+from dida.protocols.dialling import dial
 
 PREFIX = "dida2."
 SECRET_PREFIX = "dida-secret."  # noqa: S105 - what a server secret begins with
@@ -92,7 +92,7 @@ def fetch_authority(address: Address, pin: str, timeout: float, handshake: float
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    with socket.create_connection((address.host, address.port), timeout) as raw:
+    with dial(address, timeout) as raw:
         raw.settimeout(handshake or timeout)
         try:
             with context.wrap_socket(raw) as secured:

@@ -25,7 +25,7 @@ from dida.sql import registry
 from dida.sql.api import ApplicationDatabase
 from dida.sql.database import Connection, supported_vendor
 from dida.sql.envelope import Envelope
-from dida.sql.errors import Failure
+from dida.sql.errors import Failure, is_from_connect_hook
 from dida.sql.sqlalchemy.connection import SessionConnection
 from dida.sql.sqlalchemy.pools import Pools
 from dida.sql.sqlalchemy.sending import WRITE, HeldRows, insert
@@ -249,6 +249,8 @@ class SQLAlchemy(ApplicationDatabase):
 
     def failure(self, error: BaseException) -> Failure | None:
         if isinstance(error, exc.DBAPIError) and error.connection_invalidated:
+            return Failure.DISCONNECTED
+        if isinstance(error, Exception) and is_from_connect_hook(error):
             return Failure.DISCONNECTED
         return super().failure(error)
 

@@ -1,22 +1,19 @@
 """On PYTHONPATH, this takes the Linux-only calls and /proc away from every Python process."""
 
 import errno
-import os
-import select
-import signal
-import socket
 import sys
-import time
+from importlib import import_module
 
+# `select` comes before `socket`, whose import chooses the default selector.
 for module, names in (
-    (os, "fdatasync pipe2 posix_fallocate pidfd_open memfd_create eventfd sched_getaffinity O_PATH"),
-    (select, "epoll EPOLLIN POLLRDHUP"),
-    (signal, "pidfd_send_signal"),
-    (socket, "TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT"),
-    (time, "CLOCK_BOOTTIME"),
+    ("os", "fdatasync pipe2 posix_fallocate pidfd_open memfd_create eventfd sched_getaffinity O_PATH"),
+    ("select", "epoll EPOLLIN POLLRDHUP"),
+    ("signal", "pidfd_send_signal"),
+    ("socket", "TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT AF_NETLINK"),
+    ("time", "CLOCK_BOOTTIME"),
 ):
     for name in names.split():
-        vars(module).pop(name, None)
+        vars(import_module(module)).pop(name, None)
 
 
 def _refuse(event, arguments):
