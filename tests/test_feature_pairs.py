@@ -23,6 +23,7 @@ from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.run_view import summary
 from dida.testing import local_client
+from tests.support.specs import change_spec
 
 RESULTS = """
                 sensitive  inherited  expected  unique   debounce  rate    slow_rate  pause  default_paused  reserved  leader
@@ -88,7 +89,7 @@ class Scene:
         throws = (SoldOut,) if "expected" in traits else ()
         task = self.app.task(name=name, shared=False, lazy=False, throws=throws, ignore_result=True, **options)(body)
         definition = definition_of_task(task)
-        definition.sensitive, definition.rate = traits.get("sensitive", False), traits.get("rate", 0.0)
+        change_spec(definition, sensitive=traits.get("sensitive", False), rate=traits.get("rate", 0.0))
         return task
 
     def celery_probe(self):
@@ -175,7 +176,7 @@ def call(scene):
     async def caller(flow: dida.Flow, word: str) -> str:
         return await flow.options(queue="work").call(probe, word)
 
-    caller.__dida__.sensitive = bool(scene.origin_options)  # as `sensitive` under [app] does
+    change_spec(caller.__dida__, sensitive=bool(scene.origin_options))  # as `sensitive` under [app] does
     return lambda word, **options: scene.d.options(queue="origin", **options).submit(caller, word)
 
 

@@ -222,7 +222,7 @@ def error_of(action):
 def test_a_worker_stops_if_deployed_code_would_override_its_own():
     scheduler = SimpleNamespace(
         election=SimpleNamespace(state=SimpleNamespace(certain=True)),
-        runs=SimpleNamespace(catalog=SimpleNamespace(current="v1")),
+        runs=SimpleNamespace(catalog=SimpleNamespace(declared=SimpleNamespace(current="v1"))),
     )
     request = Register("w1", "localhost:4001", ephemeral=True)
     assert fatal_errors(error_of(lambda: SchedulerNode._register(scheduler, request))) == [OTHER_WORDS]

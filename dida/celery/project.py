@@ -13,6 +13,7 @@ from celery import Celery
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from kombu.utils.imports import symbol_by_name
+from msgspec.structs import replace
 
 from dida.base.addresses import HERE, is_loopback
 from dida.base.private_names import library_warnings
@@ -110,7 +111,8 @@ class Project(Integration):
         tasks = list(self.app.tasks.values())
         if self.defaults.celery_rate_limits_apply:
             for task in tasks:
-                definition_of_task(task).rate = rate_limit_of(task)
+                definition = definition_of_task(task)
+                definition.spec = replace(definition.spec, rate=rate_limit_of(task))
         if self.runs_periodic_tasks:
             self._sender = self._sender or PeriodicSender(self.app, application_name(self.source))
             found = [*found, self._sender.operator]

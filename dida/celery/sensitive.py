@@ -32,7 +32,7 @@ def handling(task: Any, message: TaskMessage, context: Context) -> Iterator[None
         logging.getLogger(name).addFilter(_hide_values)
     definition = getattr(task, "__dida__", None)
     is_marked = link_of_context(context).is_sensitive or message.headers.get(HEADER)
-    with _sensitivity(bool(is_marked or (definition and definition.sensitive))):
+    with _sensitivity(bool(is_marked or (definition and definition.spec.sensitive))):
         yield
 
 

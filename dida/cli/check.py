@@ -113,7 +113,7 @@ def _note_open_access(project: Project, file: Path) -> None:
 def _suggest_settings(project: Project, app: App, found: Manifest, file: Path) -> None:
     if found.suits_forking and not app.fork and sys.platform == "linux":
         warn(f"note: {file}: each pool process imports the application: set fork = true in {APP} to import it once")
-    has_durable_code = app.adapters() or found.flows or found.sql_steps or found.failure_hooks
+    has_durable_code = app.adapters() or any(spec.needs_ledger for spec in found.specs.values())
     has_durable_runs = bool(has_durable_code or project.queues or project.schedules or "drain" in project.worker)
     changes = what_would_change(app, bool(project.schedules), has_durable_runs and project.cluster is None)
     changes += found.changes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from dida.cli.connection import asks, system
 from dida.cli.output import CONSOLE, as_table, emit, warn
 from dida.cli.queues import warn_of_missing
-from dida.errors import UserError
+from dida.errors import DidaError, UserError
 from dida.machine.project.config import CONFIG, app_config, config_around, project_around
 from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.deployments import by_installers
@@ -50,14 +51,17 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
         if listing:
             _show(d.deployments(), form)
             return
-        if declared:
+        if code and declared:
             declared.check(d)
-        if code:
             app = project_around(code).app if app_config(code) else None
-            with showing_progress(app, lambda: "the workers to prepare and import the application", CONSOLE):
+            progress = showing_progress(app, lambda: "the workers to prepare and import the application", CONSOLE)
+            with declared.ahead_of_code(d), progress:
                 now = d.deploy(code, progress=_show_progress)
         else:
             now = d.rollback() if rollback else d.clear_deployment()
+            with suppress(DidaError):  # neither needs a valid project
+                if note := Declared(project_around(Path.cwd())).note_unapplied(d, "this command"):
+                    warn(note)
         if now.installers:
             warn(f"requirements were installed {by_installers(now.installers)}", prefix="")
         text = (

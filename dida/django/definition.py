@@ -21,7 +21,7 @@ from dida.django.results import local_time, new_result, note_class, task_error, 
 from dida.errors import InvalidValue, UserError, shown
 from dida.functions.call_shapes import CallRule
 from dida.functions.context import BaseContext, link_of_context
-from dida.functions.definition import Definition, Stop, task_queue_of
+from dida.functions.definition import Definition, Stop
 from dida.functions.encoding import codec
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.hidden_logs import hiding_errors
@@ -30,7 +30,6 @@ from dida.functions.output import output_of
 from dida.functions.retry import requested_wait
 from dida.functions.signature import Bound, Signature, signature_of
 from dida.protocols.wire.defaults import Defaults
-from dida.protocols.wire.options import TaskQueue
 
 
 class TaskDefinition(Definition):
@@ -40,15 +39,12 @@ class TaskDefinition(Definition):
     tolerates_invalid_hook = True
 
     def __init__(self, task: Any, worker: str, defaults: Defaults) -> None:
-        super().__init__(task.func, {"name": operator_name(task)})
+        self.replaces: Definition | None = getattr(task.func, "__dida__", None)
+        super().__init__(task.func, {**(self.replaces.given if self.replaces else {}), "name": operator_name(task)})
         self.task = task
         self.has_default_timeout = not defaults.django_tasks_have_no_time_limit
-        self.replaces: Definition | None = getattr(task.func, "__dida__", None)
         self.is_checked_at_import = self.replaces is not None
         self._worker = worker
-        if self.replaces is not None:
-            for name in ("options", "label", "expected", "on_failure", "rate", "sensitive"):
-                setattr(self, name, getattr(self.replaces, name))
 
     @property
     def signals(self) -> _Signals:
@@ -60,7 +56,7 @@ class TaskDefinition(Definition):
             raise UserError(f"{self.name} is both a task and a flow: remove @task, and submit it with dida.connect")
         if self.replaces and (self.options.get("atomic") or "ctx" in signature_of(self.function).parameters):
             raise UserError(f"the task {self.name} cannot use ctx or atomic: remove @task, or use takes_context=True")
-        if task_queue_of(self.replaces) != TaskQueue():
+        if self.spec.queue or self.spec.priority is not None:
             raise UserError(
                 f"Django sets the queue and priority of {self.name}: write @task(queue_name=..., priority=...)"
             )

@@ -27,9 +27,10 @@ from dida.functions.origin import on_direct_call as on_direct_call
 from dida.functions.signature import Input, Signature, encode_untyped
 from dida.functions.warnings import advise
 from dida.protocols.wire.defaults import Defaults
-from dida.protocols.wire.options import ScheduleOptions, TaskQueue, to_members
+from dida.protocols.wire.options import ScheduleOptions, to_members
 from dida.protocols.wire.runs import CallInfo
 from dida.protocols.wire.settings import MAX_RATE, Duration, as_seconds, parse_rate
+from dida.protocols.wire.specs import TaskSpec
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -191,17 +192,17 @@ def _seconds(duration: Duration, option: str, name: str) -> Duration:
         return duration
 
 
-def _task_queue(queue: object, priority: object, name: str) -> TaskQueue:
+def _queue_options(queue: object, priority: object, name: str) -> dict[str, Any]:
     """Return the values of the options `queue` and `priority`. Raises TypeError."""
     if queue is None and priority is None:
-        return TaskQueue()
+        return {}
     from dida.protocols.wire.declarations import is_queue_name  # slow to import
 
     try:
-        declared = TaskQueue(**to_members({"queue": queue, "priority": priority}, ScheduleOptions))
+        declared = to_members({"queue": queue, "priority": priority}, ScheduleOptions)
     except BadRequest as problem:
         raise TypeError(f"{name} has an {problem.words[0]}") from None
-    if queue is not None and not is_queue_name(declared.queue):
+    if queue is not None and not is_queue_name(declared["queue"]):
         raise TypeError(f"{name} has an invalid queue {queue!r}: use up to 100 letters, digits and _.:-")
     return declared
 
@@ -230,10 +231,6 @@ class Definition:
     """True beneath another decorator, where release 0.7 ran the task without checking its `on_failure`."""
     expected: tuple[type[BaseException], ...] = ()
     """The exceptions that mark a failure as expected."""
-    rate: float = 0.0
-    """The most starts per second, or 0 for no limit."""
-    sensitive = False
-    """True if its arguments and results must not be shown."""
 
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         if not inspect.isfunction(inspect.unwrap(function)):
@@ -241,10 +238,11 @@ class Definition:
                 f"{self.decorator} is for functions, not {function!r}: give options by name, as in name='x'"
             )
         self.function = self.watched = function
+        self.given = options
+        """The options as they were written."""
         self.options = dict(options)
         self.name: str = self.options.pop("name", function.__name__)
         _check_name(self.name)
-        self.task_queue = _task_queue(self.options.pop("queue", None), self.options.pop("priority", None), self.name)
         for option in self.options.keys() & DURATION_OPTIONS:
             self.options[option] = _seconds(self.options[option], option, self.name)
         self.atomic = bool(self.options.get("atomic"))
@@ -255,9 +253,6 @@ class Definition:
         if self.sql is not None and (self.atomic or self.is_flow or self.options.get("loop") == "twisted"):
             kind = "be a flow" if self.is_flow else "be atomic" if self.atomic else 'have loop="twisted"'
             raise TypeError(f"{self.name} has @db.transaction, so it cannot {kind}: give its SQL a step of its own")
-        self.label: str = self.options.get("on") or ""
-        if (label := self.options.pop("on", None)) is not None and (problem := label_problem(label)):
-            raise TypeError(f"{self.name} has an {problem}")
         self.options["retry_on"] = _exceptions(self.options.get("retry_on", BaseException), f"retry_on of {self.name}")
         self.expected = _exceptions(self.options.pop("expected", ()), f"expected of {self.name}")
         if not all(isinstance(self.options.get(name, 0), int | float) for name in ("backoff", "max_backoff")):
@@ -272,11 +267,25 @@ class Definition:
             if not (inspect.isfunction(hook) and is_class_name(hook.__name__)):
                 raise TypeError(f"on_failure of {self.name} must be a function with a name, not {hook!r}")
             self.on_failure = hook if hasattr(hook, "__dida__") else operator(hook)
-        if (rate := self.options.pop("rate", None)) is not None:
-            self.rate = _starts_per_second(rate, self.name)
-        if not isinstance(sensitive := self.options.pop("sensitive", False), bool):
-            raise TypeError(f"sensitive of {self.name} must be True or False, not {sensitive!r}")
-        self.sensitive = sensitive
+        self.spec = self._take_spec()
+        """What the cluster must know of it. `dida.worker.runner.code.specs` validates that."""
+
+    def _take_spec(self) -> TaskSpec:
+        """Remove the options that only the cluster needs, and return them. Raises TypeError."""
+        take, name = self.options.pop, self.name
+        label, rate, sensitive = take("on", None), take("rate", None), take("sensitive", False)
+        if label is not None and (problem := label_problem(label)):
+            raise TypeError(f"{name} has an {problem}")
+        if not isinstance(sensitive, bool):
+            raise TypeError(f"sensitive of {name} must be True or False, not {sensitive!r}")
+        return TaskSpec(
+            is_flow=self.is_flow,
+            label=label or "",
+            rate=0.0 if rate is None else _starts_per_second(rate, name),
+            on_failure=name_of(self.on_failure) if self.on_failure else "",
+            sensitive=sensitive,
+            **_queue_options(take("queue", None), take("priority", None), name),
+        )
 
     @cached_property
     def path_end(self) -> str:
@@ -295,8 +304,8 @@ class Definition:
     @cached_property
     def may_run_ahead(self) -> bool:
         """True if it is atomic, and can run in the process of the flow that calls it. Only the leader keeps limits."""
-        elsewhere = self.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
-        return self.atomic and not elsewhere and not self.rate and not self.task_queue.queue
+        elsewhere = self.spec.label or self.options.get("engine") or self.options.get("isolation", "thread") != "thread"
+        return self.atomic and not elsewhere and not self.spec.rate and not self.spec.queue
 
     @cached_property
     def signature(self) -> Signature:
@@ -348,7 +357,7 @@ class Definition:
         return other
 
     def __getstate__(self) -> dict[str, Any]:
-        left_out = "signature", "legacy_signature", "on_failure"
+        left_out = "signature", "legacy_signature", "on_failure", "given"
         return {key: each for key, each in vars(self).items() if key not in left_out}
 
     def describe(self) -> dict[str, Any]:
@@ -357,7 +366,7 @@ class Definition:
             "signature": self.signature.text,
             "summary": (inspect.getdoc(self.function) or "").partition("\n")[0],
             "schema": {"input": self.signature.schema, "output": self.signature.result.schema},
-            **({"queues": [self.task_queue.queue]} if self.task_queue.queue else {}),
+            **({"queues": [self.spec.queue]} if self.spec.queue else {}),
         }
 
 
@@ -365,41 +374,10 @@ Target = Definition | type[Any]
 """What an operator's name stands for: a decorated function, or an operator class."""
 
 
-def is_sql_step(target: Target | None) -> bool:
-    """Return True for an operator with `@db.transaction`."""
-    return isinstance(target, Definition) and target.sql is not None
-
-
-def failure_hook_of(target: Target | None) -> str:
-    """Return the name of an operator's `on_failure`, or an empty string if it has none."""
-    return name_of(target.on_failure) if isinstance(target, Definition) and target.on_failure else ""
-
-
-def rate_of(target: Target | None) -> float:
-    """Return an operator's starts per second, or 0. A class has none, whatever its attribute `rate` may mean."""
-    return target.rate if isinstance(target, Definition) else 0.0
-
-
-def task_queue_of(target: Target | None) -> TaskQueue:
-    """Return the queue and the priority that an operator declares. A class declares none."""
-    return target.task_queue if isinstance(target, Definition) else TaskQueue()
-
-
-def task_queues_in(targets: Mapping[str, Target | None]) -> dict[str, TaskQueue]:
-    """Return the queue and the priority of those operators that declare either."""
-    return {name: declared for name, target in targets.items() if (declared := task_queue_of(target)) != TaskQueue()}
-
-
 def is_sensitive(target: object) -> bool:
     """Return True for a definition, or a decorated function, whose arguments and results must not be shown."""
     definition = target if isinstance(target, Definition) else getattr(target, "__dida__", None)
-    return isinstance(definition, Definition) and definition.sensitive
-
-
-def is_pooled(target: Target | None) -> bool:
-    """Return True for an operator with `isolation="pool"`."""
-    isolation = target.options.get("isolation") if isinstance(target, Definition) else getattr(target, "isolation", "")
-    return isinstance(isolation, str) and isolation == "pool"
+    return isinstance(definition, Definition) and definition.spec.sensitive
 
 
 def is_final(target: Target, problem: BaseException) -> bool:

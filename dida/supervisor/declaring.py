@@ -6,7 +6,7 @@ from collections.abc import Callable
 from threading import Event
 
 import dida
-from dida.client.admin.declared import Declared, missing_operators_warning
+from dida.client.admin.declared import NOT_APPLIED, Declared, missing_operators_warning
 from dida.errors import DidaError, TimedOut, Unavailable, UnknownOutcome
 from dida.machine.project.config import CONFIG
 from dida.machine.project.locate import SystemState
@@ -47,6 +47,19 @@ def _apply(declared: Declared, state: SystemState, reporter: Reporter) -> None:
             reporter.warn(f"note: {doubt}")
         if warning := missing_operators_warning(client, declared.operators):
             reporter.warn(warning)
+
+
+def note_unapplied(declared: Declared, command: str, state: SystemState, reporter: Reporter) -> None:
+    """Say that a command leaves the system's queues as they are, unless they have the project's settings already."""
+    if not declared.queues:
+        return
+    try:
+        with dida.connect(*state.urls, tls=state.tls or None) as client:
+            note = declared.note_unapplied(client, command)
+    except DidaError:
+        note = NOT_APPLIED.format(command, "[queues]")
+    if note:
+        reporter.warn(note)
 
 
 class Declare(Duty):

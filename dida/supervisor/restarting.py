@@ -28,7 +28,7 @@ from dida.machine.project.state import no_system_error, running_pid
 from dida.protocols.security.files import alone_in, write
 from dida.protocols.wire.defaults import defaults_of
 from dida.supervisor.control import Control, restart_timeout
-from dida.supervisor.declaring import declare
+from dida.supervisor.declaring import declare, note_unapplied
 from dida.supervisor.layout import FreePorts, Layout, Node, issue_certificates, on_one_machine
 from dida.supervisor.layout import in_cluster as cluster_layout
 from dida.supervisor.reporter import Reporter
@@ -116,7 +116,9 @@ def restart(folder: Path, what: str, reporter: Reporter, guard: Guard = nullcont
             _retire(control, layout, what, reporter)
         if machine is not None and machine.role != "server":
             write(files.workers, json.encode(WorkerSettings(project.worker_nodes, options, project.workers)), 0o600)
-    if what == "all" and not declared.is_empty:
+    if what != "all":
+        note_unapplied(declared, f"dida restart {what}", state, reporter)
+    elif not declared.is_empty:
         declare(declared, state, reporter)
 
 

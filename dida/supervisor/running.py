@@ -17,14 +17,14 @@ from msgspec import json, structs
 
 from dida.base.permissions import ACCESS, OPEN_ACCESS
 from dida.blobs.access import BLOB_GATEWAY
-from dida.client.admin.declared import Declared
+from dida.client.admin.declared import NOT_APPLIED, Declared
 from dida.client.connections.membership import peers_of
 from dida.machine.cluster.folder import TOKENS, Machine, MachineFolder
 from dida.machine.cluster.generations import Generations
 from dida.machine.pcs.backups import store_system_name
 from dida.machine.project.access import access_rules
 from dida.machine.project.config import CONFIG, Project, load
-from dida.machine.project.files import StateFolder
+from dida.machine.project.files import PROJECT_FILE, StateFolder
 from dida.machine.project.locate import SystemState
 from dida.machine.project.reloading import reloads_by_default
 from dida.machine.project.reserved import reserved_queues
@@ -264,14 +264,11 @@ class Supervisor:
         is_founder = machine.name == machine.settings.servers[0] and not generation_of(self._folder).server
         if not note.exists() and not is_founder:
             write(note, applied)  # a machine that joins or was recovered must not undo what dida deploy has set
-        if not note.exists() or note.read_bytes() != applied:
+            if self._declared.queues:
+                self._reporter.warn(NOT_APPLIED.format("a server that joins", "[queues]"))
+        elif not note.exists() or note.read_bytes() != applied:
             duty = self._declare_in_background(state, self._reload_declared, lambda: write(note, applied))
-        elif is_founder:  # the settings of a framework may name new queues
-            self._declared = Declared(Project(app=self._project.app))
-            duty = self._declare_in_background(state, lambda: self._declared)
-        else:
-            return
-        duty.answered.wait(STORAGE_PATIENCE)
+            duty.answered.wait(STORAGE_PATIENCE)
 
     def _start_pcs(self, pcs: PcsProcess, layout: Layout) -> None:
         self._reporter.say(f"starting {' '.join(node.id for node in layout.nodes)}; logs in {self._logs}")
@@ -333,6 +330,7 @@ class Supervisor:
         """Return the variables that all nodes inherit, also those that are started later."""
         gateway = next((str(node.address) for node in layout.of_role("http")), "")
         variables = {ACCESS: self._access or "", BLOB_GATEWAY: gateway}
+        variables[PROJECT_FILE] = str(self._folder.parent / CONFIG)
         if self._access is None and access_rules(self._project):
             variables[OPEN_ACCESS] = "1"
         if certificate:

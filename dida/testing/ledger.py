@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextvars
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
 
 from dida.base.addresses import NodeAddress
 from dida.errors import NO_SUCH_RECORD, DidaError, Unreachable
@@ -18,11 +20,7 @@ from dida.functions.definition import (
     Definition,
     Target,
     file_of,
-    is_sensitive,
-    is_sql_step,
     name_of,
-    rate_of,
-    task_queue_of,
 )
 from dida.functions.flows.definition import FlowDefinition
 from dida.functions.flows.large import fetch, save
@@ -31,14 +29,15 @@ from dida.functions.flows.sessions import Sessions
 from dida.functions.warnings import NO_RECEIPT
 from dida.protocols.wire.chains import Defaults, Ended, Execute, Failed
 from dida.protocols.wire.defaults import SET_LATEST
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Emit, Once
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
-from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON, CallInfo
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
@@ -49,6 +48,7 @@ from dida.scheduler.ledger.queueing.queues import NEVER
 from dida.scheduler.ledger.store.rows import ENDED, PARKED, Schedule
 from dida.scheduler.ledger.store.table import LEADER
 from dida.scheduler.runs.catalog import Catalog, Places
+from dida.scheduler.runs.declared_code import UNLISTED, DeclaredCode
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
@@ -62,6 +62,8 @@ from dida.testing.worker import LocalWorkers, Surroundings
 from dida.worker.core.effects import StepFailed
 from dida.worker.core.run_logs import RunLogs
 from dida.worker.runner import policy
+from dida.worker.runner.code.app import AppCode
+from dida.worker.runner.code.specs import spec_of
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.printing import FlowPrinted, Printed
 
@@ -73,6 +75,28 @@ MAX_TIMERS = 100_000
 """The most timers that fire while a test waits for one run."""
 
 
+class _LocalCode(DeclaredCode):
+    """Makes each spec from what a name means at the moment. A test has neither labels nor a pool."""
+
+    def __init__(self, catalog: LocalCatalog, app: AppCode | None) -> None:
+        super().__init__(lambda: None)
+        self.has_rates = True  # no worker lists them, so the specs must always be asked
+        self._catalog = catalog
+        self._queues = app.manifest().queues if app else ()
+
+    def listed(self, name: str, version: str) -> TaskSpec:
+        return self._catalog.spec_of(name)
+
+    spec = listed
+
+    def named_queues(self) -> dict[str, ChangeQueue]:
+        return {name: ChangeQueue("set", name) for name in self._queues}
+
+    def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
+        names = [*operators, *(call.carries if call else ())]
+        return super().is_sensitive(names, call) or any(self.listed(name, "").sensitive for name in names)
+
+
 class LocalCatalog(Catalog):
     """The operators of a test: the functions that it has `given`, and those of a folder."""
 
@@ -81,12 +105,12 @@ class LocalCatalog(Catalog):
         self.given: dict[str, Operator] = {}
         self._by_file: dict[str, dict[str, Operator]] = {}
         self.threads["w1"] = THREADS
-        self.has_rates = True  # no worker lists them, so `rate_of` must always be asked
         self.blobs = local_blobs()
         self._app = app_for(folder)
         self.is_app = self._app is not None
         self._folder = folder
-        self._found: dict[str, Target | None] = {}
+        self._specs: dict[str, TaskSpec] = {}
+        self.declared = _LocalCode(self, self._app)
         own_logs.add_roots([str(Path(folder).absolute().parent)])
 
     def add(self, operators: Iterable[Operator]) -> None:
@@ -97,17 +121,20 @@ class LocalCatalog(Catalog):
 
     def refresh(self) -> None:
         """Look names up anew, because the test or a step may have changed what they mean."""
-        self._found = {}
+        self._specs = {}
 
-    def _find(self, name: str) -> Target | None:
-        """Return what a name means, if anything. The scheduler asks dozens of times for each step."""
-        found = self._found
-        if name not in found:
+    def spec_of(self, name: str) -> TaskSpec:
+        """Return the spec of what a name means, if anything. The scheduler asks dozens of times for each step."""
+        if name not in self._specs:
             try:
-                found[name] = self.target(name)
+                target = self.target(name)
             except DidaError:
-                found[name] = None  # running it says what is wrong
-        return found[name]
+                self._specs[name] = UNLISTED  # running it says what is wrong
+            else:
+                if isinstance(target, Definition) and target.on_failure is not None:
+                    self.add([target.on_failure])
+                self._specs[name] = replace(spec_of(target), is_complete=True, problem="", label="", is_pooled=False)
+        return self._specs[name]
 
     def target(self, name: str, file: str = "") -> Target:
         """Return a class or a function. `file` decides between several of that name. Raises DidaError."""
@@ -124,40 +151,6 @@ class LocalCatalog(Catalog):
         except DidaError as problem:
             raise StepFailed(f"could not be loaded: {problem}") from None
 
-    def is_flow(self, name: str, code: str = "") -> bool:
-        return isinstance(self._find(name), FlowDefinition)
-
-    def needs_ledger(self, names: Collection[str], code: str) -> bool:
-        return any(
-            self.is_flow(name) or is_sql_step(self._find(name)) or self.failure_hook(name, code) or self.rate_of(name)
-            for name in names
-        )
-
-    def rate_of(self, operator: str) -> float:
-        return rate_of(self._find(operator))
-
-    def task_queue(self, name: str, code: str) -> TaskQueue | None:
-        target = self._find(name)
-        return None if target is None else task_queue_of(target)
-
-    def named_queues(self) -> set[str]:
-        return {each.queue for each in self._app.task_queues().values() if each.queue} if self._app else set()
-
-    def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
-        names = [*operators, *(call.carries if call else ())]
-        return super().is_sensitive(names, call) or any(map(self._is_sensitive, names))
-
-    def _is_sensitive(self, name: str) -> bool:
-        return is_sensitive(self._find(name))
-
-    def failure_hook(self, name: str, code: str) -> str | None:
-        if (target := self._find(name)) is None:
-            return None
-        if not isinstance(target, Definition) or target.on_failure is None:
-            return ""
-        self.add([target.on_failure])
-        return name_of(target.on_failure)
-
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         return list(workers)
 
@@ -165,7 +158,7 @@ class LocalCatalog(Catalog):
         return workers
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
-        return self._find(operator) is not None
+        return self.spec_of(operator) is not UNLISTED
 
     def all_found(self, *arguments: object, **options: object) -> bool:
         return True

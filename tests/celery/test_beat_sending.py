@@ -20,6 +20,7 @@ from dida.errors import Forbidden, Unavailable, UnknownOutcome
 from dida.functions.definition import is_final
 from tests.celery.test_beat import sender_for
 from tests.celery.test_settings import application
+from tests.support.specs import change_spec
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +74,7 @@ def test_an_unnamed_entry_has_celerys_name_unless_that_would_show_a_secret(monke
     caplog.set_level("INFO", "celery.beat")
     secret = "hunter2"
     app = unnamed(60, secret)
-    definition_of_task(app.tasks["shop.echo"]).sensitive = is_sensitive
+    change_spec(definition_of_task(app.tasks["shop.echo"]), sensitive=is_sensitive)
     with pytest.raises(Exception, match="ValueError") as caught:
         send_first(PeriodicSender(app, "shop"))
     assert (f"Sending due task shop.echo('{secret}')" in caplog.text) != is_sensitive

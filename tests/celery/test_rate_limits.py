@@ -26,7 +26,7 @@ def project(monkeypatch):
 
 def rates(project):
     """Return the rates of the application's own task and of the built-in ones. Other tests share tasks with it."""
-    found = {each.name: each.rate for each in project.with_tasks([]) if each.rate}
+    found = {each.name: each.spec.rate for each in project.with_tasks([]) if each.spec.rate}
     return {name: rate for name, rate in found.items() if name.startswith(("shop.echo", "celery.", "dida.celery."))}
 
 

@@ -10,6 +10,7 @@ from dida.client.lowlevel import ask_leader
 from dida.protocols.wire.results import GetResults
 from tests.celery import test_control
 from tests.functions.test_sensitive_errors import MARKER, shown
+from tests.support.specs import change_spec
 
 app, d = test_control.app, test_control.d
 
@@ -34,7 +35,7 @@ def tasks(app, monkeypatch, caplog):
     def collect(results):
         return results
 
-    definition_of_task(read).sensitive = True
+    change_spec(definition_of_task(read), sensitive=True)
     return read, divide, collect
 
 

@@ -18,6 +18,7 @@ from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.runs.catalog import Catalog
 from tests.celery import test_control
+from tests.support.specs import change_spec, list_code
 
 app, d, echo = test_control.app, test_control.d, test_control.echo
 MARKER = "hunter2"
@@ -31,7 +32,7 @@ def log_in(app):
     def log_in(word):
         return word
 
-    definition_of_task(log_in).sensitive = True
+    change_spec(definition_of_task(log_in), sensitive=True)
     return log_in
 
 
@@ -46,7 +47,7 @@ def test_a_task_that_a_sensitive_flow_calls_logs_no_values(d, echo, logged):
     async def onboard(flow, word: str) -> str:
         return await flow.call(echo, word)
 
-    onboard.__dida__.sensitive = True  # as the setting does
+    change_spec(onboard.__dida__, sensitive=True)  # as the setting does
     assert d.submit(onboard, MARKER).value() == MARKER
     assert "succeeded" in logged() and MARKER not in logged()
 
@@ -74,9 +75,9 @@ def test_a_message_is_sensitive_wherever_it_has_the_signature_of_a_sensitive_tas
     body = json.dumps([[], {}, {"chain": [app.signature(each, (MARKER,)) for each in names]}])
     call = CallInfo(carries=carried_operators(TaskMessage({}, {}, body, "application/json", "utf-8")))
     catalog = Catalog()
-    assert not catalog.is_sensitive(["first"], call)
-    catalog.on_list("w1", ["first"], sensitive=[operator_name(name)])
-    assert catalog.is_sensitive(["first"], call)
+    assert not catalog.declared.is_sensitive(["first"], call)
+    list_code(catalog, "w1", ["first"], sensitive=[operator_name(name)])
+    assert catalog.declared.is_sensitive(["first"], call)
 
 
 @pytest.mark.parametrize("indent", [None, 2])
@@ -122,7 +123,7 @@ def test_only_the_stored_exception_has_the_message_of_its_error(d, app, caplog, 
     def refuse(word):
         raise KeyError(word)
 
-    definition_of_task(refuse).sensitive = True
+    change_spec(definition_of_task(refuse), sensitive=True)
     with pytest.raises(KeyError, match=MARKER):
         refuse.delay(MARKER).get()
     assert "KeyError" in logged() and ("throws" in options or "in refuse" in caplog.text)

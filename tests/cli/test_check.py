@@ -140,3 +140,11 @@ def test_a_class_that_cannot_run_is_a_warning_unless_it_is_a_mixin(check):
     done = check("dida.toml", {"app.py": f"class Mixin:\n{method}class Half(Mixin): ..."})
     assert done.exit_code == 0
     assert done.stderr == "dida: warning: Half in app.py is not an operator: it has no method configure_storage\n"
+
+
+@pytest.mark.parametrize("config", ["", '[app]\nmodules = ["operators"]'], ids=["directory", "application"])
+def test_options_that_do_not_fit_together_are_named(check, config):
+    text = 'import dida\n@dida.task(isolation="process")\nasync def convert(): ...\n'
+    done = check("dida.toml", {"app.py": text}, config)
+    assert done.exit_code == 2
+    assert 'convert has isolation = "process", which is for a plain function' in done.output

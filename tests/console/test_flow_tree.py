@@ -13,6 +13,7 @@ from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_index import RunIndex
 from dida.scheduler.runs.run_view import outcome
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import list_code
 
 
 class Approval:
@@ -20,7 +21,7 @@ class Approval:
 
     def __init__(self, *chain):
         self.stored = stored = StoredLedger()
-        stored.environment.catalog.is_flow = lambda name, code="": name == "approve"
+        list_code(stored.environment.catalog, "w1", ["record", "approve", "mail"], flows=["approve"])
         self.id = stored.submit(operators=chain)
         self.job = stored.jobs.all[self.id]
         stored.advance()

@@ -4,7 +4,7 @@ import pytest
 
 import dida
 from dida.functions.definition import definition_of, may_run_ahead
-from dida.testing.ledger import LocalCatalog
+from dida.protocols.wire.specs import TaskSpec
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.server.listing import names_in_folder
 
@@ -32,7 +32,7 @@ def operator(**options):
 
 @pytest.mark.parametrize(("rate", "expected"), [("5/s", 5), ("30/m", 0.5), (2, 2), (0.1, 0.1), (None, 0)])
 def test_a_rate_is_a_text_or_a_number_per_second(rate, expected):
-    assert definition_of(operator(rate=rate)).rate == expected
+    assert definition_of(operator(rate=rate)).spec.rate == expected
 
 
 @pytest.mark.parametrize("rate", ["fast", "", "0/s", 0, -1, True, float("nan"), float("inf"), [5]], ids=repr)
@@ -46,13 +46,13 @@ def test_an_atomic_step_with_a_rate_does_not_run_ahead():
     assert not may_run_ahead(operator(atomic=True, rate=1))
 
 
-def test_a_folder_lists_its_rates_before_the_first_run_and_a_class_has_none(tmp_path):
+def test_a_folder_imports_a_file_for_its_rates_and_a_class_has_none(tmp_path):
     (tmp_path / "rated.py").write_text(OPERATORS)
     folder = OperatorFolder(str(tmp_path))
-    assert names_in_folder(folder, (), detail=False).rates == {"limited": 6}
-    catalog = LocalCatalog(str(tmp_path))
-    assert [catalog.rate_of(name) for name in ("limited", "Interest", "unknown")] == [6, 0, 0]
-    assert catalog.needs_ledger(["limited"], "")
+    assert not names_in_folder(folder, (), detail=False).specs["limited"].is_complete
+    folder.complete(["limited"])
+    specs = names_in_folder(folder, (), detail=False).specs
+    assert (specs["limited"], specs["Interest"]) == (TaskSpec(rate=6), TaskSpec())
 
 
 def test_the_fixture_spaces_the_starts(dida_client):

@@ -16,9 +16,8 @@ from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.catalog import Catalog
 from dida.testing.debugging.failed_step import FailedStep
-from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.sensitive import unmatched
-from dida.worker.server.listing import names_in_folder
+from tests.support.specs import list_code, specs_in
 
 
 @dida.operator(sensitive=True)
@@ -49,7 +48,7 @@ def test_an_archived_run_has_no_result_and_cannot_be_debugged(dida_client):
 
 def test_a_folder_lists_them_before_their_first_run(tmp_path):
     (tmp_path / "vault.py").write_text("import dida\n@dida.operator(sensitive=True)\ndef unlock() -> None: ...\n")
-    assert names_in_folder(OperatorFolder(str(tmp_path)), (), detail=False).sensitive == ("unlock",)
+    assert specs_in(tmp_path)["unlock"].sensitive
 
 
 def test_a_pattern_that_hides_nothing_gets_a_warning():
@@ -59,22 +58,22 @@ def test_a_pattern_that_hides_nothing_gets_a_warning():
 
 def test_a_pattern_lasts_until_a_worker_of_this_release_has_its_task_without_it():
     catalog = Catalog()
-    catalog.on_list("w1", ["vault.open"], sensitive=["vault.*"])
-    catalog.on_unknown("w1")
+    list_code(catalog, "w1", ["vault.open"], sensitive=["vault.*"])
+    catalog.forget_code("w1")
     catalog.set_format("old", SENSITIVE_FORMAT - 1)
     catalog.on_list("old", ["vault.open"])
-    assert catalog.is_sensitive(["other", "vault.new"])
-    assert catalog.is_sensitive(["other"], CallInfo(carries=("vault.open",)))
-    assert not catalog.is_sensitive(["other"])
+    assert catalog.declared.is_sensitive(["other", "vault.new"])
+    assert catalog.declared.is_sensitive(["other"], CallInfo(carries=("vault.open",)))
+    assert not catalog.declared.is_sensitive(["other"])
     catalog.on_list("w2", ["vault.open"])
-    assert not catalog.is_sensitive(["vault.open"])
+    assert not catalog.declared.is_sensitive(["vault.open"])
 
 
 def test_a_deployment_counts_without_any_worker():
     catalog = Catalog()
-    catalog.on_deployed("v1", 1.0)
-    catalog.on_bundle("v1", Manifest(sensitive=("log_in",)))
-    assert catalog.is_sensitive(["log_in"])
+    catalog.declared.on_deployed("v1", 1.0)
+    catalog.declared.on_bundle("v1", Manifest(sensitive=("log_in",)))
+    assert catalog.declared.is_sensitive(["log_in"])
 
 
 def test_the_status_names_an_older_worker(dida_client):
@@ -82,7 +81,7 @@ def test_the_status_names_an_older_worker(dida_client):
     machine.runs.catalog.set_format("hiding", SENSITIVE_FORMAT)
     machine.runs.catalog.set_format("old", SENSITIVE_FORMAT - 1)
     assert not machine.election.notes
-    machine.runs.catalog.on_list("w1", ["log_in"], sensitive=["log_in"])
+    list_code(machine.runs.catalog, "w1", ["log_in"], sensitive=["log_in"])
     assert "are not hidden by old" in machine.election.notes[0]
 
 

@@ -5,6 +5,7 @@ import traceback
 from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
 import dida
 from dida.base.permissions import Permission
@@ -188,7 +189,7 @@ async def registers(flow) -> None:
 
 @pytest.mark.parametrize("inner", [undoes, undone_by_a_sensitive_task, registers])
 def test_a_compensation_is_as_sensitive_as_the_call_that_has_left_it(d, inner, monkeypatch):
-    monkeypatch.setattr(registers.__dida__, "sensitive", True)
+    monkeypatch.setattr(registers.__dida__, "spec", replace(registers.__dida__.spec, sensitive=True))
 
     @dida.flow
     async def order(flow) -> None:

@@ -17,6 +17,7 @@ from dida.scheduler.core.tasks import Tasks
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.testing.memory import ADDRESS, MemoryClient, MemoryStorage, driven
+from tests.support.specs import list_code
 
 START = 1_000_000.0
 
@@ -59,7 +60,7 @@ class LeadingScheduler:
         self.runs = Runs(LeastActive(), f"life{life}")
         for worker in self.workers.reachable:
             self.runs.policy.on_worker(worker)
-            self.runs.catalog.on_list(worker, ["a", "b", "main"], flows=["main"])
+            list_code(self.runs.catalog, worker, ["a", "b", "main"], flows=["main"])
             self.runs.catalog.threads[worker] = 4
         self.tasks = Tasks(self._perform)
         me, ids = NodeAddress("sc1", Address("sc1", 1)), (f"life{life}.{number}" for number in count())

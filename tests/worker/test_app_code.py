@@ -10,6 +10,7 @@ from dida.errors import UserError
 from dida.machine.project.config import Project, load, resolved
 from dida.protocols.wire.app import App
 from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.declared_code import OwnCode
 from dida.worker.core.effects import NotLoaded
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import AmbiguousOperator, NoSuchOperator
@@ -166,7 +167,7 @@ def test_a_task_with_an_invalid_declaration_waits_for_its_repair_and_spares_the_
 
     names = names_in_manifest(manifest_of(code, Mock(source=CodeSource(code.path))), (), ())
     catalog, workers = Catalog(), {"w1": 0}
-    catalog.on_list("w1", names.operators, names.classes, names.unable, names.flows)
+    catalog.on_list("w1", names.operators, names.classes, names.unable, OwnCode(names.specs))
     assert catalog.has_operator("good", "", workers)
     assert not catalog.has_operator("bad", "", workers)
     assert why in catalog.import_problem("bad", "", workers)

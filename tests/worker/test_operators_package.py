@@ -76,7 +76,10 @@ def test_base_classes_are_followed(tmp_path):
     base = operator("Base") + "    engine = 'dask'\nclass Model: ..."
     ops = "from operators.base import Base, Model\nclass A(Base): ...\nclass B(Model): ..."
     folder = write(tmp_path / "v1", {"base.py": base, "ops.py": ops})
-    assert folder.engines(folder.operators()) == {"A": "dask", "Base": "dask"}
+    assert {name: spec.engine for name, spec in folder.specs(folder.operators()).items() if spec.engine} == {
+        "A": "dask",
+        "Base": "dask",
+    }
     assert "B" not in folder.operators()
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from dida.errors import BadRequest, UserError
+from dida.errors import BadRequest, DidaError, UserError
 from dida.functions.encoding import encode
 from dida.machine.project.config import CONFIG, Project, known_settings
 from dida.machine.project.reserved import reserved_queues
@@ -24,10 +24,12 @@ from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
+    from dida.client.results import QueueInfo
     from dida.client.sync import Client
 
 DEPLOYED = " (deployed)"
 """Follows the file in `declared_by` if `dida deploy` has applied it."""
+NOT_APPLIED = f"note: {{}} does not apply {{}} of {CONFIG}: run dida deploy, or dida restart on a server"
 QUEUE = ("concurrency", "rate", "per-key", "per-key-rate", "fair", "on")
 NO_LIMITS = {"concurrency": 0, "rate": 0, "per_key": 0, "per_key_rate": 0, "fair": False, "on": ""}
 SCHEDULE = ("input", "operators", "cron", "timezone", "every", "overlap", "catch-up")
@@ -49,8 +51,7 @@ class Declared:
         self.schedules = _tables("schedules", project.schedules, SCHEDULE + SCHEDULE_OPTIONS, input="")
         self._has_framework = bool(project.app and project.app.celery)
         self._has_django = bool(project.app and project.app.django)
-        has_tables = bool(self.queues or self.schedules or self._reserved)
-        self.is_empty = not (has_tables or self._has_framework or self._ends_schedules)
+        self.is_empty = not (self.queues or self.schedules or self._reserved or self._ends_schedules)
         self.warnings: list[str] = []
         """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
         for name, settings in self.queues.items():
@@ -114,17 +115,45 @@ class Declared:
         return {name for operator in client.operators() for name in operator.queues or ()}
 
     def _create_named_queues(self, client: Client) -> list[str]:
-        """Create the missing queues that only a framework or a reserved worker names, and return a line for each."""
+        """Create the missing queues that only a reserved worker or a schedule names, and return a line for each."""
         named = set(self._reserved)
         scheduled = {each["queue"] for each in self.schedules.values() if each.get("queue")}
-        if self._has_framework or scheduled - self.queues.keys():  # the leader may not have created a task's queue yet
-            named |= self._queues_in_code(client)
+        if scheduled - self.queues.keys():  # the leader may not have created a task's queue yet
+            named |= scheduled & self._queues_in_code(client)
         if not named:
             return []
         missing = sorted(named - self.queues.keys() - {each.name for each in client.queues() if not each.undeclared})
         for name in missing:
             client.set_queue(name)
         return [f"queue    {name}" for name in missing]
+
+    @contextmanager
+    def ahead_of_code(self, client: Client) -> Iterator[None]:
+        """Create the new queues before a block deploys the code that fills them, and delete them if it is refused."""
+        new = sorted(self.queues.keys() - self._in_system(client).keys())
+        for name in new:
+            with _located("queues", name):
+                client.set_queue(name, **self.queues[name], declared=True)
+        try:
+            yield
+        except (BadRequest, UserError):
+            for name in new:
+                with suppress(DidaError):  # it has runs by now
+                    client.delete_queue(name)
+            raise
+
+    def _in_system(self, client: Client) -> dict[str, QueueInfo]:
+        return {each.name: each for each in client.queues()} if self.queues else {}
+
+    def note_unapplied(self, client: Client, command: str) -> str:
+        """Return the note of a command that does not apply the queues, if the system has other settings."""
+        existing = self._in_system(client)
+        tables = [
+            f"[queues.{queue.name}]"
+            for queue in self.declaration.queues
+            if queue.name not in existing or _differs(queue, existing[queue.name])
+        ]
+        return NOT_APPLIED.format(command, ", ".join(tables)) if tables else ""
 
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
         """Create or update them all, delete the file's former schedules, and return a line for each."""
@@ -190,6 +219,10 @@ def missing_operators_warning(client: Client, operators: set[str]) -> str:
     if operators and (missing := operators - {each.operator for each in client.operators() if each.workers}):
         return f"warning: no worker has {', '.join(sorted(missing))} now: see dida tasks"
     return ""
+
+
+def _differs(wanted: ChangeQueue, queue: QueueInfo) -> bool:
+    return any((getattr(wanted, name) or None) != (getattr(queue, name) or None) for name in NO_LIMITS)
 
 
 def _checked_schedule(name: str, input: Any, **settings: Any) -> ChangeSchedule:

@@ -242,7 +242,7 @@ class RunCalls(BlobCalls):
             check_options_known(reply)
             if len(reply.words) > 1:
                 outcome = self._outcome(reply)
-                return Started(outcome.id, request, outcome=outcome)
+                return Started(outcome.id, request, outcome=outcome, warning=reply.object.get("warning", ""))
             if "lost" in reply.object:
                 self.seen.on_lost(reply.object)
             again = None if reply.object.get("durable") else request

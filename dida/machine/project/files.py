@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 CONFIG = "dida.toml"
+PROJECT_FILE = "DIDA_PROJECT_CONFIG"
+"""The variable in which `dida up` gives its nodes the path of that file."""
 FOLDER = ".dida"
 MEMBERSHIP = "cluster"
 """The directory, in `.dida` or beside the profile, with the keys of a machine that has joined a cluster."""

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
-from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import ClientId
+from dida.protocols.wire.specs import Specs, SpecTables, merged, tables_of
 
 MAX_BUNDLE = 10 * 2**20
 PART = 64 * 1024
@@ -44,17 +46,13 @@ class PoolDefaults(Struct, frozen=True, omit_defaults=True):
     """A process is replaced after so many steps, or with so many bytes of resident memory."""
 
 
-class Manifest(Struct, frozen=True, omit_defaults=True):
+class Manifest(SpecTables, frozen=True, dict=True):
     """What a worker has found in a bundle. The dictionaries are by operator name."""
 
     operators: dict[str, str] = {}
     """With their files."""
     classes: tuple[str, ...] = ()
     """Other classes, which may be operators."""
-    flows: tuple[str, ...] = ()
-    engines: dict[str, str] = {}
-    labels: dict[str, str] = {}
-    """The label that a worker must have."""
     hints: dict[str, str] = {}
     details: dict[str, dict[str, Any]] = {}
     files: int = 0
@@ -64,33 +62,53 @@ class Manifest(Struct, frozen=True, omit_defaults=True):
     """For whoever deploys or starts it; they are not stored."""
     installer: str = ""
     """The program that has installed its requirements on this worker. It is not stored either."""
-    pooled: tuple[str, ...] = ()
-    """The operators with `isolation="pool"`."""
     pool: PoolDefaults | None = None
     queues: tuple[str, ...] = ()
     """The queues that its tasks and the settings of its frameworks name."""
-    sql_steps: tuple[str, ...] = ()
-    """The operators with `@db.transaction`."""
     has_databases: bool = False
     """True if the application has a `dida.sql` database, whose outbox the workers must relay."""
-    failure_hooks: dict[str, str] = {}
-    """The operator that `on_failure` names."""
     aliases: dict[str, str] = {}
     """The operator for each `CallInfo.full_name` that is not an operator's name."""
     defaults: str = ""
     """The application's setting of that name, unless the worker is too old to know it."""
     suits_forking: bool = False
     """True if `dida check` should recommend `fork`. Only that command asks."""
-    rates: dict[str, float] = {}
-    """The most starts per second of each operator that has a `rate`."""
     periodic: Periodic | None = None
     """What its framework's settings say about periodic tasks."""
-    sensitive: tuple[str, ...] = ()
-    """The names and patterns of the operators whose arguments and results must not be shown."""
-    task_queues: dict[str, TaskQueue] = {}
-    """The queue and the priority of each operator that declares either."""
     changes: tuple[str, ...] = ()
     """What the latest `defaults` would change for its tasks. Only `dida check` asks."""
+    unimported: tuple[str, ...] = ()
+    """The labels whose modules were not imported. Those may have further tasks, such as Celery's."""
+
+    @cached_property
+    def specs(self) -> Specs:
+        """The spec of each operator."""
+        return self.read(self.operators)
+
+    @property
+    def unread(self) -> list[str]:
+        """The operators whose specs no worker has tried to complete."""
+        return [name for name, spec in self.specs.items() if not (spec.is_complete or spec.problem)]
+
+    def with_specs(self, specs: Specs) -> Manifest:
+        """Return the same with other specs."""
+        return replace(self, **tables_of(specs, self.operators, self.sensitive))
+
+
+def combined(manifests: Sequence[Manifest]) -> Manifest:
+    """Return what several workers have found in one bundle. Those with other labels have imported other modules."""
+    return replace(
+        manifests[0],
+        operators={name: file for each in manifests for name, file in each.operators.items()},
+        details={name: details for each in manifests for name, details in each.details.items()},
+        aliases={alias: name for each in manifests for alias, name in each.aliases.items()},
+        queues=tuple(sorted({name for each in manifests for name in each.queues})),
+        has_databases=any(each.has_databases for each in manifests),
+        periodic=next(filter(None, (each.periodic for each in manifests)), None),
+        unimported=tuple(it for it in manifests[0].unimported if all(it in each.unimported for each in manifests)),
+        warnings=(),
+        installer="",
+    ).with_specs(merged(each.specs for each in manifests))
 
 
 def label_hint(label: str) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from inspect import cleandoc
 from operator import attrgetter
-from typing import Annotated, Any, NamedTuple, TypedDict, TypeVar, get_args, get_type_hints
+from typing import Annotated, Any, TypedDict, TypeVar, get_args, get_type_hints
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -37,11 +37,8 @@ Tags = Annotated[
 ]
 
 
-class TaskQueue(NamedTuple):
-    """The queue and the priority that a task declares for its durable runs. The defaults stand for "not declared"."""
-
-    queue: str = ""
-    priority: int | None = None
+LEFT_TO_TASK = ("queue", "priority")
+"""The options that a run gets from its task's spec, unless it has its own."""
 
 
 class Option(Struct, frozen=True):

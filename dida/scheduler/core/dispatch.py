@@ -66,7 +66,7 @@ class Dispatcher:
         if run in self._sending:  # that offer may be of an earlier execution, so the next tick must look again
             run.redispatch_reason = run.redispatch_reason or "an earlier offer was not answered yet"
             return
-        if self._runs.catalog.has_pools:
+        if self._runs.catalog.declared.has_pools:
             step = placement.find_process(self._runs, run, step, self._workers.reachable, self._context.now())
             if step is None:
                 return

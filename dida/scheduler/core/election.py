@@ -146,7 +146,7 @@ class Election:
         """What is wrong, and what to do."""
         stalled = self.state.problem and f"durable runs are waiting for the storage: {self.state.problem}"
         notes = [note for note in (stalled, self.standby and not self._majority and NEEDS_MAJORITY) if note]
-        if self.environment.catalog.sensitive and (older := self.older_nodes):
+        if self.environment.catalog.declared.sensitive and (older := self.older_nodes):
             notes.append(OLDER_NODES.format(", ".join(older)))
         if barred := self._older_schedulers(self._least_format)[:MAX_NAMED]:
             notes.append(CANNOT_LEAD.format(", ".join(barred), self._least_format))
@@ -310,7 +310,7 @@ class Election:
             self._exists = True
             self._others = [each for each in map(NodeAddress.parse, reply.object["ledger"]) if each != self._me]
             self._check_others()
-        if "ledger" in reply.object or self._eager or self.environment.catalog.has_declarations:
+        if "ledger" in reply.object or self._eager or self.environment.catalog.declared.has_declarations:
             self._start()
 
     def on_servers(self, joined: Iterable[NodeAddress], removed: Collection[str]) -> None:

@@ -32,6 +32,11 @@ FENCE_TIMEOUT = 2.0
 HAND_OVER_INTERVAL = 1.0
 UNSURE = "; the storage did not say whether that step has written"
 
+IGNORED_QUEUE = (
+    "a plain run of {name} ignores its queue {queue} and that queue's limits:"
+    " send it with {name}.enqueue, d.options(durable=True) or --durable"
+)
+
 
 class PlainRuns:
     """The runs that are not in the ledger. `on_disk`: the scheduler saves them."""
@@ -74,10 +79,14 @@ class PlainRuns:
         if self.debug:
             route = " ".join(f"{each.operator}@{each.worker}" for each in run.chain)
             self._perform(Log("info", f"run {run.id}: input {_shown(run, run.input)!r}, {route}"))
-        return Ok((run.id,), {"lost": lost} if lost else {})
+        members: dict[str, object] = {"lost": lost} if lost else {}
+        name = request.operator[0]
+        if queue := self._runs.catalog.declared.spec(name, run.code).queue:
+            members["warning"] = IGNORED_QUEUE.format(name=name, queue=queue)
+        return Ok((run.id,), members)
 
     def _mark_if_sensitive(self, run: RunRecord) -> None:
-        if self._runs.catalog.is_sensitive((step.operator for step in run.chain), run.call):
+        if self._runs.catalog.declared.is_sensitive((step.operator for step in run.chain), run.call):
             run.call = as_sensitive(run.call)
 
     def save(self, run: RunRecord) -> None:

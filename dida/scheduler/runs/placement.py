@@ -43,7 +43,7 @@ def start_run(
         raise Unavailable(f"{runs.keep} runs are already running: try again later, or raise --keep-runs")
     if workers and not (workers := runs.catalog.with_label(UNRESERVED, workers)):
         raise Unavailable("every worker is reserved for its queues: give the run a queue, or start another worker")
-    code = runs.catalog.current
+    code = runs.catalog.declared.current
     if code and not (workers := runs.catalog.of(code).modern(workers)):
         raise Unavailable("no worker can execute deployed code: upgrade the workers, or run dida deploy --clear")
     chain, why = _route(runs, operators, workers, code)
@@ -103,7 +103,7 @@ def _without_full_general(runs: Runs, run: RunRecord, operator: str, workers: Pl
     A step stays where it is sent, and on a general worker it would wait behind the slow runs of other queues. A step
     that needs a process waits at the scheduler instead (`find_process`).
     """
-    if not has_reserved_workers(run.label) or runs.catalog.of(run.code).is_pooled(operator):
+    if not has_reserved_workers(run.label) or runs.catalog.declared.spec(operator, run.code).is_pooled:
         return workers
     able = runs.catalog.of(run.code).able(operator, workers)
     free = {id: place for id, place in able.items() if _has_free_thread(runs, id)}
@@ -173,7 +173,7 @@ def find_process(runs: Runs, run: RunRecord, step: Assignment, workers: Places, 
     pools = runs.pools
     catalog = runs.catalog.of(run.code)
     able: Places = {}
-    if catalog.is_pooled(step.operator):
+    if runs.catalog.declared.spec(step.operator, run.code).is_pooled:
         able = catalog.able(step.operator, runs.catalog.with_label(run.label, workers))
         able = runs.catalog.preferring(run.build, able)
     if able and runs.catalog.pool_shares(able) and not pools.has_room(step.worker, able, run):

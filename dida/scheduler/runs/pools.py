@@ -38,7 +38,7 @@ class Pools:
             return
         self.waiting.pop(run, None)
         self._release(run)
-        if step is not None and step.worker and self._catalog.of(run.code).is_pooled(step.operator):
+        if step is not None and step.worker and self._catalog.declared.spec(step.operator, run.code).is_pooled:
             self.workers[run] = step.worker
             self._taken[step.worker] += 1
 

@@ -61,7 +61,7 @@ def on_report(runs: Runs, it: Request, workers: Places, now: float) -> Ok:
                 if id in runs and (run := runs[id]).last_retry != (position, attempt, error):
                     run.last_retry, run.failures = (position, attempt, error), it.failures.get(id, 0)
                     runs.changed.note(run.parent.run if run.parent else id)
-            if runs.catalog.has_pools:
+            if runs.catalog.declared.has_pools:
                 _note_pauses(runs, it)
             return Ok(tuple(held[0] for held in it.steps if not on_holding(runs, it.worker, *held, now)))
         case Defaults():

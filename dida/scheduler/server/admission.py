@@ -113,12 +113,12 @@ class Admission:
             return True
         if request.call is not None and all(map(request.call.vouches_for, request.operator)):
             return True
-        return not self._runs.catalog.current and self._expects_images()
+        return not self._runs.catalog.declared.current and self._expects_images()
 
     def _may_await_import(self, request: Run) -> bool:
         """Return True for a durable run of tasks that workers have had before. An import may outlast any request."""
         catalog = self._runs.catalog
-        is_durable = request.durable or catalog.needs_ledger(request.operator, catalog.current)
+        is_durable = request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)
         return is_durable and catalog.ever.issuperset(self._needed_now(request))
 
     def _needs_no_reports(self, request: Run) -> bool:
@@ -134,7 +134,7 @@ class Admission:
         catalog = self._runs.catalog
         if not self._has_worker or catalog.with_label(UNRESERVED, self._workers.reachable):
             return self._has_worker
-        return bool(request.durable) or catalog.needs_ledger(request.operator, catalog.current)
+        return bool(request.durable) or catalog.declared.needs_ledger(request.operator, catalog.declared.current)
 
     async def _start_later(self, request: Run, ends: float) -> Any:
         if request.id is not None:
@@ -163,20 +163,31 @@ class Admission:
     @property
     def _catalog(self) -> Catalog | BundleCatalog:
         self._check_code()
-        return self._runs.catalog.of(self._runs.catalog.current)
+        return self._runs.catalog.of(self._runs.catalog.declared.current)
 
     def _needed_now(self, request: Run) -> Sequence[str]:
         """Return the operators that some worker must have. A durable run can wait for a label, or for its code."""
         catalog = self._runs.catalog
-        if not (request.durable or catalog.needs_ledger(request.operator, catalog.current)):
+        if not (request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)):
             return request.operator
-        unlabelled = [name for name in request.operator if not self._catalog.label_of(name)]
-        workers = self._workers.reachable
-        return [name for name in unlabelled if not catalog.is_awaited(name, request.call, catalog.current, workers)]
+        code, workers = self._catalog.code, self._workers.reachable
+        unlabelled = [name for name in request.operator if not catalog.declared.spec(name, code).label]
+        return [name for name in unlabelled if not catalog.is_awaited(name, request.call, code, workers)]
 
     def _has_operators(self, request: Run) -> bool:
         needed = self._needed_now(request)
-        return self._catalog.all_found(needed, self._workers.reachable) and not self._runs.catalog.were_broken(needed)
+        if self._runs.catalog.were_broken(needed) or self._awaits_specs(needed):
+            return False
+        return self._catalog.all_found(needed, self._workers.reachable)
+
+    def _awaits_specs(self, names: Sequence[str]) -> bool:
+        """Return True if a worker is about to report options that may make a plain run durable or sensitive."""
+        declared = self._runs.catalog.declared
+        if not declared.has_incomplete:
+            return False
+        pending = (name for name in names if declared.is_pending(name, declared.current))
+        unread = [name for name in pending if not declared.listed(name, declared.current).problem]
+        return any(self._catalog.able(name, self._workers.reachable) for name in unread)
 
     async def _ask_for_operators(self, request: Run, ends: float) -> None:
         """Ask all workers for their operators; no-such-operator when all of them lack one."""
@@ -186,7 +197,13 @@ class Admission:
             if not await replied:
                 return  # not all have replied since this request came
             catalog = self._runs.catalog
-            if catalog.current or catalog.loading.isdisjoint(self._workers.reachable) or self._has_operators(request):
+            if self._awaits_specs(self._needed_now(request)):
+                if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
+                    break  # it waits for the import on its worker instead
+                await deferLater(self._reactor, IMPORT_POLL)
+                continue
+            is_loading = not catalog.declared.current and not catalog.loading.isdisjoint(self._workers.reachable)
+            if not is_loading or self._has_operators(request):
                 break
             if self._may_await_import(request):
                 return

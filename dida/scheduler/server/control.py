@@ -47,7 +47,7 @@ class RemoteControl:
 
     async def broadcast(self, request: Broadcast) -> Ok:
         """Reply, with the reason for each worker that has not confirmed the command."""
-        command = StartCommand(request.id, request.name, request.arguments, self._catalog.current)
+        command = StartCommand(request.id, request.name, request.arguments, self._catalog.declared.current)
         outcomes = await self._ask_each(request.workers, command, min(HOP_TIMEOUT, request.deadline / 2))
         return ok(failed={id: _why(each) for id, each in outcomes.items() if not isinstance(each, Ok)})
 

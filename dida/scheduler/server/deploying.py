@@ -35,6 +35,7 @@ from dida.protocols.wire.deployments import (
     Manifest,
     Upload,
     by_installers,
+    combined,
     deploy_timeout,
 )
 from dida.protocols.wire.grammar import structure
@@ -43,8 +44,10 @@ from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.election import Election
 from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger.declared.deployments import MAX_UPLOADS
+from dida.scheduler.runs.catalog import BundleCatalog
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.server.driver import Driver
+from dida.scheduler.server.late_inspections import LateInspections
 from dida.scheduler.server.presence import ANNOUNCE_EVERY
 from dida.scheduler.server.workers import Workers
 
@@ -75,6 +78,7 @@ class Deploying:
     _storage: StorageClient
     _election: Election = Factory(lambda self: self._machine.election, takes_self=True)
     _runs: Runs = Factory(lambda self: self._machine.runs, takes_self=True)
+    _inspections: LateInspections = Factory(lambda it: LateInspections(it._election, it._workers), takes_self=True)
     _checking: list[str] = Factory(list)
     _installing: dict[str, None] = Factory(dict)
     """The versions whose installation has neither succeeded nor failed yet."""
@@ -114,7 +118,9 @@ class Deploying:
             if each["current"] and self.notes:
                 each["warning"] = self.notes[0]
         if detail and deployments.current:
-            found["operators"] = self._runs.catalog.bundles[deployments.current].listing(self._workers.reachable)
+            current = deployments.bundles[deployments.current]
+            listed = BundleCatalog(current.id, current.manifest, self._runs.catalog)
+            found["operators"] = listed.listing(self._workers.reachable)
         return found
 
     async def _deploy(self, request: Deploy) -> Reply:
@@ -135,8 +141,8 @@ class Deploying:
                 deployments.verify(version)
                 left = await self._await_installation(version, request.deadline * 0.9)
                 checked = await self._check(version, min(deploy_timeout(self._import_timeout(version)) * 0.9, left))
-                if checked.manifest.rates:
-                    self._election.check_limit(f"the rate of {min(checked.manifest.rates)}")
+                if rated := [name for name, spec in checked.manifest.specs.items() if spec.rate]:
+                    self._election.check_limit(f"the rate of {min(rated)}")
                 if checked.manifest.periodic and checked.manifest.periodic.is_enabled:
                     self._election.check_limit("beat = true")
                 if not deployments.rollout.history:
@@ -254,24 +260,16 @@ class Deploying:
             raise advised(Unavailable, reason, "try again", importing=True)
         if not manifests:
             raise Unavailable(f"no worker can check the code: {'; '.join(warnings) or 'start one first'}")
-        merged: dict[str, Any] = {  # workers with other labels have imported other modules
-            field: {name: value for each in manifests for name, value in getattr(each, field).items()}
-            for field in ("operators", "engines", "labels", "details", "failure_hooks", "aliases", "rates")
-        }
-        for field in ("flows", "pooled", "sql_steps", "sensitive"):
-            merged[field] = tuple(dict.fromkeys(name for each in manifests for name in getattr(each, field)))
-        merged["task_queues"] = {name: value for each in manifests for name, value in each.task_queues.items()}
-        merged["has_databases"] = any(each.has_databases for each in manifests)
-        merged["periodic"] = next(filter(None, (each.periodic for each in manifests)), None)
+        manifest = combined(manifests)
         warnings += dict.fromkeys(text for each in manifests for text in each.warnings)
-        if merged["sensitive"] and (older := self._election.older_nodes):
+        if manifest.sensitive and (older := self._election.older_nodes):
             warnings.append(OLDER_NODES.format(", ".join(older)))
         if without_defaults:
             warnings.append(OLD_WORKERS.format(", ".join(without_defaults)))
         if len(set(installers.values())) > 1:
             advice = "they can read one file differently, so give all workers the same"
             warnings.append(f"the requirements were installed {by_installers(installers)}: {advice}")
-        return Checked(replace(manifests[0], **merged, warnings=(), installer=""), warnings, installers)
+        return Checked(manifest, warnings, installers)
 
     async def _let_standbys_notice(self) -> None:
         """Another scheduler starts runs by itself until its next announcement shows it that there is a ledger."""
@@ -284,8 +282,9 @@ class Deploying:
         await deferLater(self._reactor, max(0.0, self._runs.began + 1.5 * ANNOUNCE_EVERY - self._reactor.seconds()))
 
     def _newest_edit(self) -> tuple[float, str]:
-        edits = [each.edit for each in self._workers if each.there and each.edit[0] > self._runs.catalog.deployed]
-        return max(edits) if edits and self._runs.catalog.current else (0.0, "")
+        declared = self._runs.catalog.declared
+        edits = [each.edit for each in self._workers if each.there and each.edit[0] > declared.deployed]
+        return max(edits) if edits and declared.current else (0.0, "")
 
     @property
     def notes(self) -> list[str]:
@@ -303,6 +302,8 @@ class Deploying:
     def tick(self, now: float) -> None:
         """Drop unused bundles, once the workers have reported the plain runs of earlier leaders."""
         ledger = self._election.state.ledger
+        if ledger is not None:
+            self._inspections.tick(ledger, now)
         if ledger is not None and self._workers.all_reported and now >= self._collected + COLLECT_EVERY:
             self._collected = now
             for version in self._checking:  # a slow import may outlast an upload

@@ -230,7 +230,7 @@ class SchedulerNode(ClientVerbs):
         return self._register(request)
 
     def _register(self, request: Register) -> Ok:
-        if request.ephemeral and self.election.state.certain and self.runs.catalog.current:
+        if request.ephemeral and self.election.state.certain and self.runs.catalog.declared.current:
             raise BadRequest(CODE_IS_DEPLOYED, object={HAS_DEPLOYMENT: True})
         self.workers.register(node_id(request.id), Address.parse(request.url), request.ephemeral)
         return Ok()

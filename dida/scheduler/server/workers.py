@@ -8,8 +8,8 @@ The module is a little long because the state of a link and what the scheduler m
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Protocol, cast
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol, TypeVar, cast
 
 from attrs import frozen
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
 from dida.protocols.wire.chains import HOP_TIMEOUT, ReportTo
 from dida.protocols.wire.declarations import Declaration
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import SEMANTICS
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.live import LEDGER_FORMAT
@@ -30,8 +31,10 @@ from dida.protocols.wire.messages import Error, Ok, Ping, Reply, Request
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import ListOperators
+from dida.protocols.wire.specs import tables_in_reply
 from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.catalog import NO_BUILD, Catalog
+from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.runs.fleet import Fleet
 from dida.scheduler.runs.roll_call import REPORT_TIMEOUT, RollCall
 from dida.scheduler.runs.scheduling import LeastActive, Load
@@ -48,6 +51,8 @@ ASK_EVERY = 10.0
 """Interval between two requests for the operators of a worker, in seconds: files are added."""
 ASK_DEPLOYED = 1.0
 """The same while a deployment is current, so that an edit which it shadows is noticed soon."""
+
+T = TypeVar("T")
 
 _log = Logger("dida.scheduler.workers")
 
@@ -358,7 +363,7 @@ class Workers:
         Return the seconds for which this process has not run since the last tick.
         """
         stalled = self.awake.tick(self._now())
-        now, sooner = self._now(), ASK_EVERY - ASK_DEPLOYED if self._catalog.current else 0.0
+        now, sooner = self._now(), ASK_EVERY - ASK_DEPLOYED if self._catalog.declared.current else 0.0
         for worker in [each for each in self if self._is_over(each, now)]:
             self._forget(worker)
         self._drop_unused_loads()
@@ -424,13 +429,13 @@ class Workers:
             if worker.id in self._catalog.loading:
                 worker.operators_at = self._now()
 
-        deployed = self._catalog.bundles.get(self._catalog.current)
+        deployed = self._catalog.declared.bundles.get(self._catalog.declared.current)
         request = ListOperators(
             semantics=SEMANTICS,
             format=LEDGER_FORMAT,
-            code=self._catalog.current,
-            since=self._catalog.deployed,
-            has_databases=bool(deployed and deployed.manifest and deployed.manifest.has_databases),
+            code=self._catalog.declared.current,
+            since=self._catalog.declared.deployed,
+            has_databases=bool(deployed and deployed.has_databases),
             deadline=self.timing.ask_timeout,
         )
         done: Deferred[None] = Deferred()
@@ -469,39 +474,23 @@ class Workers:
             found["operators"],
             map(str, others) if isinstance(others, list) else (),
             {name: text for each in reasons for name, text in each.items()},
-            found.get("flows", ()),
-            found.get("sql_steps", ()),
-            found.get("failure_hooks", {}),
-            found.get("aliases", {}),
-            found.get("rates", {}),
-            found.get("sensitive", ()),
+            _valid(id, lambda: own_code_in(found)),
             bool(found.get("broken")),
         )
-        catalog.on_task_queues(id, found.get("task_queues", {}))
         catalog.on_reservation(id, found.get("queues", ()))
         catalog.on_build(id, str(found.get("build", NO_BUILD)))
-        catalog.on_labels(id, found.get("labels", ()), found.get("on", {}))
-        catalog.on_pool(id, found.get("processes", 0), found.get("pooled", ()))
+        catalog.labels[id] = found.get("labels", ())
+        catalog.on_pool(id, found.get("processes", 0))
         catalog.on_pool_group(id, found.get("pool_group", ""), found.get("concurrency", 0))
-        self._note_declaration(worker, found.get("declares"))
-        self._note_periodic(worker, found.get("periodic"))
 
-    def _note_declaration(self, worker: Worker, members: dict[str, Any] | None) -> None:
-        worker.ephemeral = members is not None
-        try:
-            declaration = None if members is None else structure(members, Declaration, "invalid queues or schedules")
-        except BadRequest as problem:
-            _log.warn("{id} reports {problem}", id=worker.id, problem=errors.plain(problem))
-            declaration = Declaration()
-        self._catalog.on_declaration(worker.id, declaration)
-
-    def _note_periodic(self, worker: Worker, members: dict[str, Any] | None) -> None:
-        try:
-            periodic = None if members is None else structure(members, Periodic, "invalid periodic tasks")
-        except BadRequest as problem:
-            _log.warn("{id} reports {problem}", id=worker.id, problem=errors.plain(problem))
-            periodic = None
-        self._catalog.on_periodic(worker.id, periodic)
+        declaration, periodic = None, None
+        worker.ephemeral = "declares" in found
+        if worker.ephemeral:
+            declaration = _valid(id, lambda: structure(found["declares"], Declaration, "invalid queues or schedules"))
+            declaration = declaration or Declaration()
+        if "periodic" in found:
+            periodic = _valid(id, lambda: structure(found["periodic"], Periodic, "invalid periodic tasks"))
+        catalog.declared.on_declarations(id, declaration, periodic)
 
     def _forget_one(self) -> None:
         """Forget the worker that has been gone for longest and has no steps."""
@@ -535,18 +524,12 @@ class Workers:
         self.roll_call.excuse(worker.id)
         self._on_catalog_change(worker)
         self._forget_release(worker)
-        self._catalog.on_pool(worker.id, 0, ())
+        self._catalog.on_pool(worker.id, 0)
         self._catalog.on_pool_group(worker.id)
         self._catalog.on_reservation(worker.id, ())
-        self._catalog.on_declaration(worker.id, None)
-        self._catalog.on_periodic(worker.id, None)
-        self._catalog.on_build(worker.id, NO_BUILD)
-        self._catalog.labels.pop(worker.id, None)
-        self._catalog.threads.pop(worker.id, None)
-        self._catalog.engines.pop(worker.id, None)
-        self._catalog.with_runners.discard(worker.id)
+        self._catalog.declared.on_declarations(worker.id, None, None)
         self._catalog.on_loading(worker.id, False)
-        self._catalog.on_unknown(worker.id)
+        self._catalog.forget_code(worker.id)
         _log.info("{id} is forgotten", id=worker.id)
 
     def _now(self) -> float:
@@ -562,12 +545,7 @@ class Workers:
         worker.silent = worker.leaving = worker.left = worker.stranger = False
         worker.name = ""
         self._on_catalog_change(worker)
-        self._catalog.on_build(worker.id, NO_BUILD)
-        self._catalog.on_unknown(worker.id)
-        self._catalog.threads.pop(worker.id, None)
-        self._catalog.engines.pop(worker.id, None)
-        self._catalog.labels.pop(worker.id, None)
-        self._catalog.with_runners.discard(worker.id)
+        self._catalog.forget_code(worker.id)
         self._ask_for_operators(worker)
         self._ask_for_report(worker)
         self.look()
@@ -650,3 +628,20 @@ class Workers:
                 self.look()
 
         worker.link.ask(Ping(), timeout).addBoth(answered)
+
+
+def own_code_in(listing: Mapping[str, Any]) -> OwnCode:
+    """Return what a reply to `operators` says about the worker's code. Raises BadRequest."""
+    tables = tables_in_reply(listing)
+    queues = tuple(structure(each, ChangeQueue, "an invalid queue") for each in listing.get("named_queues", ()))
+    specs = tables.read(listing["operators"])
+    return OwnCode(specs, frozenset(tables.sensitive), listing.get("aliases", {}), queues)
+
+
+def _valid(worker: str, read: Callable[[], T]) -> T | None:
+    """Return a part of a worker's reply, or log why it is invalid."""
+    try:
+        return read()
+    except BadRequest as problem:
+        _log.warn("{id} reports {problem}", id=worker, problem=errors.plain(problem))
+        return None

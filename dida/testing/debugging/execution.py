@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 
 from dida.blobs.references import expanded
 from dida.errors import UserError
-from dida.functions.definition import Definition, is_sql_step
+from dida.functions.definition import Definition
 from dida.functions.large import loaded
 from dida.functions.link import key_suffix
 from dida.functions.texts import bounded
@@ -26,6 +26,7 @@ from dida.testing.live import MemoryLive
 from dida.testing.memory import driven
 from dida.testing.worker import LocalWorkers, Surroundings
 from dida.worker.core.effects import StepFailed
+from dida.worker.runner.code.specs import spec_of
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.policy import Operator
 
@@ -73,7 +74,7 @@ def execute(step: FailedStep, operator: Operator, system: DebugSystem, say: Say)
             key_suffix.reset(token)
         for warning in outcome.warnings:
             say(warning)
-        if is_sql_step(operator.target):
+        if spec_of(operator.target).is_sql_step:
             say("its SQL transaction was rolled back")
         return Ending(expanded(loaded(request.blobs, outcome.output)))
 

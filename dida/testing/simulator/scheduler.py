@@ -32,6 +32,7 @@ from dida.protocols.wire.messages import (
 )
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import DONE
+from dida.protocols.wire.specs import SpecTables
 from dida.scheduler.core import effects
 from dida.scheduler.core.context import Context, FixedStorage
 from dida.scheduler.core.machine import Answer, SchedulerMachine
@@ -40,6 +41,7 @@ from dida.scheduler.ledger.store.effects import Release
 from dida.scheduler.ledger.store.row_text import COMPRESSED
 from dida.scheduler.runs import roll_call
 from dida.scheduler.runs.awake import AwakeClock
+from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.runs.fleet import Fleet
 from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.runs.runs import Runs
@@ -62,6 +64,7 @@ from dida.testing.simulator.placements import check_pool
 from dida.testing.simulator.plan import Plan
 from dida.testing.simulator.process import Later, Process
 
+TABLES = SpecTables(flows=tuple(FLOWS), pooled=POOLED, labels=OPERATOR_LABELS, rates=OPERATOR_RATES)
 RUN_DEADLINE = 60.0
 STALLED_AFTER = 3.0
 STORAGE = "storage"
@@ -142,10 +145,10 @@ class Scheduler(Process):
         for id in self.world.workers:
             self.table.policy.on_worker(id)
             operators = [*PROGRAMS, *ATOMIC, *LIVE, SQL_STEP, *TASKS, *FLOWS, SENDER, BLOCKER, WAITER, STALLER]
-            self.table.catalog.on_list(id, operators, flows=FLOWS, rates=OPERATOR_RATES)
-            self.table.catalog.on_labels(id, WORKER_LABELS[id], OPERATOR_LABELS)
+            self.table.catalog.on_list(id, operators, code=OwnCode(TABLES.read(operators)))
+            self.table.catalog.labels[id] = WORKER_LABELS[id]
             self.table.catalog.threads[id] = THREADS
-            self.table.catalog.on_pool(id, PROCESSES, POOLED)
+            self.table.catalog.on_pool(id, PROCESSES)
         self.read_reservations()
         self.tasks, skew, ids = Tasks(self._perform), EPOCH + self.world.rng.uniform(-MAX_SKEW, MAX_SKEW), count()
         me, new_id = NodeAddress(self.name, Address(self.name, 1)), lambda: f"{self.incarnation}.{next(ids)}"

@@ -55,7 +55,7 @@ class ForkedPool(Pool):
     def on_new_parent(self, manifest: Manifest) -> None:
         """Take the size that the application asks for, and forget the failures under an earlier parent."""
         wanted = manifest.pool.processes if manifest.pool else 0
-        self.size = self._settings.pool_size(wanted) if manifest.pooled else 0
+        self.size = self._settings.pool_size(wanted) if any(spec.is_pooled for spec in manifest.specs.values()) else 0
         self._started = 0
         self.problem = ""
         self.slow_imports = 0
@@ -229,4 +229,4 @@ class ForkedRunners(Runners):
     def _has_only_pooled_operators(self) -> bool:
         """DIDA's own operators do not count, because they keep nothing between steps."""
         manifest = self.manifest or Manifest()
-        return all(name.startswith("dida.") for name in manifest.operators.keys() - manifest.pooled)
+        return all(spec.is_pooled or name.startswith("dida.") for name, spec in manifest.specs.items())

@@ -92,7 +92,7 @@ def failure_of(problem: BaseException, operator: Operator) -> Failed:
     if type(problem).__module__ == "asyncio.exceptions" and type(problem).__name__ == "CancelledError":
         problem.args = problem.args or ("it cancelled its own task",)
     described, target = raised(problem), operator.target
-    if not (isinstance(target, Definition) and target.sensitive):  # its own error is hidden, and a runner may read it
+    if not (isinstance(target, Definition) and target.spec.sensitive):  # its own is hidden, and a runner may read it
         described = without_quoted_errors(described, problem)
     hint = _about_await(problem, described.text) or _about_asyncio(problem, described.text, operator.policy)
     final, expected = is_final(target, problem), False

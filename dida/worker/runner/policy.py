@@ -161,7 +161,7 @@ def policy_of(target: Target, timeout: float | None) -> ExecutionPolicy:
         asynchronous=asynchronous,
         max_backoff=max(0.0, options.get("max_backoff", max(FUNCTION_MAX_BACKOFF, policy.backoff))),
         final_timeout=is_final(target, TimeoutError()),
-        label=target.label,
+        label=target.spec.label,
         may_run_ahead=target.may_run_ahead,
         may_never_end=policy.may_never_end and not target.reads_ending,  # that adapter enforces the task's limits
     )

@@ -21,6 +21,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.messages import DRAIN
+from dida.protocols.wire.specs import NO_OPTIONS
 from dida.worker.core.attempts import SETTLE_SECONDS
 from dida.worker.core.budget import Budget
 from dida.worker.core.effects import Outcome, StepFailed
@@ -46,7 +47,7 @@ from dida.worker.server.buffered_storage import BufferedStorage
 from dida.worker.server.contention import Contention
 from dida.worker.server.departure import step_name
 from dida.worker.server.holding import SHORT_DEADLINE
-from dida.worker.server.listing import OperatorNames, names_in_folder
+from dida.worker.server.listing import FolderListing, OperatorNames
 from dida.worker.server.run_storage import LiveCalls, RunStorage
 from dida.worker.server.step_log import LogOfSteps
 
@@ -96,6 +97,7 @@ class Operators:
         self.threads = Threads(reactor, threads)
         self.log = LogOfSteps(reactor.seconds)
         self.loader = Loader(reactor, self.timeout)
+        self._listing = FolderListing(reactor, folder, self.loader.run)
         self.local = LocalHost(reactor, self.loader, self.threads, tracer_provider)
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
@@ -153,10 +155,7 @@ class Operators:
 
     async def names(self, detail: bool = False) -> OperatorNames:
         """Return the names of the operators in the worker's own folder."""
-        listing = partial(names_in_folder, self.folder, self.engine_names, detail, self.labels)
-        found: OperatorNames | TimedOut = await self.loader.run(listing)
-        if isinstance(found, TimedOut):
-            raise DidaError("timed-out", "reading the operators folder takes too long")
+        found = await self._listing.names(self.engine_names, self.labels, detail)
         self.local.resources.look()
         return found
 
@@ -218,7 +217,9 @@ class Operators:
             host = (runners or self).pool.execute
         if buffer is not None and not policy.may_run_ahead:
             raise StepFailed("can no longer run ahead")
-        label = policy.label or (runners.manifest.labels.get(name, "") if runners and runners.manifest else "")
+        label = policy.label or (
+            runners.manifest.specs.get(name, NO_OPTIONS).label if runners and runners.manifest else ""
+        )
         if label and label not in self.labels:
             raise WrongWorker(f"the label {label}: start a worker with --label {label}")
         if policy.timeout == NO_TIMEOUT and not request.upgraded and buffer is None:

@@ -2,58 +2,100 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any
 
 from attrs import evolve, field, frozen
+from twisted.internet.defer import Deferred
 
+from dida.errors import TimedOut as TooSlow
 from dida.interfaces import ENGINES
+from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.live import NEEDS_UPGRADE
-from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.specs import Specs
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.policy import engine_option, no_engine
+from dida.worker.runner.threads import TimedOut, within
+
+IMPORT_WAIT = 0.5
+"""The seconds for which a list waits for the imports that complete its specs. A scheduler waits for a second."""
 
 
 @frozen
 class OperatorNames:
     """The names of the operators of a folder or an application."""
 
-    operators: dict[str, str]
+    operators: dict[str, str] = field(factory=dict)
     """Those that this worker can execute, with their files."""
-    classes: list[str]
+    classes: list[str] = field(factory=list)
     """Other classes, which may inherit from an operator elsewhere."""
-    unable: dict[str, str]
+    unable: dict[str, str] = field(factory=dict)
     """Operators that this worker can't execute as they are, with the reason."""
-    hints: dict[str, str]
+    hints: dict[str, str] = field(factory=dict)
     """Functions that lack the decorator, with what to do."""
-    details: dict[str, dict[str, Any]]
+    details: dict[str, dict[str, Any]] = field(factory=dict)
     """The descriptions of functions, if they were asked for."""
-    flows: list[str]
+    specs: Specs = field(factory=dict)
+    """Of all operators, whether or not this worker can execute them."""
     loading: bool = False
-    """True if an application is being imported, so that these are the names from before."""
+    """True if code is being imported, so that the names or the specs are those from before."""
     broken: bool = False
     """True if no step can run, because the import has failed. These are then the names from before too."""
-    labels: dict[str, str] = field(factory=dict)
-    """The label of each operator that needs one, whether or not this worker has it."""
-    pooled: Sequence[str] = ()
-    """The operators with `isolation="pool"`."""
-    sql_steps: Sequence[str] = ()
-    failure_hooks: dict[str, str] = field(factory=dict)
     aliases: dict[str, str] = field(factory=dict)
-    task_queues: dict[str, TaskQueue] = field(factory=dict)
-    rates: dict[str, float] = field(factory=dict)
     sensitive: Sequence[str] = ()
+    """The patterns of `[app]`."""
+    queues: Sequence[str] = ()
+    """Those that the code names."""
 
     def without_rated(self) -> OperatorNames:
         """Return the list for a scheduler that would ignore the operators' rates."""
-        reason = f"its {NEEDS_UPGRADE.format('rate')}"
+        rated = {name: f"its {NEEDS_UPGRADE.format('rate')}" for name, spec in self.specs.items() if spec.rate}
         return evolve(
             self,
-            operators={name: file for name, file in self.operators.items() if name not in self.rates},
-            unable=self.unable | dict.fromkeys(self.rates, reason),
-            rates={},
+            operators={name: file for name, file in self.operators.items() if name not in rated},
+            unable=self.unable | rated,
+            specs={name: spec for name, spec in self.specs.items() if name not in rated},
         )
+
+
+class FolderListing:
+    """Lists a worker's own folder, and imports the operators whose text does not show their whole spec.
+
+    `run` calls a function in the thread for imports.
+    """
+
+    def __init__(self, reactor: Any, folder: OperatorFolder, run: Callable[[Callable[[], object]], Deferred[Any]]):
+        self._deadlines = Deadlines(reactor)
+        self._folder = folder
+        self._run = run
+        self._meanwhile: OperatorNames | None = None
+        """The list for as long as that thread is busy with those imports."""
+
+    async def names(self, engines: Collection[str], labels: Collection[str], detail: bool) -> OperatorNames:
+        """Return the list for a worker with these engines and labels. Raises DidaError."""
+        if self._meanwhile is not None and not detail:
+            return self._meanwhile
+        listing = partial(names_in_folder, self._folder, engines, detail, labels)
+        found: OperatorNames | TimedOut = await self._run(listing)
+        if isinstance(found, TimedOut):
+            raise TooSlow("reading the operators folder takes too long")
+        incomplete = [name for name in found.operators if not found.specs[name].is_complete]
+        if not incomplete or self._meanwhile is not None:
+            return found
+
+        def complete() -> OperatorNames:
+            self._folder.complete(incomplete)
+            return listing()
+
+        self._meanwhile = meanwhile = evolve(found, loading=not all(found.specs[name].problem for name in incomplete))
+        completed = await within(self._deadlines, self._run(complete).addBoth(self._on_imported), IMPORT_WAIT)
+        return completed if isinstance(completed, OperatorNames) else meanwhile
+
+    def _on_imported(self, result: object) -> object:
+        self._meanwhile = None
+        return result
 
 
 def names_in_folder(
@@ -62,25 +104,12 @@ def names_in_folder(
     """List a folder for a worker with these engines and labels. It reads files, and with `detail` imports them."""
     operators = folder.operators()
     others = sorted(set(folder.defined()) - set(operators))
-    needed = folder.labels(operators)
-    unable = _without_engine(folder.engines(operators), engines) | _without_label(needed, labels)
+    specs = folder.specs(operators)
+    unable = _unable(specs, engines, labels)
     able = {name: file for name, file in operators.items() if name not in unable}
     details = folder.details(able) if detail else {}
-    return OperatorNames(
-        able,
-        others,
-        folder.broken() | unable,
-        folder.hints(),
-        details,
-        folder.flows(able),
-        labels=needed,
-        sql_steps=folder.sql_steps(able),
-        failure_hooks=folder.failure_hooks(able),
-        pooled=folder.pooled(able),
-        task_queues=folder.task_queues(able),
-        rates=folder.rates(able),
-        sensitive=folder.sensitive(able),
-    )
+    queues = sorted({spec.queue for spec in specs.values() if spec.queue})
+    return OperatorNames(able, others, folder.broken() | unable, folder.hints(), details, specs, queues=queues)
 
 
 def names_in_manifest(
@@ -90,36 +119,28 @@ def names_in_manifest(
 
     An operator with an invalid declaration is listed like one in a file that does not compile, unless it is `repaired`.
     """
-    unable = _without_engine(found.engines, engines) | _without_label(found.labels, labels)
+    unable = _unable(found.specs, engines, labels)
     problems = {name: each["problem"] for name, each in found.details.items() if "problem" in each}
     broken = {name: why for name, why in problems.items() if name not in unable and name not in repaired}
     unable |= broken
-    able = {name: file for name, file in found.operators.items() if name not in unable}
     return OperatorNames(
-        able,
+        {name: file for name, file in found.operators.items() if name not in unable},
         list(broken),
         unable,
         found.hints,
-        {},
-        [it for it in found.flows if it in able],
-        labels=found.labels,
-        sql_steps=found.sql_steps,
-        failure_hooks=found.failure_hooks,
-        pooled=found.pooled,
-        task_queues=found.task_queues,
+        specs=found.specs,
         aliases=found.aliases,
-        rates=found.rates,
         sensitive=found.sensitive,
+        queues=found.queues,
     )
 
 
-def _without_label(needed: Mapping[str, str], labels: Collection[str]) -> dict[str, str]:
-    return {name: label_hint(label) for name, label in needed.items() if label not in labels}
-
-
-def _without_engine(needed: Mapping[str, str], engines: Collection[str]) -> dict[str, str]:
-    return {
-        name: f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {no_engine(engine)}"
-        for name, engine in needed.items()
-        if engine not in engines
-    }
+def _unable(specs: Specs, engines: Collection[str], labels: Collection[str]) -> dict[str, str]:
+    """Return the operators that need another label or engine, each with the reason."""
+    unable = {}
+    for name, spec in specs.items():
+        if spec.label and spec.label not in labels:
+            unable[name] = label_hint(spec.label)
+        elif (engine := spec.engine) and engine not in engines:
+            unable[name] = f"it needs {engine_option(engine)}" if engine in ENGINES else f"it {no_engine(engine)}"
+    return unable

@@ -41,6 +41,7 @@ from dida.protocols.wire.cluster import ClusterSettings
 from dida.protocols.wire.control import AwaitCommand, OwnStack, OwnStats, StartCommand
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.deployments import Build, Inspect, TryImport
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import SEMANTICS, Turn
 from dida.protocols.wire.live import LEDGER_FORMAT, NEEDS_UPGRADE
 from dida.protocols.wire.logs import LogLine, ReadLogs, ReadWorkLog
@@ -59,6 +60,7 @@ from dida.protocols.wire.messages import (
 )
 from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.runs import Drain, ListOperators
+from dida.protocols.wire.specs import reply_members
 from dida.protocols.wire.whole import Schedulers, whole
 from dida.worker.core.reports import Outcomes
 from dida.worker.core.reservation import Reservation
@@ -80,6 +82,7 @@ from dida.worker.server.listing import OperatorNames
 from dida.worker.server.older_schedulers import NOT_HIDDEN, OlderSchedulers
 from dida.worker.server.own_app import AppOrigin, OwnApp
 from dida.worker.server.patience import Patience, others_work
+from dida.worker.server.project_queues import ProjectQueues
 from dida.worker.server.registration import Registration
 from dida.worker.server.reports import ReportQueue
 from dida.worker.server.shortage import Shortage
@@ -181,6 +184,7 @@ class WorkerNode(NodeCommands):
         )
         own = OwnApp(settings, app, self._moment, worker) if app else None
         self.versions = Versions(reactor, operators, self.bundles, own)
+        self._project_queues = ProjectQueues(app.config if app else "")
         self._commands = Commands(reactor, self.versions.run_command)
         self._stats = Stats(reactor, operators, self.versions)
         self.departure = Draining(
@@ -428,7 +432,7 @@ class WorkerNode(NodeCommands):
         except FolderMissing:
             if not request.code:
                 raise
-            names = OperatorNames({}, [], {}, {}, {}, [])
+            names = OperatorNames()
         edit = self.bundles.on_deployed(request.code, request.since, self.versions.newest_edit())
         self.versions.resize_pool()
         self.versions.relays.follow(request)
@@ -437,24 +441,21 @@ class WorkerNode(NodeCommands):
             return ok(operators={}, threads=0, format=LEDGER_FORMAT)
         if is_older:
             names = names.without_rated()
-            self._older.warn_about(names.sensitive)
+        tables = reply_members(names.specs, names.operators, names.sensitive)
+        if is_older:
+            self._older.warn_about(tables["sensitive"])
         more: dict[str, object] = {
             "classes": names.classes,
             "unable": names.unable,
             "hints": names.hints,
             "details": names.details,
-            "flows": names.flows,
             "loading": names.loading,
             "broken": names.broken,
-            "on": names.labels,
             "labels": self.operators.labels,
             "build": self.build,
-            "sql_steps": names.sql_steps,
-            "failure_hooks": names.failure_hooks,
-            "pooled": names.pooled,
-            "task_queues": names.task_queues,
-            "rates": names.rates,
-            "sensitive": request.semantics and names.sensitive,
+            **tables,
+            "sensitive": request.semantics and tables["sensitive"],
+            "named_queues": request.semantics and self._new_queues(names.queues),
             "queues": self._queues,
             "aliases": request.semantics and names.aliases,
             "processes": request.semantics and self.operators.processes.size,
@@ -470,7 +471,7 @@ class WorkerNode(NodeCommands):
             if is_older and periodic.schedules:
                 self._older.warn_of_periodic_tasks()
         if self._declaration is not None and request.semantics:
-            named = self.versions.app.manifest.queues if self.versions.app else ()
+            named = names.queues if self.versions.app else ()
             if names.operators and not names.loading:
                 self._check_queues({*named, *(queue.name for queue in self._declaration.queues)})
             more["declares"] = grammar.unstructure(self._declaration.with_queues(named))
@@ -480,6 +481,14 @@ class WorkerNode(NodeCommands):
             deployable=True,
             **{name: value for name, value in more.items() if value},
         )
+
+    def _new_queues(self, names: Collection[str]) -> list[Any]:
+        """Return the requests that create the queues which the code names, with the limits that it comes with."""
+        if not names:
+            return []
+        declared = self._declaration.queues if self._declaration else self._project_queues.read()
+        limited = {queue.name: queue for queue in declared}
+        return [grammar.unstructure(limited.get(name) or ChangeQueue("set", name)) for name in names]
 
     def _check_queues(self, known: Collection[str]) -> None:
         """Warn once about each of its queues that may be misspelt."""

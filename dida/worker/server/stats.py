@@ -41,7 +41,7 @@ class Stats:
             "concurrency": self._operators.threads.size,
         }
         manifest = self._versions.manifest or Manifest()
-        if manifest.pooled:
+        if any(spec.is_pooled for spec in manifest.specs.values()):
             members["concurrency"] = self._operators.processes.size
             members["processes"] = self._versions.pool_pids
             own_limit = self._operators.runner_settings.limits.steps

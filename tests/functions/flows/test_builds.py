@@ -18,6 +18,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import add_pool, list_code
 
 ROUNDS = 4
 
@@ -69,7 +70,7 @@ class Fleet(StoredLedger):
             self.runs.policy.on_worker(id)
             self.catalog.threads[id] = 10
             self.catalog.on_build(id, id.partition("-")[0])
-            self.catalog.on_list(id, ["order", "charge", *["receipt"] * id.startswith("new")], flows=["order"])
+            list_code(self.catalog, id, ["order", "charge", *["receipt"] * id.startswith("new")], flows=["order"])
 
     def start(self, steps=10):
         run = self.submit("", ("order",))
@@ -265,7 +266,7 @@ def test_a_pool_call_waits_for_a_process_of_its_build():
     fleet.scale("new-1", "old-1")
     fleet.environment.processes = lambda label: 2
     for id in fleet.workers:
-        fleet.catalog.on_pool(id, 1, ["charge"])
+        add_pool(fleet.catalog, id, 1, ["charge"])
     _, second = fleet.commit()
     assert placement.find_process(fleet.runs, second, second.current, fleet.workers, 0.0) is None
     assert fleet.runs.pools.next_to_start(fleet.workers) is None

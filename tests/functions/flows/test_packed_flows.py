@@ -14,6 +14,7 @@ from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import AskFlow, ReadPublished, ReadStream
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.runs import ListRuns, Result
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.core.blobs import named_blobs
 from dida.scheduler.ledger.life import packing
 from dida.scheduler.ledger.store import packs
@@ -162,7 +163,7 @@ def test_a_packed_call_is_hidden_once_its_workflow_turns_out_to_be_sensitive(d, 
     jobs = d.system.durable.ledger.jobs
     (call,) = jobs.packed.calls_of(run.id)
     assert not jobs.sensitivity.covers(call)
-    monkeypatch.setattr(d.system.catalog, "_is_sensitive", lambda name: name == "steps")
+    monkeypatch.setitem(d.system.catalog._specs, "steps", TaskSpec(is_flow=True, sensitive=True))
     assert jobs.sensitivity.covers(call)
 
 

@@ -22,6 +22,7 @@ from dida.scheduler.ledger.leading.leadership import HEARTBEAT, POLL, TAKEOVER
 from dida.scheduler.ledger.life import cancellation
 from dida.scheduler.ledger.store.effects import Release
 from tests.support.leaders import LeadingScheduler, failure_of
+from tests.support.specs import add_labels
 
 LEASE = TAKEOVER - HEARTBEAT
 
@@ -155,7 +156,7 @@ def test_a_leader_without_a_recent_commit_does_not_fence(leader):
 
 def test_an_adopted_step_keeps_the_label_of_its_queue_and_the_build_of_its_flow(leader):
     for worker, labels in (("w1", ["eu"]), ("w2", [])):
-        leader.runs.catalog.on_labels(worker, labels, {})
+        add_labels(leader.runs.catalog, worker, labels, {})
     leader.ledger.answer(ChangeQueue("set", "local", on="eu"))
     leader.submit("a", queue="local")
     request = leader.reply(leader.asked(Execute)[-1])
@@ -324,7 +325,7 @@ def test_a_step_that_waits_for_a_label_does_not_hold_up_other_inherited_steps(le
     leader.submit("b")
     running(leader)
     leader.restart()
-    leader.runs.catalog.on_labels("w1", [], {"b": "gpu"})
+    add_labels(leader.runs.catalog, "w1", [], {"b": "gpu"})
     leader.tick()
     assert [each.request.assignment.operator for each in leader.asked(Execute)] == ["a"] * 3
 

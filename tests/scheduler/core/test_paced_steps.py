@@ -10,11 +10,12 @@ from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.messages import FIRST
 from dida.scheduler.runs import reported
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool, list_code
 
 
 def listing(leader, **more):
     for worker in ("w1", "w2"):
-        leader.runs.catalog.on_list(worker, ["a", "b"], **more)
+        list_code(leader.runs.catalog, worker, ["a", "b"], **more)
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def test_the_rate_counts_from_the_end_of_a_wait_for_a_thread(leader):
 
 
 def test_the_rate_counts_from_the_end_of_a_wait_for_a_process(leader):
-    leader.runs.catalog.on_pool("w1", 1, ["a", "b"])
+    add_pool(leader.runs.catalog, "w1", 1, ["a", "b"])
     leader.machine.election.environment.processes = lambda label: 2  # as when quick steps are committed in advance
     del leader.workers.reachable["w2"]
     leader.submit("b")
@@ -64,7 +65,7 @@ def test_waiting_steps_are_not_looked_at_while_none_has_a_rate(leader):
 def test_a_step_that_has_waited_for_its_operator_asks_for_a_permit():
     leader = LeadingScheduler()
     leader.submit("late")
-    leader.runs.catalog.on_list("w1", ["late"], rates={"late": 1.0})
+    list_code(leader.runs.catalog, "w1", ["late"], rates={"late": 1.0})
     leader.tick()
     (query,) = leader.asked(Execute)
     assert (query.request.parent.limited, query.request.ask, query.request.epoch > FIRST) == (True, True, True)

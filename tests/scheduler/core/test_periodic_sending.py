@@ -9,6 +9,7 @@ from dida.scheduler.core.demand import has_waiting_work
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.life import jobs
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool
 
 SENDER = PERIODIC_SENDER + "shop"
 
@@ -16,7 +17,7 @@ SENDER = PERIODIC_SENDER + "shop"
 def list_operators(leader, *operators):
     for worker in ("w1", "w2"):
         leader.runs.catalog.on_list(worker, operators)
-        leader.runs.catalog.on_pool(worker, 1, ["b"])
+        add_pool(leader.runs.catalog, worker, 1, ["b"])
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.leading.leadership import HEARTBEAT, TAKEOVER
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool
 
 
 @pytest.fixture
@@ -13,7 +14,7 @@ def leader():
     """Each of its two workers has one process, which executes a plain run of `a`."""
     leader = LeadingScheduler()
     for worker in leader.workers.reachable:
-        leader.runs.catalog.on_pool(worker, 1, ["a"])
+        add_pool(leader.runs.catalog, worker, 1, ["a"])
     for _ in leader.workers.reachable:
         leader.machine.submit(Run("in", ("a",)))
         leader.reply(leader.asked(Execute)[-1])

@@ -10,6 +10,7 @@ from dida.protocols.wire.runs import CallInfo, Cancel, Run
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs import placement
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool
 
 
 @pytest.fixture
@@ -18,7 +19,7 @@ def leader():
     leader = LeadingScheduler()
     leader.runs.catalog.on_reservation("w2", ["checkout"])
     for worker in ("w1", "w2"):
-        leader.runs.catalog.on_pool(worker, 1, ["b"])
+        add_pool(leader.runs.catalog, worker, 1, ["b"])
     leader.ledger.answer(ChangeQueue("set", "checkout"))
     return leader
 

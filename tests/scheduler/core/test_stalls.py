@@ -8,6 +8,7 @@ from dida.protocols.wire.chains import Execute, Holding
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.runs import Cancel, Run
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool
 
 SENDER = PERIODIC_SENDER + "shop"
 
@@ -20,7 +21,7 @@ class Stalled(LeadingScheduler):
         self.without_thread = set()
         for worker in self.workers.reachable:
             self.runs.catalog.on_list(worker, ["a", "b", SENDER])
-            self.runs.catalog.on_pool(worker, 1, ["b"])
+            add_pool(self.runs.catalog, worker, 1, ["b"])
 
     def send(self, operator, is_durable):
         (reply,) = self.start(self.machine.submit(Run("in", (operator,), durable=is_durable)))

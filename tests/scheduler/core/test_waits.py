@@ -11,6 +11,7 @@ from dida.protocols.wire.runs import Cancel, Run
 from dida.scheduler.core.loans import MAX_DEPTH
 from dida.scheduler.runs.run_view import still_running
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import add_pool
 
 SLOTS = 8
 
@@ -168,7 +169,7 @@ def test_a_deadlock_is_reported_until_it_ends(leader, limits):
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_waiters_that_fill_the_pool_are_reported(leader, is_sent):
     for worker in leader.workers.reachable:
-        leader.runs.catalog.on_pool(worker, 1, ["a"])
+        add_pool(leader.runs.catalog, worker, 1, ["a"])
     *parents, child = (leader.submit("a") for _ in range(3))
     awaited = child if is_sent else "the-end-of-a-chain"
     leader.hold(parents[0], awaited)
@@ -234,7 +235,7 @@ def test_a_run_that_two_steps_await_borrows_only_one_slot(leader):
 @pytest.mark.parametrize(("operator", "expected"), [("a", "a free thread"), ("b", "a free process of a worker")])
 def test_a_step_that_waits_on_its_worker_names_what_it_lacks(leader, operator, expected):
     for worker in leader.workers.reachable:
-        leader.runs.catalog.on_pool(worker, 1, ["b"])
+        add_pool(leader.runs.catalog, worker, 1, ["b"])
     job = leader.submit(operator)
     leader.hold(job, is_queued=True)
     assert leader.machine.view_of(job).durable.waiting_for == expected

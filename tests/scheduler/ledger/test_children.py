@@ -13,6 +13,7 @@ from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import list_code
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 
@@ -41,7 +42,7 @@ def test_a_flow_that_is_listed_while_its_launch_is_committed_is_not_sent_as_a_st
     children = Children(stored.ledger, runs)
     id = stored.submit(operators=("order",))
     stored.advance()
-    runs.catalog.on_list("w1", ["order"], flows=["order"])
+    list_code(runs.catalog, "w1", ["order"], flows=["order"])
     runs.catalog.threads["w1"] = 1
     assert children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS).unassigned
     assert not list(children.resume(WORKERS))
@@ -51,13 +52,13 @@ def test_a_flow_that_is_listed_while_its_launch_is_committed_is_not_sent_as_a_st
 def test_a_flow_needs_the_ledger_until_a_worker_lists_it_as_something_else():
     """A restarted worker has no list at first, and a plain run of a flow would fail."""
     catalog = Runs(LeastActive(), "test").catalog
-    catalog.on_list("w1", ["order"], flows=["order"])
+    list_code(catalog, "w1", ["order"], flows=["order"])
     catalog.on_unknown("w1")
-    assert catalog.needs_ledger(["order"], "")
+    assert catalog.declared.needs_ledger(["order"], "")
     catalog.on_list("w1", [])
-    assert catalog.needs_ledger(["order"], "")
+    assert catalog.declared.needs_ledger(["order"], "")
     catalog.on_list("w1", ["order"])
-    assert not catalog.needs_ledger(["order"], "")
+    assert not catalog.declared.needs_ledger(["order"], "")
 
 
 def test_a_step_does_not_fail_while_a_worker_is_importing_its_application():
@@ -98,8 +99,8 @@ def test_a_step_runs_again_if_the_attempt_that_has_won_is_superseded_in_the_stre
 def test_a_chain_with_an_sql_step_needs_the_ledger(code):
     catalog = Runs(LeastActive(), "test").catalog
     if code:
-        catalog.on_bundle(code, Manifest({"log": "shop.py", "pay": "shop.py"}, sql_steps=("pay",)))
+        catalog.declared.on_bundle(code, Manifest({"log": "shop.py", "pay": "shop.py"}, sql_steps=("pay",)))
     else:
-        catalog.on_list("w1", ["log", "pay"], sql_steps=["pay"])
-    assert catalog.needs_ledger(["log", "pay"], code)
-    assert not catalog.needs_ledger(["log"], code)
+        list_code(catalog, "w1", ["log", "pay"], sql_steps=["pay"])
+    assert catalog.declared.needs_ledger(["log", "pay"], code)
+    assert not catalog.declared.needs_ledger(["log"], code)

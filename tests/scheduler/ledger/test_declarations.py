@@ -27,7 +27,7 @@ class Leader(StoredLedger):
     def live(self, seconds, **workers):
         """Let exactly these workers live for so long, and return the queue's and the schedule's numbers."""
         for id in {*self.workers, *workers}:
-            self.environment.catalog.on_declaration(id, workers.get(id))
+            self.environment.catalog.declared.on_declarations(id, workers.get(id), None)
             self.environment.catalog.on_list(id, ["a"])
         self.workers = workers
         self.started = self.advance() + self.advance(seconds)

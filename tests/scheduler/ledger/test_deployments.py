@@ -104,8 +104,8 @@ def test_pinned_runs_go_only_to_workers_that_announce_support():
     runs, workers = Runs(LeastActive(), "life"), dict.fromkeys(("old", "new", "dask"), ("host", 1))
     for id in workers:
         runs.policy.on_worker(id)
-    runs.catalog.on_bundle("v1", Manifest({"a": "a.py", "b": "b.py"}, engines={"b": "dask"}))
-    runs.catalog.on_deployed("v1", 1.0)
+    runs.catalog.declared.on_bundle("v1", Manifest({"a": "a.py", "b": "b.py"}, engines={"b": "dask"}))
+    runs.catalog.declared.on_deployed("v1", 1.0)
     with pytest.raises(Unavailable, match="upgrade"):
         placement.start_run(runs, "", ["a"], {}, workers, 0.0)
     runs.catalog.engines.update(new=[], dask=["dask"])

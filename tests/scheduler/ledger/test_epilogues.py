@@ -6,6 +6,7 @@ import dida
 from dida.errors import BadRequest
 from dida.testing import local_client
 from dida.worker.runner.code.loading import NoOperator, OperatorFolder
+from tests.support.specs import specs_in
 
 
 @pytest.fixture
@@ -86,8 +87,9 @@ def test_a_folder_lists_its_hooks_before_any_run(tmp_path):
     (tmp_path / "a.py").write_text(user.format("def alert(failure): ...", "alert", "first"))
     (tmp_path / "b.py").write_text(user.format("from shared import call", "call", "second"))
     (tmp_path / "c.py").write_text(user.format("from shared import plain", "plain", "third"))
+    hooks = {name: spec.on_failure for name, spec in specs_in(tmp_path).items() if spec.on_failure}
+    assert hooks == {"first": "alert", "second": "page"}
     folder = OperatorFolder(str(tmp_path))
-    assert folder.failure_hooks(folder.operators()) == {"first": "alert", "second": "page"}
     assert folder.find("alert").name == "alert"
     with pytest.raises(NoOperator, match=r"add @dida\.operator"):
         folder.find("third")

@@ -15,6 +15,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import add_labels, add_pool
 
 CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
 
@@ -26,7 +27,7 @@ class Labelled(StoredLedger):
         for id, operators, labels in (("w1", ["cpu"], ()), ("g1", ["cpu", "gpu"], ["gpu"])):
             self.runs.policy.on_worker(id)
             catalog.on_list(id, operators)
-            catalog.on_labels(id, labels, {"gpu": "gpu"})
+            add_labels(catalog, id, labels, {"gpu": "gpu"})
             catalog.threads[id] = 2
         super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
 
@@ -88,7 +89,7 @@ def test_a_deployment_without_the_label_frees_the_runs():
     stored = Labelled()
     run = stored.submit(operators=("gpu",))
     assert stored.advance() == []
-    stored.runs.catalog.on_bundle("v2", Manifest({"gpu": "gpu.py"}))
+    stored.runs.catalog.declared.on_bundle("v2", Manifest({"gpu": "gpu.py"}))
     stored.jobs.code = "v2"
     assert stored.advance() == [run]
 
@@ -125,7 +126,7 @@ def test_all_runs_end_and_no_limit_is_exceeded(seed):
 
 def pooled():
     stored = Labelled(gpu_threads=4)
-    stored.runs.catalog.on_pool("w1", 1, ["heavy"])
+    add_pool(stored.runs.catalog, "w1", 1, ["heavy"])
     stored.ledger.environment.processes = lambda label: 1
     return stored
 
@@ -190,7 +191,7 @@ def test_a_free_process_without_the_label_of_the_queue_stays_free():
     stored.ledger.environment.processes = lambda label: 2
     stored.answer(ChangeQueue("set", "q", on="gpu"))
     for id in CPU | GPU:
-        stored.runs.catalog.on_pool(id, 1, ["cpu"])
+        add_pool(stored.runs.catalog, id, 1, ["cpu"])
         stored.submit(operators=("cpu",), queue="q")
     stored.advance()
     _, (_, second) = launched(stored, CPU | GPU)
@@ -212,7 +213,7 @@ def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment
     assert stored.waiting_for(run) == "a worker that has shop.new"
     if code:
         catalog.engines["w1"] = ()
-        catalog.on_bundle(code, Manifest({"shop.new": "shop.py"}))
+        catalog.declared.on_bundle(code, Manifest({"shop.new": "shop.py"}))
         stored.jobs.code = code
     else:
         catalog.on_list("w1", ["shop.new"])
@@ -231,7 +232,7 @@ def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_
     stored.advance(10_000)
     assert not list(children.resume(CPU)) and not stored.jobs.backlogs["default"].running
     catalog.engines["w1"] = ()
-    catalog.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
+    catalog.declared.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
     stored.jobs.code = "v2"
     assert list(children.resume(CPU)) == [child] and child.code == "v2"
 

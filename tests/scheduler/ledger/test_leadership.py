@@ -17,6 +17,7 @@ from dida.scheduler.ledger.store import table
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.table import LEADER, STAGED
 from tests.support.ledgers import store
+from tests.support.specs import list_code
 
 
 class Store:
@@ -159,7 +160,7 @@ def test_a_stall_does_not_bunch_the_starts_of_a_rate_limited_queue(stall, limit)
     leader.ledger.environment.room = lambda: 10
     leader.ledger.answer(ChangeQueue("set", "slow", **({} if limit == "operator" else {limit: 1.0})))
     if limit == "operator":
-        leader.ledger.environment.catalog.on_list("w1", ["a"], rates={"a": 1.0})
+        list_code(leader.ledger.environment.catalog, "w1", ["a"], rates={"a": 1.0})
     for input in "ab":
         leader.ledger.answer(Run(input, ("a",), queue="slow", queue_key="key"))
     if stall == "linger":

@@ -9,6 +9,7 @@ from dida.protocols.wire.messages import Epoch
 from dida.protocols.wire.runs import CallInfo, Cancel
 from dida.scheduler.ledger.leading.problems import problems_of
 from tests.scheduler.ledger.test_labels import CPU, GPU, Labelled, launched
+from tests.support.specs import list_code
 
 CAUSE = "jobs.py line 3: SyntaxError: invalid syntax"
 FUNCTIONS = [
@@ -112,8 +113,8 @@ def test_a_chain_of_functions_gets_as_far_as_the_step_that_needs_a_label(stored)
 def test_a_function_leaves_its_deployment_only_if_that_lacks_it(stored, pinned, code):
     catalog = stored.runs.catalog
     catalog.engines["w1"] = ()
-    catalog.on_bundle("v1", pinned)
-    catalog.on_bundle("v2", Manifest({"pay": "jobs.py"}))
+    catalog.declared.on_bundle("v1", pinned)
+    catalog.declared.on_bundle("v2", Manifest({"pay": "jobs.py"}))
     job = stored.jobs.all[stored.submit(operators=("pay",), call=CallInfo(files={"pay": "jobs.py"}))]
     job.code, stored.jobs.code = "v1", "v2"
     assert stored.jobs.labels.code_for(job) == code
@@ -143,8 +144,7 @@ def test_a_run_by_name_does_not_start_before_the_import_has_shown_its_queue(stor
     assert stored.advance(1) == []
 
     catalog.on_loading("w1", False)
-    catalog.on_list("w1", operators)
-    catalog.on_task_queues("w1", dict.fromkeys(operators, ("mail", None)))
+    list_code(catalog, "w1", operators, task_queues=dict.fromkeys(operators, ("mail", None)))
     assert stored.advance() == [run]
     assert stored.jobs.all[run].queue == queue
 

@@ -29,8 +29,8 @@ class Leader(StoredLedger):
     def live(self, seconds, **workers):
         """Let exactly these workers live for so long, and return the hours of each schedule."""
         for id in {*self.workers, *workers}:
-            self.environment.catalog.on_declaration(id, Declaration() if self.images and id in workers else None)
-            self.environment.catalog.on_periodic(id, workers.get(id))
+            declaration = Declaration() if self.images and id in workers else None
+            self.environment.catalog.declared.on_declarations(id, declaration, workers.get(id))
         self.workers = workers
         self.advance()
         self.advance(seconds)
@@ -51,8 +51,8 @@ def test_a_projects_code_applies_at_once_and_a_pause_lasts():
 def test_deployed_code_outranks_that_of_the_workers():
     leader = Leader(images=False)
     leader.live(0, w=code(a=1))
-    leader.environment.catalog.on_bundle("v1", Manifest(periodic=code(b=1)))
-    leader.environment.catalog.current = "v1"
+    leader.environment.catalog.declared.on_bundle("v1", Manifest(periodic=code(b=1)))
+    leader.environment.catalog.declared.current = "v1"
     assert leader.live(1, w=code(a=1)) == {"b": 1}
 
 

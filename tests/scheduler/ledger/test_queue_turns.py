@@ -18,6 +18,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import add_labels, add_pool, list_code
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 
@@ -30,8 +31,8 @@ class Busy(StoredLedger):
         self.runs.policy.on_worker("w1")
         catalog = self.runs.catalog
         catalog.on_list("w1", operators)
-        catalog.on_labels("w1", ["gpu"], {"gpu": "gpu"})
-        catalog.on_pool("w1", places, ["pooled"])
+        add_labels(catalog, "w1", ["gpu"], {"gpu": "gpu"})
+        add_pool(catalog, "w1", places, ["pooled"])
         catalog.threads["w1"] = 4
         super().__init__(
             room=4,
@@ -155,14 +156,14 @@ def test_runs_keep_their_order_while_the_only_worker_loads_its_code():
     it.submit(operators=("pooled",))
     assert it.advance() == []
     it.runs.catalog.loading.clear()
-    it.runs.catalog.on_list("w1", ["pooled"])
+    list_code(it.runs.catalog, "w1", ["pooled"], pooled=["pooled"])
     it.finish(running)
     assert it.advance(1) == [first]
 
 
 def test_a_pause_holds_back_hooks_but_not_the_record_of_a_revocation():
     it = Busy(["mail"])
-    it.runs.catalog.on_list("w1", ["plain", "epilogue", "hook"], failure_hooks={"plain": "hook"})
+    list_code(it.runs.catalog, "w1", ["plain", "epilogue", "hook"], failure_hooks={"plain": "hook"})
     it.answer(ChangeQueue("pause", "default"))
     failing = it.submit(operators=("plain",), queue="mail")
     assert it.advance() == [failing]
@@ -201,7 +202,7 @@ NAMES = CallInfo(full_name="shop_clean_up")
 
 def test_a_run_is_not_given_to_another_task_that_has_its_short_name():
     it = Busy()
-    it.runs.catalog.on_list("w1", ["clean_up"], aliases={"blog_clean_up": "clean_up"})
+    list_code(it.runs.catalog, "w1", ["clean_up"], aliases={"blog_clean_up": "clean_up"})
     it.submit(operators=("shop_clean_up",), call=NAMES)
     assert it.dispatch() + it.dispatch() == []
 
@@ -222,7 +223,7 @@ def test_a_run_finds_its_task_under_a_new_name(sent_as, listed, runs_as, expects
     it.answer(ChangeQueue("set", "default", concurrency=2))
     runs = [it.submit(operators=(sent_as,), call=NAMES) for _ in range(3)]
     assert it.dispatch() + it.dispatch() == []
-    it.runs.catalog.on_list("w1", listed, aliases={"shop_clean_up": "clean_up"} if len(listed) == 1 else {})
+    list_code(it.runs.catalog, "w1", listed, aliases={"shop_clean_up": "clean_up"} if len(listed) == 1 else {})
     assert it.dispatch() + it.dispatch() == [runs_as] * 2
     it.finish(runs[0])
     assert it.dispatch() == [runs_as]
@@ -233,7 +234,7 @@ def test_a_run_finds_its_task_under_a_new_name(sent_as, listed, runs_as, expects
 def test_a_run_is_stranded_if_its_deployment_lacks_an_operator_that_all_workers_have_in_their_own_code():
     busy = Busy()
     busy.runs.catalog.engines["w1"] = ()
-    busy.runs.catalog.on_bundle("v1", Manifest({"other": "other.py"}))
+    busy.runs.catalog.declared.on_bundle("v1", Manifest({"other": "other.py"}))
     job = busy.jobs.all[busy.submit(operators=("plain",))]
     assert busy.jobs.labels.stranded(job) is None
     busy.jobs.code = "v1"

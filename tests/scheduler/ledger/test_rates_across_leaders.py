@@ -8,6 +8,7 @@ from dida.scheduler.ledger.queueing.rates import SPACING
 from dida.scheduler.ledger.store.rows import Key
 from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import list_code
 
 HOUR, DAY = 3600, 86_400
 kinds = pytest.mark.parametrize("kind", ["rate", "per_key_rate", "operator"])
@@ -16,7 +17,7 @@ kinds = pytest.mark.parametrize("kind", ["rate", "per_key_rate", "operator"])
 def limited(kind, interval):
     """Return a ledger in which the runs of `a` with one key in `q` have that kind of rate. It keeps no ended run."""
     it = Tenants(**({} if kind == "operator" else {kind: 1 / interval}))
-    it.environment.catalog.on_list("w1", OPERATORS, rates={"a": 1 / interval} if kind == "operator" else {})
+    list_code(it.environment.catalog, "w1", OPERATORS, rates={"a": 1 / interval} if kind == "operator" else {})
     it.environment.keep = 0
     it.advance()
     it.fail_over()

@@ -12,6 +12,7 @@ from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.ended.retention import KEY_AGE
 from dida.scheduler.ledger.store.rows import ENDED, FAILED, RUNNING, WAITING, Failure, Postponed
 from tests.scheduler.ledger.test_packed_runs import Aged
+from tests.support.specs import list_code
 
 EVENTS = 150
 OPTIONS = (
@@ -31,7 +32,7 @@ class RandomLedger(Aged):
 
     def __init__(self, seed):
         super().__init__(may_postpone=True, keep=6)
-        self.environment.catalog.on_list("w1", ["a", "undo", "main"], flows=["main"])
+        list_code(self.environment.catalog, "w1", ["a", "undo", "main"], flows=["main"])
         self.answer(ChangeQueue("set", "narrow", concurrency=1))
         self.answer(ChangeQueue("set", "keyed", per_key=1))
         self.random = Random(seed)

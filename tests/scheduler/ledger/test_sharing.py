@@ -21,6 +21,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import add_pool, list_code
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 OPERATORS = ("a", "pooled", "rated", "rated_pooled")
@@ -32,8 +33,8 @@ class Tenants(StoredLedger):
 
     def __init__(self, **limits):
         catalog = Catalog()
-        catalog.on_list("w1", OPERATORS, rates=RATES)
-        catalog.on_pool("w1", 2, ["pooled", "rated_pooled"])
+        list_code(catalog, "w1", OPERATORS, rates=RATES)
+        add_pool(catalog, "w1", 2, ["pooled", "rated_pooled"])
         super().__init__(
             catalog=catalog, workers=lambda: WORKERS, processes=lambda label: 2, labelled_threads=lambda label: 1
         )
@@ -299,7 +300,7 @@ def test_a_new_rate_of_an_operator_applies_to_the_runs_that_wait_for_the_old_one
     it = Tenants()
     first, second = it.send("", "rated"), it.send("", "rated")
     assert it.advance() == [first]
-    it.environment.catalog.on_list("w1", OPERATORS, rates={"rated": 10.0})
+    list_code(it.environment.catalog, "w1", OPERATORS, rates={"rated": 10.0})
     assert it.advance(0.2) == [second]
 
 
@@ -364,16 +365,16 @@ def test_the_new_settings_are_stored_listed_and_tagged():
 
 def test_the_catalog_has_the_lowest_rate_and_keeps_it_while_no_worker_lists_the_operator():
     catalog = Catalog()
-    catalog.on_list("w1", ["mail"], rates={"mail": 2.0})
-    catalog.on_list("w2", ["mail"], rates={"mail": 5.0})
-    assert (catalog.rate_of("mail"), catalog.needs_ledger(["mail"], "")) == (2.0, True)
+    list_code(catalog, "w1", ["mail"], rates={"mail": 2.0})
+    list_code(catalog, "w2", ["mail"], rates={"mail": 5.0})
+    assert (catalog.declared.spec("mail", "").rate, catalog.declared.needs_ledger(["mail"], "")) == (2.0, True)
     for worker in ("w1", "w2"):
-        catalog.on_unknown(worker)
-    assert catalog.rate_of("mail") == 5.0
+        catalog.forget_code(worker)
+    assert catalog.declared.spec("mail", "").rate == 5.0
     catalog.on_list("w1", ["mail"])
-    assert (catalog.rate_of("mail"), catalog.needs_ledger(["mail"], "")) == (0.0, False)
-    catalog.on_bundle("code", Manifest({"mail": "mail.py"}, rates={"mail": 3.0}))
-    assert (catalog.of("code").rate_of("mail"), catalog.needs_ledger(["mail"], "code")) == (3.0, True)
+    assert (catalog.declared.spec("mail", "").rate, catalog.declared.needs_ledger(["mail"], "")) == (0.0, False)
+    catalog.declared.on_bundle("code", Manifest({"mail": "mail.py"}, rates={"mail": 3.0}))
+    assert (catalog.declared.spec("mail", "code").rate, catalog.declared.needs_ledger(["mail"], "code")) == (3.0, True)
 
 
 def test_a_long_backlog_is_sorted_over_several_ticks(monkeypatch):

@@ -4,10 +4,12 @@ import pytest
 
 from dida.protocols.wire.deployments import Manifest
 from dida.protocols.wire.durable import ChangeQueue
-from dida.protocols.wire.options import TaskQueue
 from dida.protocols.wire.runs import Cancel
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
+from dida.scheduler.runs.declared_code import OwnCode
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import list_code
 
 
 @pytest.fixture
@@ -16,8 +18,7 @@ def it():
 
 
 def declare(it, *declared):
-    it.environment.catalog.on_list("w1", ["a"])
-    it.environment.catalog.on_task_queues("w1", {"a": declared} if declared else {})
+    list_code(it.environment.catalog, "w1", ["a"], task_queues={"a": declared} if declared else {})
     it.advance()
 
 
@@ -30,13 +31,13 @@ def test_listing_a_task_creates_its_queue_and_leaves_an_existing_one_alone(it):
     it.answer(ChangeQueue("pause", "mail"))
     declare(it, "mail", 1)
     assert it.jobs.backlogs["mail"].settings.paused
-    assert it.environment.catalog.has_declarations
+    assert it.environment.catalog.declared.has_declarations
 
 
 def test_a_deployment_creates_the_queues_of_its_tasks(it):
     catalog = it.environment.catalog
-    catalog.on_bundle("v1", Manifest({"a": "a.py"}, task_queues={"a": TaskQueue("mail", 5)}))
-    catalog.on_deployed("v1", 0.0)
+    catalog.declared.on_bundle("v1", Manifest({"a": "a.py"}, task_queues={"a": ("mail", 5)}))
+    catalog.declared.on_deployed("v1", 0.0)
     it.jobs.code = "v1"
     it.advance()
     assert "mail" in it.jobs.backlogs
@@ -71,7 +72,7 @@ def test_a_stored_run_keeps_its_queue_when_the_code_changes(it, first, kept):
 def test_a_debounced_run_is_joined_while_no_worker_lists_its_task(it):
     declare(it, "mail", None)
     first = it.submit(unique="key", debounce=5)
-    it.environment.catalog.on_unknown("w1")
+    it.environment.catalog.forget_code("w1")
     assert it.submit(unique="key", debounce=5) == first
 
 
@@ -104,7 +105,35 @@ def test_a_run_that_started_before_its_task_was_listed_stays_where_it_is(it):
 
 def test_the_newest_declaration_counts_while_workers_differ(it):
     declare(it, "mail", 5)
-    it.environment.catalog.on_list("w2", ["a"])
-    it.environment.catalog.on_task_queues("w2", {"a": ("other", 9)})
+    list_code(it.environment.catalog, "w2", ["a"], task_queues={"a": ("other", 9)})
     declare(it, "mail", 5)  # the older worker repeats its list
     assert place(it, it.submit()) == ("other", 9)
+
+
+def test_a_slow_worker_still_decides_the_queue(it):
+    declare(it, "mail", 5)
+    it.environment.catalog.on_unknown("w1")
+    assert place(it, it.submit()) == ("mail", 5)
+
+
+def test_a_new_queue_has_the_limits_that_came_with_the_code_before_its_first_run(it):
+    it.room = 10
+    catalog = it.environment.catalog
+    catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(is_complete=False)}))
+    runs = [it.submit() for _ in range(3)]
+    assert it.advance() == []
+
+    limits = ChangeQueue("set", "mail", concurrency=1)
+    catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(queue="mail")}, queues=(limits,)))
+    assert it.advance() == runs[:1]
+
+
+def test_a_queue_that_the_code_names_takes_runs_at_once_and_keeps_later_limits(it):
+    catalog = it.environment.catalog
+    catalog.on_list("w1", ["a"], code=OwnCode({}, queues=(ChangeQueue("set", "reports", concurrency=1),)))
+    assert place(it, it.submit(queue="reports")) == ("reports", 0)
+
+    it.answer(ChangeQueue("set", "reports", concurrency=7))
+    catalog.on_list("w2", ["a"], code=OwnCode({}, queues=(ChangeQueue("set", "reports", concurrency=1),)))
+    it.advance()
+    assert it.jobs.backlogs["reports"].settings.concurrency == 7

@@ -7,6 +7,7 @@ import pytest
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import Cancel
 from tests.scheduler.ledger.test_sharing import OPERATORS, Tenants
+from tests.support.specs import list_code
 
 
 class Rivals(Tenants):
@@ -14,7 +15,7 @@ class Rivals(Tenants):
 
     def __init__(self, kind, own_interval, operator_interval, **limits):
         super().__init__(**{kind: 1 / own_interval}, **limits)
-        self.environment.catalog.on_list("w1", OPERATORS, rates={"rated": 1 / operator_interval})
+        list_code(self.environment.catalog, "w1", OPERATORS, rates={"rated": 1 / operator_interval})
         self.starts = {}
         self.send("x", "a")
         self.live(0.37)

@@ -4,8 +4,10 @@ import pytest
 
 from dida.scheduler.runs import placement, recovery, reported
 from dida.scheduler.runs.catalog import MAX_NAMES, Catalog, meant
+from dida.scheduler.runs.declared_code import UNLISTED
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
+from tests.support.specs import list_code
 
 WORKERS = {f"w{n}": ("localhost", 4000 + n) for n in (1, 2, 3)}
 
@@ -109,12 +111,12 @@ def test_a_step_whose_only_worker_is_gone() -> None:
 def test_answers_follow_the_lists():
     """What all lists share is not found at a worker without a list, and a forgotten list takes its flows along."""
     lists = Catalog()
-    lists.on_list("w1", ["A", "checkout"], flows=["checkout"])
+    list_code(lists, "w1", ["A", "checkout"], flows=["checkout"])
     assert lists.all_found(["A"], WORKERS)
     assert not lists.all_found(["A"], {"w2": WORKERS["w2"]})
-    assert lists.needs_ledger(["checkout"], "")
-    lists.on_unknown("w1")
-    assert lists.is_flow("checkout") is None
+    assert lists.declared.needs_ledger(["checkout"], "")
+    lists.forget_code("w1")
+    assert lists.declared.listed("checkout", "") is UNLISTED
 
 
 def test_a_hint_names_the_users_tasks_before_those_of_celery():

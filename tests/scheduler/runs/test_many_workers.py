@@ -10,6 +10,7 @@ from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.fleet import MAX_ANSWERS, Fleet
 from dida.scheduler.runs.pools import Pools
 from dida.scheduler.runs.scheduling import POLICIES, LeastActive, RoundRobin
+from tests.support.specs import add_labels, add_pool
 
 IDS = [f"w{number}" for number in range(12)]
 
@@ -65,7 +66,7 @@ def test_free_processes_are_those_that_a_scan_finds():
     rng, catalog, ids = Random(1), Catalog(), IDS[:6]
     pools, run = Pools(catalog), object()
     for _ in range(1000):
-        catalog.on_pool(rng.choice(ids), rng.randrange(5), ["a"])
+        add_pool(catalog, rng.choice(ids), rng.randrange(5), ["a"])
         catalog.on_pool_group(rng.choice(ids), rng.choice(["", "", "host1", "host2", *ids[:2]]), rng.randrange(7))
         pools._taken = Counter(rng.choices(ids, k=rng.randint(1, 10)))
         pools.workers[run] = own = rng.choice(list(pools._taken))
@@ -78,7 +79,7 @@ def test_free_processes_are_those_that_a_scan_finds():
 
 def test_a_fleet_is_scanned_once_for_each_question():
     catalog, fleet = Catalog(), fleet_of(IDS)
-    catalog.on_labels("w1", ["gpu"], {})
+    add_labels(catalog, "w1", ["gpu"], {})
     assert list(catalog.with_label("gpu", fleet)) == ["w1"]
     assert catalog.with_label("gpu", fleet) is catalog.with_label("gpu", fleet)
     assert catalog.with_label("other", fleet) == {}
@@ -94,21 +95,21 @@ def test_a_fleet_keeps_a_bounded_number_of_answers():
 def test_the_answers_follow_the_deployments():
     catalog, fleet = Catalog(), fleet_of(["w1"])
     catalog.engines["w1"] = ()
-    catalog.on_pool("w1", 4, ["a"])
+    add_pool(catalog, "w1", 4, ["a"])
     catalog.on_pool_group("w1", "host", 2)
-    catalog.on_bundle("v1", Manifest(operators={"a": "a.py"}))
+    catalog.declared.on_bundle("v1", Manifest(operators={"a": "a.py"}))
     assert catalog.of("v2").able("a", fleet), "a deployment that is not loaded may have any operator"
-    catalog.on_bundle("v2", Manifest(operators={"b": "b.py"}))
+    catalog.declared.on_bundle("v2", Manifest(operators={"b": "b.py"}))
     assert catalog.of("v1").able("a", fleet)
     assert not catalog.of("v2").able("a", fleet)
     assert catalog.count_processes("", fleet) == 2
-    catalog.on_deployed("v2", 1.0)
+    catalog.declared.on_deployed("v2", 1.0)
     assert catalog.count_processes("", fleet) == 4
 
 
 def test_the_answers_follow_the_label_that_an_operator_needs():
     catalog, fleet = Catalog(), fleet_of(["w1", "w2"])
-    catalog.on_labels("w1", ["gpu"], {})
+    add_labels(catalog, "w1", ["gpu"], {})
     assert len(catalog.able("a", fleet)) == 2
-    catalog.on_labels("w2", [], {"a": "gpu"})
+    add_labels(catalog, "w2", [], {"a": "gpu"})
     assert list(catalog.able("a", fleet)) == ["w1"]

@@ -2,12 +2,13 @@
 
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.pools import Pools
+from tests.support.specs import add_pool
 
 
 def test_a_worker_and_its_stand_in_share_one_pool():
     catalog = Catalog()
     for worker in ("w1", "w2"):
-        catalog.on_pool(worker, 4, ["pooled"])
+        add_pool(catalog, worker, 4, ["pooled"])
     catalog.on_pool_group("w2", "w1")
     pools = Pools(catalog)
     pools._taken.update(w1=2, w2=1)

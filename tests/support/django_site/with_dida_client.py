@@ -6,6 +6,8 @@ from django.test import TestCase, override_settings
 from shop import tasks
 from shop.models import Order
 
+from tests.support.specs import list_code
+
 
 @pytest.fixture(autouse=True)
 def _rolled_back():
@@ -48,7 +50,7 @@ def test_a_large_argument_is_enqueued_on_commit_under_the_id_of_its_result(dida_
 
 def test_django_logs_a_sensitive_tasks_error_without_its_message(dida_client, caplog):
     catalog = dida_client.system.durable.machine.runs.catalog
-    catalog.on_list("another", ["fail"], sensitive=["fail"])
+    list_code(catalog, "another", ["fail"], sensitive=["fail"])
     failed = tasks.fail.get_result(tasks.fail.enqueue("own").id)
     assert "OutOfStockError: no tea" in failed.errors[0].traceback
     assert "OutOfStockError: (hidden)" in caplog.text and "OutOfStockError: no tea" not in caplog.text

@@ -14,29 +14,38 @@ from dida.protocols.wire.flows import Event
 from dida.protocols.wire.hidden_errors import hide_reason
 from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.store.rows import Job, PendingCompensation
-from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.declared_code import DeclaredCode
 from dida.scheduler.runs.quotations import quotes_any
 
 
 class Sensitivity:
     """The calls, compensations and epilogues of a sensitive run are sensitive too."""
 
-    def __init__(self, get: Callable[[str], Job | None], catalog: Catalog) -> None:
+    def __init__(self, get: Callable[[str], Job | None], declared: DeclaredCode) -> None:
         self._get = get
-        self._catalog = catalog
+        self._declared = declared
 
     def covers(self, job: Job) -> bool:
-        """Return True if a run is sensitive, whether or not it has the mark yet."""
-        if self._catalog.is_sensitive(job.operators, job.call):
+        """Return True if a run must be hidden now: it is sensitive, or its task may yet turn out to be."""
+        return self._is_sensitive(job) or (self._declared.has_incomplete and self._may_be_sensitive(job))
+
+    def _is_sensitive(self, job: Job) -> bool:
+        if self._declared.is_sensitive(job.operators, job.call):
             return True
-        if job.undo and self._catalog.is_sensitive(job.undo[:1], job.undo_call):  # it gets the same arguments
+        if job.code and any(self._declared.listed(name, job.code).sensitive for name in job.operators):
+            return True  # its version need not be the current one
+        if job.undo and self._declared.is_sensitive(job.undo[:1], job.undo_call):  # it gets the same arguments
             return True
-        return bool(job.parent) and (parent := self._get(job.parent)) is not None and self.covers(parent)
+        return bool(job.parent) and (parent := self._get(job.parent)) is not None and self._is_sensitive(parent)
+
+    def _may_be_sensitive(self, job: Job) -> bool:
+        version = self._declared.current if job.code is None else job.code
+        return any(self._declared.is_pending(name, version) for name in job.operators[len(job.steps) :])
 
     def covers_call(self, flow: Job, name: str, run: str) -> bool:
         """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""
         child = self._get(run)
-        return self._catalog.is_sensitive(name.split()) or self.covers(child or flow)
+        return self._declared.is_sensitive(name.split()) or self.covers(child or flow)
 
     def hides_error(self, job: Job) -> bool:
         """Return True if only a runner may read the message of a run's error."""
@@ -52,7 +61,7 @@ class Sensitivity:
         if event.kind != "error":
             return False
         call = self._get(event.id)
-        return bool(self._catalog.sensitive) if call is None else self.hides_error(call)
+        return bool(self._declared.sensitive) if call is None else self.hides_error(call)
 
     def quotes_error(self, text: str, events: Iterable[Event]) -> bool:
         """Return True if a text has the hidden message of one of the errors that a flow has received."""
@@ -61,12 +70,17 @@ class Sensitivity:
 
     def pass_on(self, source: Job, derived: Job | PendingCompensation) -> None:
         """Mark a run that comes from a sensitive one."""
-        if self.covers(source):
+        if self._is_sensitive(source):
             derived.call = as_sensitive(derived.call)
 
     def mark(self, job: Job) -> bool:
-        """Give a sensitive run its mark. Return True if that changes it."""
-        if (job.call is not None and job.call.sensitive) or not self.covers(job):
+        """Give a sensitive run its mark. Return True if that changes it.
+
+        A run that ends before its spec is complete gets the mark too, since the history cannot hide it later.
+        """
+        if job.call is not None and job.call.sensitive:
+            return False
+        if not (self.covers(job) if job.ended else self._is_sensitive(job)):
             return False
         job.call = as_sensitive(job.call)
         return True

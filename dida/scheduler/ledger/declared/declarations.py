@@ -92,7 +92,7 @@ class Declarations:
     def tick(self) -> None:
         """Apply the declarations that are due."""
         now = self._environment.now()
-        changes = self._environment.catalog.declaration_changes
+        changes = self._environment.catalog.declared.declaration_changes
         if now < self._next_review and changes == self._changes_seen:
             return
         self._next_review = now + REVIEW_INTERVAL
@@ -107,7 +107,7 @@ class Declarations:
 
     def _collect(self, now: float) -> None:
         living: list[Declaration] = []
-        for worker, declaration in self._environment.catalog.declarations.items():
+        for worker, declaration in self._environment.catalog.declared.declarations.items():
             if worker in self._environment.workers() and declaration not in living:
                 living.append(declaration)
         if living == self._living:

@@ -10,7 +10,7 @@ from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import MAX_PARTS, Deploy, Manifest
 from dida.scheduler.ledger.life.jobs import Jobs
-from dida.scheduler.ledger.store.effects import Deployed
+from dida.scheduler.ledger.store.effects import Acknowledge, Deployed
 from dida.scheduler.ledger.store.rows import ENDED, Bundle, BundlePart, Rollout
 
 MAX_HISTORY = 10
@@ -32,10 +32,12 @@ class Deployments:
         self._uploads = dict.fromkeys(uploaded - self.bundles.keys(), self._environment.now())
         """Versions that are not deployed yet, with the time of their last part."""
         self._unused: set[str] = set()
+        self.incomplete: set[str] = set()
+        """The versions that have code which no worker has imported yet."""
         for bundle in self.bundles.values():
-            self._environment.catalog.on_bundle(bundle.id, bundle.manifest)
+            self._announce(bundle.id, bundle.manifest)
         jobs.code = self.current
-        self._environment.catalog.on_deployed(self.current, self.rollout.changed)
+        self._environment.catalog.declared.on_deployed(self.current, self.rollout.changed)
 
     @property
     def current(self) -> str:
@@ -96,7 +98,7 @@ class Deployments:
             manifest = manifest or Manifest()
             self._table.put(Bundle(version, self.verify(version), now, manifest))
             self._uploads.pop(version, None)
-            self._environment.catalog.on_bundle(version, manifest)
+            self._announce(version, manifest)
         if request.action == "rollback":
             if len(rollout.history) < 2:
                 raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")
@@ -110,6 +112,20 @@ class Deployments:
         # Plain runs do not wait for a commit, so they must not see the version before it is stored.
         self._table.effects.append(Deployed(self.current, now))
 
+    def amend(self, version: str, manifest: Manifest) -> None:
+        """Store what a later inspection has added to a bundle's manifest."""
+        bundle = self.bundles[version]
+        bundle.manifest = manifest
+        self._table.put(bundle)
+        self._table.effects.append(Acknowledge())  # so that the batch is written now
+        self._announce(version, manifest)
+
+    def _announce(self, version: str, manifest: Manifest | None) -> None:
+        self.incomplete.discard(version)
+        if manifest is not None and (manifest.unimported or manifest.unread):
+            self.incomplete.add(version)
+        self._environment.catalog.declared.on_bundle(version, manifest)
+
     def collect(self, in_use: Iterable[str]) -> None:
         """Drop abandoned uploads, and bundles that were not needed at this call or the last. `in_use`: outside jobs."""
         unused = self.bundles.keys() - {*self.rollout.history, self.rollout.undone}
@@ -117,7 +133,7 @@ class Deployments:
             unused.difference_update(in_use, (job.code for job in self._jobs.all.values() if job.phase not in ENDED))
         for version in unused & self._unused:
             self._table.remove(self.bundles[version])
-            self._environment.catalog.on_bundle(version, None)
+            self._announce(version, None)
             self.discard(version)
         self._unused = unused
         for version, time in list(self._uploads.items()):

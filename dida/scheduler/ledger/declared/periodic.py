@@ -81,13 +81,13 @@ class PeriodicTasks:
 
     def _current_sources(self) -> list[_Source]:
         catalog = self._environment.catalog
-        if catalog.current:
-            bundle = catalog.bundles.get(catalog.current)
-            return [_Source(bundle.manifest.periodic or Periodic(), False)] if bundle and bundle.manifest else []
+        if catalog.declared.current:
+            bundle = catalog.declared.bundles.get(catalog.declared.current)
+            return [_Source(bundle.periodic or Periodic(), False)] if bundle else []
         sources: list[_Source] = []
         workers = self._environment.workers()
-        for worker, periodic in catalog.periodic.items():
-            source = _Source(periodic, worker in catalog.declarations)
+        for worker, periodic in catalog.declared.periodic.items():
+            source = _Source(periodic, worker in catalog.declared.declarations)
             if worker in workers and source not in sources:
                 sources.append(source)
         return sources

@@ -185,7 +185,8 @@ class Schedules:
 
     def is_sensitive(self, name: str) -> bool:
         """Return True if there is a schedule of that name, and its input is that of sensitive runs."""
-        return name in self._all and self._jobs.environment.catalog.is_sensitive(self._all[name].spec.operators)
+        declared = self._jobs.environment.catalog.declared
+        return name in self._all and declared.is_sensitive(self._all[name].spec.operators)
 
     def blocked(self) -> list[str]:
         """Return a sentence for each of the first schedules that cannot start their runs."""

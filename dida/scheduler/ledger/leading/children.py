@@ -122,7 +122,7 @@ class Children:
             ),
         )
         self._runs.add_waiting(run)
-        if self._runs.catalog.is_flow(job.operator, run.code):  # a worker has said so since the launch; see `resume`
+        if self._runs.catalog.declared.listed(job.operator, run.code).is_flow:  # known since the launch; see `resume`
             return run
         if not holder and self._builds.may_be_late(run.build, workers):
             return run
@@ -153,9 +153,9 @@ class Children:
         if worker not in catalog.with_label(jobs.labels.of_queue(jobs.all[job.parent]), workers):
             return ""
         has_thread = self._runs.policy.loads[worker].executing < catalog.threads.get(worker, 0)
-        code = catalog.of(job.code or "")
-        is_able = code.all_found((operator,), {worker: workers[worker]}) and not code.is_pooled(operator)
-        return worker if has_thread and is_able else ""
+        is_able = catalog.of(job.code or "").all_found((operator,), {worker: workers[worker]})
+        is_pooled = catalog.declared.spec(operator, job.code or "").is_pooled
+        return worker if has_thread and is_able and not is_pooled else ""
 
     def interrupt(self, child: str, gently: bool = False) -> RunRecord | None:
         """Fail a child whose job is cancelled, and return it to be fenced. `gently`: not if a worker may have it."""
@@ -182,7 +182,7 @@ class Children:
                 continue
             if not run.unassigned:
                 continue
-            if job and runs.catalog.is_flow(name, run.code):  # no worker had said so when it was launched
+            if job and runs.catalog.declared.listed(name, run.code).is_flow:  # it was not known at the launch
                 runs.abandon(run, now)
                 self._ledger.jobs.launch(job)
             elif placement.can_begin(runs, run, workers):
@@ -248,7 +248,7 @@ class Children:
         """Return True while a child must wait. It has no slot while no worker has its label or operator."""
         backlog, catalog = self._ledger.jobs.backlogs[job.queue], self._runs.catalog
         labels = self._ledger.jobs.labels
-        label = catalog.of(run.code).label_of(job.operator)
+        label = catalog.declared.spec(job.operator, run.code).label
         is_patient = bool(labels.operators_to_await(job))
         is_patient |= self._builds.is_missing(run.build, workers)  # the operator may return with its build
         lacks_operator = is_patient and not catalog.has_operator(job.operator, run.code, workers)

@@ -91,7 +91,7 @@ class JobParts(ABC):
         self.timers = SortedSet()
         """A delayed or postponed run has the entry (time, run), and a flow's timer has (time, run, command)."""
         self.families = Families(self.get)
-        self.sensitivity = Sensitivity(self.get, environment.catalog)
+        self.sensitivity = Sensitivity(self.get, environment.catalog.declared)
         self.streams = Streams(table, self.families)
         self.answers = Answers(table)
 
@@ -163,7 +163,9 @@ class JobParts(ABC):
         self.backlogs[queue.id] = Backlog(queue, last_start, self.labels, self.active)
 
     def backlog(self, name: str) -> Backlog:
-        """Return a queue. Raises BadRequest."""
+        """Return a queue, which is created now if the code names it. Raises BadRequest."""
+        if name not in self.backlogs and name in self.environment.catalog.declared.named_queues():
+            self.task_queues.provide(name)
         if name not in self.backlogs:
             raise BadRequest(NO_QUEUE.format(name), object={MISSING_QUEUE: name})
         return self.backlogs[name]

@@ -1,6 +1,6 @@
 """Gives a new run the queue and the priority that its task declares, unless the run has its own.
 
-The leader does this, so that it holds for every way to start a run. A run may arrive before any worker has listed its
+The leader does this, so that it holds for every way to start a run. A run may arrive before any worker has imported its
 task. It then waits in the default queue with its options in `Job.unset`, and moves once the task is known. After that
 a run keeps its queue, whatever later code declares.
 """
@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dida.errors import BadRequest, plain
-from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger.lifecycle import Lifecycle
 from dida.scheduler.ledger.store.rows import Job
 
@@ -22,7 +23,7 @@ class TaskQueues:
     """Applies what tasks declare, and creates their queues."""
 
     def __init__(self, jobs: Lifecycle) -> None:
-        self.create_queue: Callable[[str], object] = lambda name: None
+        self.create_queue: Callable[[ChangeQueue], object] = lambda request: None
         """Raises BadRequest if there are too many queues."""
         self.undecided: dict[Job, None] = {}
         """The queued runs whose task no worker has listed yet, oldest first."""
@@ -38,7 +39,7 @@ class TaskQueues:
         if "priority" in job.unset and declared.priority is not None:
             job.priority = declared.priority
         if "queue" in job.unset and declared.queue:
-            if problem := self._provide(declared.queue):
+            if problem := self.provide(declared.queue):
                 job.warnings += (f"{job.operator} stays in queue {job.queue}, because {problem}",)
             else:
                 job.queue = declared.queue
@@ -52,10 +53,10 @@ class TaskQueues:
     def tick(self) -> None:
         """Follow a change of the code. Call it before any run starts."""
         catalog = self._jobs.environment.catalog
-        if self._seen != (catalog.current, catalog.label_changes):
-            self._seen = catalog.current, catalog.label_changes
-            for name in sorted(catalog.named_queues()):
-                self._provide(name)
+        if self._seen != (catalog.declared.current, catalog.label_changes):
+            self._seen = catalog.declared.current, catalog.label_changes
+            for name in sorted(catalog.declared.named_queues()):
+                self.provide(name)
             for job in list(self.undecided):
                 self._move(job)
 
@@ -69,7 +70,7 @@ class TaskQueues:
         if declared is None:
             return
         self._unsaved.append(job)
-        if declared != TaskQueue():
+        if declared.queue or declared.priority is not None:
             old = self._jobs.backlogs[job.queue]
             is_delayed = job in old.delayed
             old.remove(job)
@@ -80,15 +81,17 @@ class TaskQueues:
                 self._jobs.backlogs[job.queue].offer(job)
         self.keep(job)
 
-    def _declared_for(self, job: Job) -> TaskQueue | None:
-        return self._jobs.environment.catalog.task_queue(job.operators[0], self._jobs.labels.code_for(job))
+    def _declared_for(self, job: Job) -> TaskSpec | None:
+        spec = self._jobs.environment.catalog.declared.listed(job.operators[0], self._jobs.labels.code_for(job))
+        return spec if spec.is_complete else None
 
-    def _provide(self, queue: str) -> str:
-        """Create a queue unless it exists. Return why that is not possible, or an empty string."""
+    def provide(self, queue: str) -> str:
+        """Create a missing queue with the limits that came with the code. Return why that failed, if it did."""
         backlog = self._jobs.backlogs.get(queue)
         if backlog is None or backlog.settings.undeclared:
+            named = self._jobs.environment.catalog.declared.named_queues()
             try:
-                self.create_queue(queue)
+                self.create_queue(named.get(queue) or ChangeQueue("set", queue))
             except BadRequest as refusal:
                 return plain(refusal)
         return ""

@@ -121,7 +121,8 @@ class Transitions(JobParts):
         if job.awaited:
             (self.lines if is_conflict(job.awaited) else self.waiters).add(job)
             return
-        if job.flow or (not inherited and self.environment.catalog.is_flow(job.operator, job.code or "")):
+        declared = self.environment.catalog.declared
+        if job.flow or (not inherited and declared.listed(job.operator, job.code or "").is_flow):
             self.postponed.forget(job)
             self.lines.remove(job)
             self.flows.launch(job)
@@ -134,9 +135,9 @@ class Transitions(JobParts):
             self.cancellation.interrupt(job)
 
     def _note_failure_hook(self, job: Job) -> None:
-        hook = self.environment.catalog.failure_hook(job.operator, self.labels.code_for(job))
-        if hook is not None and hook != job.on_failure:
-            job.on_failure = hook
+        spec = self.environment.catalog.declared.listed(job.operator, self.labels.code_for(job))
+        if spec.is_complete and spec.on_failure != job.on_failure:
+            job.on_failure = spec.on_failure
             self.table.put(job)
 
     def restart(self, job: Job, input: Input | None = None) -> None:

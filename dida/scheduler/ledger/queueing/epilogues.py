@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dida.blobs.references import size_on_line, value_reference
 from dida.functions.failure import FAILURE_FORM, Failure, encode_failure
 from dida.protocols.wire.exemptions import is_ending, is_exempt, is_sending
-from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.options import LEFT_TO_TASK
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
 from dida.scheduler.ledger.store.rows import CANCELLED, FAILED, Job, Postponed
@@ -45,7 +45,7 @@ def epilogue_of(
         input,
         (operator,),
         priority=PRIORITY,
-        unset=() if ending else TaskQueue._fields,
+        unset=() if ending else LEFT_TO_TASK,
         traceparent=job.traceparent,
         call=CallInfo(form, summary=f"for run {job.id}", awaits_operator=True, ending=ending, sent_by=job.id),
     )

@@ -104,10 +104,10 @@ class LabelledSteps:
 
     def rate_of(self, job: Job) -> Rate | None:
         """Return the rate of a run's current operator, if it has one. Settling a step starts no new work."""
-        if not self._environment.catalog.has_rates or job.settling:
+        if not self._environment.catalog.declared.has_rates or job.settling:
             return None
         operator = self.operator_for(job)
-        per_second = self._environment.catalog.of(self.code_for(job)).rate_of(operator)
+        per_second = self._environment.catalog.declared.spec(operator, self.code_for(job)).rate
         return Rate(self.operator_starts, operator, per_second) if per_second else None
 
     def code_for(self, job: Job) -> str:
@@ -127,13 +127,13 @@ class LabelledSteps:
             return False
         if job.call.awaits_operator or not code:
             return True
-        return self._environment.catalog.name_of(job.call.full_name or job.operator, code) is None
+        return self._environment.catalog.declared.name_of(job.call.full_name or job.operator, code) is None
 
     def operator_for(self, job: Job) -> str:
         """Return the operator for a run's step. A Django task's name changes with the names of other tasks."""
         if job.call is None or not job.call.full_name or len(job.operators) > 1:
             return job.operator
-        return self._environment.catalog.name_of(job.call.full_name, self.code_for(job)) or job.operator
+        return self._environment.catalog.declared.name_of(job.call.full_name, self.code_for(job)) or job.operator
 
     def pin(self, job: Job) -> bool:
         """Give a run the code and the operator that its step gets now. Return True if that changes it."""
@@ -167,7 +167,7 @@ class LabelledSteps:
         for operator in self.operators_to_await(job):
             need = Need(self.of_queue(job), False, operator, self.code_for(job))
             if not self._is_found(need):
-                label = self._environment.catalog.of(need.code).label_of(operator)
+                label = self._environment.catalog.declared.spec(operator, need.code).label
                 return need._replace(label=_joined(label, need.label))
         return None
 
@@ -187,7 +187,7 @@ class LabelledSteps:
         code, operator = self.code_for(job), self.operator_for(job)
         if self._environment.catalog.is_everywhere(operator, code):
             return None
-        label = self._environment.catalog.of(code).label_of(operator)
+        label = self._environment.catalog.declared.spec(operator, code).label
         label = f"{label} {self.of_queue(job)}".strip()
         if not self._is_missing(label, operator, code):
             return None
@@ -203,15 +203,12 @@ class LabelledSteps:
         """Return the label, the pool and the rate that a run's current step needs, if any."""
         if job.schedule and sends_periodic_task(job):
             return Need("", False, is_sending=True)
-        on, known = self.of_queue(job), self._environment.catalog
+        on, known = self.of_queue(job), self._environment.catalog.declared
         if not (on or known.has_labels or known.has_pools or known.has_rates):
             return None
-        catalog = known.of(self.code_for(job))
-        operator = self.operator_for(job)
-        label = catalog.label_of(operator)
-        if on:
-            label = _joined(label, on)
-        is_pooled, rate = catalog.is_pooled(operator), self.rate_of(job) if known.has_rates else None
+        spec = known.spec(self.operator_for(job), self.code_for(job))
+        label = _joined(spec.label, on) if on else spec.label
+        is_pooled, rate = spec.is_pooled, self.rate_of(job) if known.has_rates else None
         if is_pooled or (label and users_labels(label)):
             return Need(label, is_pooled, rate=rate)
         return None if rate is None else Need("", False, rate=rate)  # its queue's slots limit the threads that it takes
@@ -334,6 +331,8 @@ class LabelledSteps:
         if need.operator:
             if problem := self.import_problem(need):
                 return f"{worker} that can import {need.operator} ({problem})"
+            if self._environment.catalog.declared.is_pending(need.operator, need.code):
+                return f"{worker} to import {need.operator}, whose options are not known yet"
             return f"{worker} that has {need.operator}"
         if need.is_sending:
             return "the sending of other periodic tasks"

@@ -6,7 +6,7 @@ from dida.functions.signature import Input
 from dida.functions.texts import MAX_TRACE, bounded
 from dida.protocols.wire.durable import NO_QUEUE
 from dida.protocols.wire.flows import CallOptions, Command, Event
-from dida.protocols.wire.options import TaskQueue, options_of
+from dida.protocols.wire.options import LEFT_TO_TASK, options_of
 from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.run_ids import call_id
@@ -194,7 +194,7 @@ def configure(child: Job, parent: Job, number: int, call: Command) -> None:
         child.set_options(options, parent)
         child.delay = 0.0 if call.start else options_of(options)["delay"]
     else:
-        child.unset = TaskQueue._fields
+        child.unset = LEFT_TO_TASK
     child.undo_unset = child.unset if call.undo else ()
     child.command = number
     child.undo = call.undo

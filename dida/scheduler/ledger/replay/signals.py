@@ -18,7 +18,8 @@ def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str
         return id
     if job.phase in (*ENDED, COMPENSATING):
         raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no {kind}")
-    if not job.flow and all(jobs.environment.catalog.is_flow(each, code) is False for each in job.operators):
+    specs = (jobs.environment.catalog.declared.listed(name, code) for name in job.operators)
+    if not job.flow and all(spec.is_complete and not spec.is_flow for spec in specs):
         raise BadRequest(f"run {job.id} is not a flow, so it takes no {kind}")
     if history and history.bytes + history.inbox.bytes + len(value) > 0.9 * MAX_BYTES:
         raise BadRequest(f"run {job.id} {TOO_LONG}")

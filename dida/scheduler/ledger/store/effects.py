@@ -74,7 +74,7 @@ class LedgerEnvironment:
 
     def expects_images(self) -> bool:
         """Return True if a `dida worker` may come at any time, with other queues and operators."""
-        return bool(self.catalog.declarations) or self.has_worker_token()
+        return bool(self.catalog.declared.declarations) or self.has_worker_token()
 
     is_local: bool = False
     """True for the system of `dida up --local`."""

@@ -12,7 +12,7 @@ from dida.protocols.wire.durable import ChangeSchedule
 from dida.protocols.wire.flows import CallOptions, Event
 from dida.protocols.wire.live import Items
 from dida.protocols.wire.messages import Epoch
-from dida.protocols.wire.options import OPTIONS, TaskQueue, options_of
+from dida.protocols.wire.options import LEFT_TO_TASK, OPTIONS, options_of
 from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Step
 from dida.protocols.wire.results import Finality
@@ -181,7 +181,7 @@ class Job(Row, eq=False):
         """Take the run options of a request or a call, except for its delay, which callers turn into `not_before`."""
         self.options = {}
         options = options_of(message)
-        self.unset = tuple(name for name in TaskQueue._fields if options[name] in ("", None))
+        self.unset = tuple(name for name in LEFT_TO_TASK if options[name] in ("", None))
         for name, given in options.items():
             if name in ("durable", "delay"):
                 continue

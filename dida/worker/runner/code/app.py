@@ -14,18 +14,15 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any
 
+from msgspec.structs import replace
+
 from dida.base.adapters import Adapter, database_library_warnings, declared_databases
 from dida.base.records import is_class_name
 from dida.errors import UserError
 from dida.functions.definition import (
     Definition,
     Target,
-    failure_hook_of,
-    is_pooled,
-    is_sql_step,
-    rate_of,
     registered,
-    task_queues_in,
 )
 from dida.functions.middleware import MARKS, AbortHook, Middleware
 from dida.functions.texts import raised
@@ -33,7 +30,7 @@ from dida.protocols.wire.app import APP, App
 from dida.protocols.wire.declarations import is_queue_name
 from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.deployments import Manifest, PoolDefaults
-from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.specs import Specs, TaskSpec, tables_of
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.import_threads import fork_warning, lost_in_forks
 from dida.worker.runner.code.integration import Integration
@@ -50,8 +47,9 @@ from dida.worker.runner.code.loading import (
 )
 from dida.worker.runner.code.modules import submodules
 from dida.worker.runner.code.roots import is_own_file
-from dida.worker.runner.code.sensitive import is_named, sensitive_names, unmatched
+from dida.worker.runner.code.sensitive import is_named, unmatched
 from dida.worker.runner.code.shared_variables import shared_variable_warnings
+from dida.worker.runner.code.specs import spec_of
 from dida.worker.runner.imports import keeping_reactor
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.policy import DEFAULT_TIMEOUT, Hooks, policy_of
@@ -183,7 +181,7 @@ class AppCode:
         for each in found:
             if isinstance(each, Definition | type):
                 self._add(each.name if isinstance(each, Definition) else each.__name__, each)
-        self._unimported = {name: it for name, it in self._unimported.items() if it.label != label}
+        self._unimported = {name: it for name, it in self._unimported.items() if it.spec.label != label}
 
     def _set_up(self) -> None:
         module, _, name = self.app.setup.partition(":")
@@ -316,13 +314,14 @@ class AppCode:
                     f" use one of these names in all imports and in {APP} modules"
                 )
             raise AmbiguousOperator(f"{name} is defined in {first} and in {second}: rename one")
-        own = target.label if isinstance(target, Definition) else ""
+        own = target.spec.label if isinstance(target, Definition) else ""
         if own and (label := self._label_of_module(target)) not in ("", own):
             text = f'{name} has on="{own}", but its module is for workers with the label {label}'
             raise NoOperator("{} line {}: {}: remove one".format(*self._where(target), text))
         if isinstance(target, Definition):
             target.defaults = defaults_of(self.app)
-            target.sensitive |= is_named(self.app.sensitive, name, target)
+            if is_named(self.app.sensitive, name, target):
+                target.spec = replace(target.spec, sensitive=True)
         self._targets[name], self.files[name] = target, self._where(target, with_line=False)[0]
 
     def _where(self, target: Target, with_line: bool = True) -> tuple[str, int]:
@@ -347,8 +346,8 @@ class AppCode:
         if name not in self._found:
             if (later := self._unimported.get(name)) is not None:
                 if self._labels is not None:
-                    raise NoSuchOperator(f"{name} needs a worker with the label {later.label}")
-                self._import_late(later.label)
+                    raise NoSuchOperator(f"{name} needs a worker with the label {later.spec.label}")
+                self._import_late(later.spec.label)
             if (target := self._targets.get(name)) is None:
                 sources = (each.source for each in reversed(self._integrations.values()))
                 modules = ", ".join(self.app.modules) or next(sources, "the application")
@@ -405,46 +404,35 @@ class AppCode:
                 text = f"the call means {name} in {tail}, but the application has the one in {own[1:]}"
                 raise AmbiguousOperator(f"{text}: rename one, and list both in {APP} modules")
 
-    def is_flow(self, name: str) -> bool:
-        """Return True if the operator of that name is a flow."""
-        target = self._targets[name]
-        return isinstance(target, Definition) and target.is_flow
+    def specs(self) -> dict[str, TaskSpec]:
+        """Return the spec of each operator. The text of a module for other workers may not show all of it."""
+        specs = {name: it.spec for name, it in self._unimported.items()}
+        for name, target in self._targets.items():
+            spec = spec_of(as_bound(target) if isinstance(target, Definition) else target)
+            is_sensitive = spec.sensitive or is_named(self.app.sensitive, name, target)
+            specs[name] = replace(spec, label=spec.label or self._label_of_module(target), sensitive=is_sensitive)
+        return specs
 
     def manifest(self) -> Manifest:
-        """Return the names of the operators."""
-        engines = {name: engine for name in self.files if (engine := self._engine_of(name))}
-        flows = (*filter(self.is_flow, self.files), *(name for name, it in self._unimported.items() if it.flow))
-        labels = {name: label for name in self.files if (label := self._label_of(name))}
-        labels |= {name: it.label for name, it in self._unimported.items()}
+        """Return the names of the operators, and their specs."""
         files = self.files | {name: self._shown(it.path) for name, it in self._unimported.items()}
-        pooled = tuple(name for name in self.files if is_pooled(self._targets[name]))
+        specs = self.specs()
         return Manifest(
             operators=files,
-            flows=flows,
-            pooled=pooled,
-            sql_steps=tuple(name for name in self.files if is_sql_step(self._targets[name])),
-            failure_hooks={name: hook for name in self.files if (hook := failure_hook_of(self._targets[name]))},
-            rates={name: rate for name in self.files if (rate := rate_of(self._targets[name]))},
-            sensitive=sensitive_names(self.app.sensitive, self._targets),
-            engines=engines,
-            labels=labels,
+            **tables_of(specs, files, self.app.sensitive),
+            unimported=tuple(sorted(self._skipped)),
             hints=self.hints,
             app=True,
             pool=self.pool_defaults,
-            queues=self._queues(),
-            task_queues=self.task_queues(),
+            queues=self._queues(specs),
             periodic=next(filter(None, (each.periodic() for each in self._integrations.values())), None),
             has_databases=bool(declared_databases()),
             aliases={alias: name for each in self._integrations.values() for alias, name in each.aliases.items()},
             defaults=self.app.defaults,
         )
 
-    def task_queues(self) -> dict[str, TaskQueue]:
-        """Return the queue and the priority of those tasks that declare either."""
-        return task_queues_in(self._targets)
-
-    def _queues(self) -> tuple[str, ...]:
-        names = {each.queue for each in self.task_queues().values()}
+    def _queues(self, specs: Specs) -> tuple[str, ...]:
+        names = {spec.queue for spec in specs.values()}
         for setting, integration in self._integrations.items():
             try:
                 names.update(self._guarded(setting, integration.queues))
@@ -457,6 +445,7 @@ class AppCode:
         found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
         found += self._wrapper_warnings
         found += self._hook_warnings()
+        found += [spec.problem for spec in self.specs().values() if spec.problem]
         found += [text for text in database_library_warnings() if text not in found]
         for name, error in self._dead_modules.items():
             if name not in sys.modules:  # a later import may have succeeded
@@ -490,17 +479,8 @@ class AppCode:
         """The names of the frameworks' methods that send a task through an outbox."""
         return {name for each in self._integrations.values() for name in each.outbox_methods}
 
-    def _label_of(self, name: str) -> str:
-        target = self._targets[name]
-        return (isinstance(target, Definition) and target.label) or self._label_of_module(target)
-
     def _label_of_module(self, target: Target) -> str:
         return label_of_module(self.app, _module_of(target))
-
-    def _engine_of(self, name: str) -> str:
-        target = self._targets[name]
-        engine = target.options.get("engine") if isinstance(target, Definition) else getattr(target, "engine", "")
-        return engine if isinstance(engine, str) else ""
 
     def details(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
         """Return the description of each operator that is a function, or its `problem`."""

@@ -6,6 +6,8 @@ import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
+from dida.protocols.wire.specs import TaskSpec
+
 DECORATORS = ("dida.task", "dida.operator", "dida.flow")
 
 _ROUGHLY = re.compile(r"^@(?:dida\.)?(?:task|operator|flow)\b.*?^(?:async )?def (\w+)", re.MULTILINE | re.DOTALL)
@@ -23,6 +25,11 @@ def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
     return {ast.unparse(each.targets[0]): each.value for each in body if isinstance(each, ast.Assign)}
 
 
+_LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", "expected", "backoff", "max_backoff"}
+"""The options that only a task's own worker needs. Any other one makes a worker import the file in advance."""
+_UNREAD = "?"
+
+
 def options_of(
     function: Function, imported: Mapping[str, tuple[int, str, str]], constants: Mapping[str, ast.expr]
 ) -> dict[str, str] | None:
@@ -33,5 +40,25 @@ def options_of(
         if (full := ".".join(filter(None, (module, name, rest)))) in DECORATORS:
             given = ((k.arg, constants.get(ast.unparse(k.value), k.value)) for k in getattr(decorator, "keywords", ()))
             texts = {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
-            return texts | {"@": full}
+            unread = {k.arg for k in getattr(decorator, "keywords", ())} - _LOCAL_OPTIONS - _readable(function, texts)
+            is_sql_step = any("transaction" in ast.unparse(each) for each in function.decorator_list)
+            return texts | {"@": full} | ({_UNREAD: "yes"} if unread or is_sql_step else {})
     return None
+
+
+def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:
+    """Return the options whose text is enough. A combination that may be invalid is left to the import."""
+    if isinstance(function, ast.AsyncFunctionDef):
+        return {"on", "loop"}.intersection(texts)
+    return {"on", "engine" if "engine" in texts else "isolation"}.intersection(texts)
+
+
+def spec_in(options: Mapping[str, str]) -> TaskSpec:
+    """Return the spec for the result of `options_of`. It is complete only if no import could add to it."""
+    return TaskSpec(
+        is_complete=_UNREAD not in options,
+        is_flow=options["@"] == "dida.flow",
+        is_pooled=options.get("isolation") == "pool",
+        label=options.get("on", ""),
+        engine=options.get("engine", ""),
+    )

@@ -6,7 +6,10 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from dida.protocols.wire.app import APP, App
+from dida.protocols.wire.specs import TaskSpec
 from dida.worker.runner.code.loading import BrokenFile
 from dida.worker.runner.code.modules import is_imported
 from dida.worker.runner.code.sources import Outline, Text
@@ -16,8 +19,7 @@ class Unimported(NamedTuple):
     """An operator or a flow that was found in a file's text."""
 
     path: str
-    label: str
-    flow: bool
+    spec: TaskSpec
 
 
 def label_of_module(app: App, name: str) -> str:
@@ -41,7 +43,7 @@ def scan(app: App, label: str, roots: Sequence[str]) -> Iterator[tuple[str, Unim
             found = (
                 (name, it) for name, it in outline.classes.items() if it.processes and (it.lines or name[0] != "_")
             )
-            yield from ((name, Unimported(path, label, it.flow)) for name, it in found)
+            yield from ((name, Unimported(path, replace(it.spec, label=label))) for name, it in found)
 
 
 def _files(stem: str) -> Iterator[str]:

@@ -15,13 +15,14 @@ import errno
 import os
 import re
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from itertools import islice
 from types import FunctionType
 from typing import Any
 
 from attrs import define, field
+from msgspec.structs import replace
 
 from dida.base.records import is_function_name
 from dida.errors import DidaError, UserError
@@ -29,22 +30,17 @@ from dida.functions.definition import (
     Definition,
     Target,
     definition_in,
-    failure_hook_of,
-    is_pooled,
-    is_sensitive,
-    is_sql_step,
-    rate_of,
-    task_queues_in,
 )
 from dida.functions.middleware import MARKS
 from dida.functions.signature import signature_of
 from dida.functions.texts import raised
 from dida.protocols.wire.app import APP
-from dida.protocols.wire.options import TaskQueue
+from dida.protocols.wire.specs import TaskSpec
 from dida.worker.runner.code import packages
 from dida.worker.runner.code.names import Names
 from dida.worker.runner.code.packages import Loader
 from dida.worker.runner.code.sources import Outline, Parts, Stamp, Text, stamp_of
+from dida.worker.runner.code.specs import spec_of, with_problem
 
 MAX_FILES = 5000
 """The most files of a folder, the nearest ones; also the most sub-folders."""
@@ -120,6 +116,8 @@ class OperatorFolder:
     _libraries: dict[str, Outline] = field(factory=dict, init=False)
     """The files of installed packages in which base classes were looked up."""
     _found: dict[str, tuple[Target, Loader]] = field(factory=dict, init=False)
+    _problems: dict[str, str] = field(factory=dict, init=False)
+    """Why `complete` could not import each operator."""
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
@@ -156,7 +154,7 @@ class OperatorFolder:
         if not loader.is_fresh():  # it has changed since its import began, maybe in another thread
             self.scan()
             kind, loader = self._load(name)
-        hook = failure_hook_of(kind)
+        hook = kind.spec.on_failure if isinstance(kind, Definition) else ""
         if hook and not self.holders(hook):
             raise NoOperator(f"{hook}, the on_failure of {name}, is not an operator of the folder: add @dida.operator")
         self._found[name] = kind, loader
@@ -241,10 +239,6 @@ class OperatorFolder:
                 effect = f"use the one in {rivals[0]}" if len(nearest) == 1 else "fail"
                 yield f"{name} is defined in {' and '.join(rivals)}, so runs of that name {effect}: rename one"
 
-    def flows(self, operators: Mapping[str, str]) -> list[str]:
-        """Return those of the operators that are flows."""
-        return [name for name, file in operators.items() if self._files[file].classes[name].flow]
-
     def hints(self) -> dict[str, str]:
         """Return what to tell somebody who tries to run a function that lacks its decorator, by name."""
         plain = ((name, file.name) for file in self._files.values() for name in file.undecorated)
@@ -275,57 +269,27 @@ class OperatorFolder:
             for name in file.mentioned
         }
 
-    def engines(self, operators: Mapping[str, str]) -> dict[str, str]:
-        """Return those of the operators that name an engine in their text, each with the engine."""
-        names = Names(self._files.values())
-        named = {name: names.engine_of(name, self._files[file]) for name, file in operators.items()}
-        return {name: engine for name, engine in named.items() if engine}
+    def specs(self, operators: Mapping[str, str]) -> dict[str, TaskSpec]:
+        """Return the specs of operators: from their import if that is current, and else from their text."""
+        names, specs = Names(self._files.values()), {}
+        for name, file in operators.items():
+            if name in self._found:
+                specs[name] = spec_of(self._found[name][0])
+                continue
+            spec = replace(self._files[file].classes[name].spec, engine=names.engine_of(name, self._files[file]))
+            is_broken = not spec.is_complete and name in self._problems
+            specs[name] = with_problem(spec, self._problems[name]) if is_broken else spec
+        return specs
 
-    def labels(self, operators: Mapping[str, str]) -> dict[str, str]:
-        """Return those of the operators that name a label in their text, each with the label."""
-        named = {name: self._files[file].classes[name].label for name, file in operators.items()}
-        return {name: label for name, label in named.items() if label}
-
-    def pooled(self, operators: Mapping[str, str]) -> tuple[str, ...]:
-        """Return those of the operators that run in a pool, according to their text or their last import."""
-        return tuple(
-            name
-            for name, file in operators.items()
-            if self._files[file].classes[name].pooled or (name in self._found and is_pooled(self._found[name][0]))
-        )
-
-    def sql_steps(self, operators: Mapping[str, str]) -> tuple[str, ...]:
-        """Return those of the operators that had `@db.transaction` at their last import."""
-        return tuple(name for name in operators if name in self._found and is_sql_step(self._found[name][0]))
-
-    def failure_hooks(self, operators: Mapping[str, str]) -> dict[str, str]:
-        """Return the `on_failure` of those operators that have one. It imports the files whose text names one."""
-        targets = {name: self._target(name, bool(self._files[file].failure_hooks)) for name, file in operators.items()}
-        return {name: hook for name, target in targets.items() if (hook := failure_hook_of(target))}
-
-    def rates(self, operators: Mapping[str, str]) -> dict[str, float]:
-        """Return the `rate` of those operators that have one. It imports the files whose text names one."""
-        targets = {name: self._target(name, self._files[file].has_rates) for name, file in operators.items()}
-        return {name: rate for name, target in targets.items() if (rate := rate_of(target))}
-
-    def task_queues(self, operators: Mapping[str, str]) -> dict[str, TaskQueue]:
-        """Return the `queue` and `priority` of those operators that have one. It imports the files that name one."""
-        targets = {name: self._target(name, self._files[file].has_task_queues) for name, file in operators.items()}
-        return task_queues_in(targets)
-
-    def sensitive(self, operators: Mapping[str, str]) -> tuple[str, ...]:
-        """Return those operators that are `sensitive`. It imports the files whose text has that option."""
-        targets = {name: self._target(name, self._files[file].has_sensitive) for name, file in operators.items()}
-        return tuple(name for name, target in targets.items() if is_sensitive(target))
-
-    def _target(self, name: str, must_be_current: bool) -> Target | None:
-        """Return an operator as it was last imported, if it ever was, or import it if it must be current."""
-        if not must_be_current:
-            return self._found[name][0] if name in self._found else None
-        try:
-            return self.known(name) or self.find(name, rescan=False)
-        except LoadingError:
-            return None  # running it says what is wrong
+    def complete(self, names: Iterable[str]) -> None:
+        """Import operators, as the last scan found them, so that their specs are complete or say why not."""
+        problems = {}
+        for name in names:
+            try:
+                self.find(name, rescan=False)
+            except LoadingError as problem:
+                problems[name] = str(problem)
+        self._problems = problems
 
     def sources(self, name: str) -> dict[str, bytes]:
         """Return the file of a class that was found, and the files of the folder that it may import, by their names."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from dida.functions.definition import Definition, Target, is_sensitive
+from dida.functions.definition import Definition, Target
 from dida.protocols.wire.app import APP
 from dida.protocols.wire.sensitive import Patterns
 
@@ -19,12 +19,6 @@ def _names_of(name: str, target: Target) -> list[str]:
 def is_named(patterns: Iterable[str], name: str, target: Target) -> bool:
     """Return True if one of the patterns stands for an operator."""
     return any(map(Patterns(patterns).match, _names_of(name, target)))
-
-
-def sensitive_names(patterns: tuple[str, ...], targets: Mapping[str, Target]) -> tuple[str, ...]:
-    """Return what a scheduler must know. The patterns also cover the tasks that this worker does not have."""
-    names = (name for name, target in targets.items() if is_sensitive(target) or is_named(patterns, name, target))
-    return tuple(dict.fromkeys([*patterns, *names]))
 
 
 def unmatched(patterns: Iterable[str], targets: Mapping[str, Target]) -> list[str]:

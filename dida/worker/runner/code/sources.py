@@ -24,7 +24,8 @@ from unicodedata import normalize
 from attrs import define, evolve, frozen
 
 from dida.functions.flows.awaits import AST_LOCK
-from dida.worker.runner.code.decorated import Function, constants_in, options_of, roughly
+from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
+from dida.worker.runner.code.decorated import Function, constants_in, options_of, roughly, spec_in
 
 MAX_FILE = 4 * 2**20
 """The most bytes of an operator file."""
@@ -65,9 +66,8 @@ class Class:
     """The engine that it names itself; empty: none, or not in plain text."""
     lines: tuple[int, ...] = ()
     """Of a function: the lines of all definitions that have its operator name."""
-    flow: bool = False
-    label: str = ""
-    pooled: bool = False
+    spec: TaskSpec = NO_OPTIONS
+    """As far as the text shows it."""
 
 
 @frozen
@@ -181,13 +181,7 @@ class Outline:
             elif options := self.decorated.get(node):
                 name = options.get("name", node.name)
                 found[name] = Class(
-                    True,
-                    (),
-                    options.get("engine", ""),
-                    (*lines.get(name, ()), node.lineno),
-                    options["@"] == "dida.flow",
-                    options.get("on", ""),
-                    options.get("isolation") == "pool",
+                    True, (), options.get("engine", ""), (*lines.get(name, ()), node.lineno), spec_in(options)
                 )
             elif node.name in self.failure_hooks:
                 name = node.name
@@ -208,26 +202,8 @@ class Outline:
     @cached_property
     def failure_hooks(self) -> set[str]:
         """The source text of each `on_failure` that the decorators of its operators have."""
-        return self._given_as("on_failure")
-
-    @cached_property
-    def has_rates(self) -> bool:
-        """True if a decorator of one of its operators has a `rate`."""
-        return bool(self._given_as("rate"))
-
-    @cached_property
-    def has_sensitive(self) -> bool:
-        """True if a decorator of one of its operators has `sensitive`."""
-        return bool(self._given_as("sensitive"))
-
-    @cached_property
-    def has_task_queues(self) -> bool:
-        """True if a decorator of one of its operators has a `queue` or a `priority`."""
-        return bool(self._given_as("queue") or self._given_as("priority"))
-
-    def _given_as(self, option: str) -> set[str]:
         calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
-        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == option}
+        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == "on_failure"}
 
     @cached_property
     def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:
@@ -429,8 +405,8 @@ def class_of(node: ast.ClassDef) -> Class:
         value = getattr(each, "value", None)
         text = value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
         texts.update({target.id: text for target in targets if isinstance(target, ast.Name)})
-    is_pooled = texts.get("isolation") == "pool"
-    return Class("process_record" in methods, tuple(node.bases), texts.get("engine"), pooled=is_pooled)
+    spec = TaskSpec(is_pooled=texts.get("isolation") == "pool")
+    return Class("process_record" in methods, tuple(node.bases), texts.get("engine"), spec=spec)
 
 
 def _definitions(body: Iterable[ast.stmt]) -> Iterator[ast.ClassDef | Function]:

@@ -24,6 +24,7 @@ from dida.protocols.clock import monotonic
 from dida.protocols.progress import activity
 from dida.protocols.wire.app import APP, import_limit, import_timeout
 from dida.protocols.wire.deployments import Manifest, bounded_warnings
+from dida.protocols.wire.specs import Specs, TaskSpec, tables_of
 from dida.worker.core.effects import StepFailed
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.commit_hooks import commit_hook_warnings
@@ -156,13 +157,7 @@ def _inspect(
     for file in files:
         if file.problem:
             raise _Refused(f"{file.name} {file.problem}")
-    needed, wanted = folder.engines(candidates), folder.labels(candidates)
-    mine = {
-        name: file
-        for name, file in candidates.items()
-        if engines is None or name not in needed or needed[name] in engines
-        if labels is None or name not in wanted or wanted[name] in labels
-    }
+    mine = {name: candidates[name] for name, it in folder.specs(candidates).items() if _suits(it, engines, labels)}
     warnings = [text for name, file in mine.items() for text in _load(folder, name, file, name in listed, check)]
     operators = folder.operators(only)
     if not (operators or check):
@@ -173,18 +168,12 @@ def _inspect(
         _check_inputs(folder, check, operators)
         names = Names(folder.files.values())
         warnings += (text for file in files for text in mistakes_in(file, names))
+    specs = folder.specs(operators)
+    warnings += _invalid_options(specs, operators, check)
     return Manifest(
         operators=operators,
         classes=tuple(sorted(set(folder.defined()) - set(operators))),
-        flows=tuple(folder.flows(operators)),
-        sql_steps=folder.sql_steps(operators),
-        failure_hooks=folder.failure_hooks(mine),
-        rates=folder.rates(mine),
-        task_queues=folder.task_queues(mine),
-        sensitive=folder.sensitive(mine),
-        pooled=folder.pooled(operators),
-        engines=needed,
-        labels=wanted | {name: label for name in mine if name in operators and (label := _label_of(folder, name))},
+        **tables_of(specs, operators),
         hints=folder.hints(),
         has_databases=bool(declared_databases()),
         details=details,
@@ -192,10 +181,18 @@ def _inspect(
     )
 
 
-def _label_of(folder: OperatorFolder, name: str) -> str:
-    """Return an imported operator's label, which its text does not show if it is computed."""
-    definition = folder.known(name)
-    return definition.label if isinstance(definition, Definition) else ""
+def _suits(spec: TaskSpec, engines: Collection[str] | None, labels: Collection[str] | None) -> bool:
+    """Return True if a worker with these engines and labels imports an operator. None stands for all."""
+    has_engine = not spec.engine or engines is None or spec.engine in engines
+    return has_engine and (not spec.label or labels is None or spec.label in labels)
+
+
+def _invalid_options(specs: Specs, files: Mapping[str, str], check: Check | None) -> list[str]:
+    """Return a warning for each operator whose options do not fit together. `dida check` raises _Refused instead."""
+    problems = [f"{files[name]}: {spec.problem}" for name, spec in specs.items() if spec.problem and name in files]
+    if problems and check:
+        raise _Refused(problems[0])
+    return problems
 
 
 def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
@@ -203,12 +200,11 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     if check and check.only_import:
         return code.manifest()
     only = check.file if check else ""
-    for name, file in code.files.items():
-        try:
-            policy_of(code.find(name), DEFAULT_TIMEOUT)
-        except StepFailed as problem:
-            raise _Refused(f"{name} in {file} {problem}") from None
+    for name in code.files:
+        code.find(name)
     manifest = code.manifest()
+    if check:
+        _invalid_options(manifest.specs, {name: file for name, file in code.files.items() if only in ("", file)}, check)
     if not (manifest.operators or check):
         raise _Refused(f"{APP} modules: they have no tasks: mark a function with @dida.task")
     if check:
@@ -216,7 +212,7 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     warnings = [] if only else code.warnings()
     if code.outbox_methods and not only:
         warnings += commit_hook_warnings(code.path, code.app.path, code.outbox_methods)
-    with_flows = {code.files[name] for name in code.files if code.is_flow(name)}
+    with_flows = {code.files[name] for name in code.files if manifest.specs[name].is_flow}
     for root in code.app.path if with_flows else ():
         (folder := OperatorFolder(os.path.join(code.path, root))).scan()
         names = Names(folder.files.values())

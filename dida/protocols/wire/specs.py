@@ -1,0 +1,133 @@
+"""What the cluster must know of a task, how the reports of several workers are merged, and how they travel.
+
+To add an option, give `TaskSpec` a field whose default means "not set" (docs/contributors/extend.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from msgspec import Struct, to_builtins
+from msgspec.structs import asdict, replace
+
+from dida.protocols.wire.grammar import structure
+
+
+class TaskSpec(Struct, frozen=True, omit_defaults=True):
+    """One task, operator or flow. A durable run starts only once its spec is complete."""
+
+    is_complete: bool = True
+    """False until a worker has imported it and found it valid. The other fields then have only what its text shows."""
+    problem: str = ""
+    """Why it stays incomplete, if a worker has tried."""
+    is_flow: bool = False
+    is_sql_step: bool = False
+    is_pooled: bool = False
+    label: str = ""
+    engine: str = ""
+    queue: str = ""
+    priority: int | None = None
+    rate: float = 0.0
+    """The most starts per second."""
+    on_failure: str = ""
+    sensitive: bool = False
+
+    @property
+    def needs_ledger(self) -> bool:
+        """True if its runs are always durable."""
+        return bool(self.is_flow or self.is_sql_step or self.on_failure or self.rate)
+
+
+Specs = Mapping[str, TaskSpec]
+NO_OPTIONS = TaskSpec()
+
+
+def merged(reports: Iterable[Specs]) -> dict[str, TaskSpec]:
+    """Return one spec for each name, given the reports of workers from the oldest to the newest."""
+    found: dict[str, TaskSpec] = {}
+    for specs in reports:
+        for name, spec in specs.items():
+            older = found.setdefault(name, spec)
+            if older != spec:
+                found[name] = _merged(older, spec)
+    return found
+
+
+def _merged(older: TaskSpec, newer: TaskSpec) -> TaskSpec:
+    """A complete spec wins. Otherwise an option holds while any worker has it: the newest value, or the lowest rate."""
+    if older.is_complete != newer.is_complete:
+        return older if older.is_complete else newer
+    options = {name: value for name, value in asdict(newer).items() if value != getattr(NO_OPTIONS, name)}
+    if older.rate and newer.rate:
+        options["rate"] = min(older.rate, newer.rate)
+    if newer.queue or newer.priority is not None:
+        options |= {"queue": newer.queue, "priority": newer.priority}
+    return replace(older, **options)
+
+
+class SpecTables(Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """Specs as they are sent and stored. Releases up to 0.8 know only the table of each option."""
+
+    flows: tuple[str, ...] = ()
+    sql_steps: tuple[str, ...] = ()
+    pooled: tuple[str, ...] = ()
+    sensitive: tuple[str, ...] = ()
+    """It also has the patterns of `[app]`."""
+    labels: dict[str, str] = {}
+    engines: dict[str, str] = {}
+    rates: dict[str, float] = {}
+    failure_hooks: dict[str, str] = {}
+    task_queues: dict[str, tuple[str, int | None]] = {}
+    more_specs: dict[str, TaskSpec] = {}
+    """The specs that those tables cannot express."""
+
+    def read(self, operators: Collection[str]) -> dict[str, TaskSpec]:
+        """Return the specs. `operators` are those that the sender can execute; of others it may know only the label."""
+        options: dict[str, dict[str, Any]] = {name: {} for name in operators}
+        for table, field in _FLAGS.items():
+            for name in getattr(self, table):
+                if name in operators:
+                    options[name][field] = True
+        for name, (queue, priority) in self.task_queues.items():
+            options.setdefault(name, {}).update(queue=queue, priority=priority)
+        for table, field in _VALUES.items():
+            for name, value in getattr(self, table).items():
+                options.setdefault(name, {"is_complete": False})[field] = value
+        return {name: TaskSpec(**each) if each else NO_OPTIONS for name, each in options.items()} | self.more_specs
+
+
+_FLAGS = {"flows": "is_flow", "sql_steps": "is_sql_step", "pooled": "is_pooled", "sensitive": "sensitive"}
+_VALUES = {"labels": "label", "engines": "engine", "rates": "rate", "failure_hooks": "on_failure"}
+_IN_REPLY = {name: "on" if name == "labels" else name for name in SpecTables.__struct_fields__ if name != "engines"}
+"""The member for each table. A worker's reply has its own labels and engines under those two names."""
+
+
+def tables_of(specs: Specs, operators: Collection[str], patterns: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the fields of the `SpecTables` that `read` turns into these specs."""
+    tables: dict[str, Any] = {}
+    for table, field in _FLAGS.items():
+        tables[table] = tuple(name for name, spec in specs.items() if getattr(spec, field))
+    tables["flows"] = tuple(name for name in tables["flows"] if name in operators)  # older leaders send turns by it
+    tables["sensitive"] = tuple(dict.fromkeys([*patterns, *tables["sensitive"]]))
+    for table, field in _VALUES.items():
+        tables[table] = {name: getattr(spec, field) for name, spec in specs.items() if getattr(spec, field)}
+    queued = {name: (spec.queue, spec.priority) for name, spec in specs.items()}
+    tables["task_queues"] = {name: pair for name, pair in queued.items() if pair != ("", None)}
+
+    expressed = SpecTables(**tables).read(operators)
+    return tables | {"more_specs": {name: spec for name, spec in specs.items() if expressed.get(name) != spec}}
+
+
+def reply_members(specs: Specs, operators: Collection[str], patterns: Iterable[str]) -> dict[str, Any]:
+    """Return specs as members of the reply to `operators`. That says by itself what a worker lacks the engine for."""
+    specs = {name: replace(spec, engine="") if spec.engine else spec for name, spec in specs.items()}
+    specs = {name: spec for name, spec in specs.items() if name in operators or spec != NO_OPTIONS}
+    tables = tables_of(specs, operators, patterns)
+    return {member: to_builtins(tables[name]) for name, member in _IN_REPLY.items()}
+
+
+def tables_in_reply(members: Mapping[str, Any]) -> SpecTables:
+    """Reverse `reply_members`. Raises BadRequest."""
+    tables = {name: members[member] for name, member in _IN_REPLY.items() if member in members}
+    return structure(tables, SpecTables, "invalid tasks")

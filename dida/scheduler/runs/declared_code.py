@@ -1,0 +1,189 @@
+"""What the code declares, whichever worker has it: the specs of its tasks, and its queues and schedules.
+
+A version is a deployment's id, or empty for the workers' own code. `dida.scheduler.runs.catalog` has what the workers
+offer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+from dida.protocols.wire.declarations import Declaration
+from dida.protocols.wire.deployments import Manifest
+from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.periodic import Periodic
+from dida.protocols.wire.runs import MAX_CARRIED, CallInfo
+from dida.protocols.wire.sensitive import Patterns
+from dida.protocols.wire.specs import Specs, TaskSpec, merged
+
+MAX_NAMES = 20_000
+"""The most operators that are kept of one worker; a worker with more may have any operator."""
+UNLISTED = TaskSpec(is_complete=False)
+"""Stands for the spec of a name that the code is not known to have."""
+
+
+class OwnCode(NamedTuple):
+    """What one worker has reported about its own code."""
+
+    specs: Specs
+    sensitive: frozenset[str] = frozenset()
+    """The names and patterns of the operators whose arguments and results must not be shown."""
+    aliases: Mapping[str, str] = {}
+    queues: tuple[ChangeQueue, ...] = ()
+    """Those that it names, each with the limits that it gets if it is new."""
+    is_outdated: bool = False
+    """True for a worker that is too old to report what is sensitive."""
+
+
+class DeclaredCode:
+    """`on_change` is called whenever a spec may have changed."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        self._reports: dict[str, OwnCode] = {}
+        """By worker, in the order of their last changes."""
+        self._listed: Specs = {}
+        self._last_known: dict[str, TaskSpec] = {}
+        """The same, and the specs of workers that have gone, until another one lists those names."""
+        self._own_patterns: frozenset[str] = frozenset()
+        self.sensitive = Patterns()
+        """The patterns of the workers' own code and of the current deployment."""
+        self.bundles: dict[str, Manifest] = {}
+        self.current = ""
+        """The version for new plain runs."""
+        self.deployed = 0.0
+        """When that became current, in seconds since 1970."""
+        self.has_pools = self.has_labels = self.has_rates = self.has_incomplete = False
+        """Each is True once any spec has had that property. Until then, runs skip all that is about it."""
+        self.declarations: dict[str, Declaration] = {}
+        """The queues and schedules of each `dida worker`."""
+        self.periodic: dict[str, Periodic] = {}
+        """The periodic tasks of each worker that has imported an application of its own."""
+        self.declaration_changes = 0
+        """It grows whenever those two change."""
+
+    # --- reports --------------------------------------------------------------------------------
+
+    def on_report(self, worker: str, code: OwnCode | None) -> None:
+        """Take note of a worker's own code. None is for one that has gone, or may be back with other code."""
+        if code == self._reports.get(worker):
+            return
+        self._reports.pop(worker, None)
+        if code is not None:
+            self._reports[worker] = code
+
+        listed = merged(each.specs for each in self._reports.values())
+        if listed != self._listed or (code is not None and code.queues):
+            self._listed = listed
+            self._last_known = {**(self._last_known if len(self._last_known) <= MAX_NAMES else {}), **listed}
+            self._on_specs(listed)
+        self._collect_patterns()
+
+    def on_bundle(self, version: str, manifest: Manifest | None) -> None:
+        """Take note of what a deployment has, or that it was dropped."""
+        self.bundles.pop(version, None)
+        if manifest is not None:
+            self.bundles[version] = manifest
+        self._on_specs(manifest.specs if manifest else {})
+        self._collect_patterns()
+
+    def on_deployed(self, version: str, time: float) -> None:
+        """Take note of the current deployment."""
+        self.current, self.deployed = version, time
+        self._on_change()
+        self._collect_patterns()
+
+    def on_declarations(self, worker: str, declaration: Declaration | None, periodic: Periodic | None) -> None:
+        """Take note of what a `dida worker` declares, and of any worker's periodic tasks. None stands for unknown."""
+        if (declaration, periodic) == (self.declarations.get(worker), self.periodic.get(worker)):
+            return
+        self.declaration_changes += 1
+        self.declarations.pop(worker, None)
+        self.periodic.pop(worker, None)
+        if declaration is not None:
+            self.declarations[worker] = declaration
+        if periodic is not None:
+            self.periodic[worker] = periodic
+
+    def _on_specs(self, specs: Specs) -> None:
+        for spec in specs.values():
+            self.has_pools |= spec.is_pooled
+            self.has_labels |= bool(spec.label)
+            self.has_rates |= bool(spec.rate)
+            self.has_incomplete |= not spec.is_complete
+        self._on_change()
+
+    def _collect_patterns(self) -> None:
+        """A pattern lasts until a worker has imported an operator that it matches, and no worker reports it."""
+        reports = self._reports.values()
+        patterns = frozenset[str]().union(*(each.sensitive for each in reports))
+        if dropped := self._own_patterns - patterns:
+            names = {name for it in reports if not it.is_outdated for name in it.specs if it.specs[name].is_complete}
+            kept = [each for each in dropped if not any(map(Patterns([each]).match, names))]
+            patterns = patterns.union(kept[:MAX_NAMES])
+        self._own_patterns = patterns
+        self.sensitive = Patterns(patterns.union(self.bundles.get(self.current, _NO_BUNDLE).sensitive))
+
+    # --- questions ------------------------------------------------------------------------------
+
+    def listed(self, name: str, version: str) -> TaskSpec:
+        """Return the spec that the code has for an operator now, or else `UNLISTED`."""
+        specs = self.bundles.get(version, _NO_BUNDLE).specs if version else self._listed
+        return specs.get(name, UNLISTED)
+
+    def spec(self, name: str, version: str) -> TaskSpec:
+        """Return an operator's last known spec. Its limits still apply while its workers are away."""
+        specs = self.bundles.get(version, _NO_BUNDLE).specs if version else self._last_known
+        return specs.get(name, UNLISTED)
+
+    def is_pending(self, name: str, version: str) -> bool:
+        """Return True if the code has an operator, but no worker has completed its spec."""
+        if not self.has_incomplete:
+            return False
+        spec = self.listed(name, version)
+        return not spec.is_complete and spec is not UNLISTED
+
+    def needs_ledger(self, names: Iterable[str], version: str) -> bool:
+        """Return True if a run of these operators must be durable."""
+        return any(self.spec(name, version).needs_ledger for name in names)
+
+    def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
+        """Return True if the arguments and results of a run must not be shown."""
+        if call is not None and call.sensitive:
+            return True
+        if not self.sensitive.all:
+            return False
+        if call is not None and len(call.carries) == MAX_CARRIED:
+            return True  # one that did not fit may be sensitive
+        others = (call.full_name, *call.carries) if call is not None else ()
+        return any(self.sensitive.match(name) for name in (*operators, *others) if name)
+
+    def name_of(self, full_name: str, version: str) -> str | None:
+        """Return the name under which the code has the task with a `CallInfo.full_name`."""
+        sources: Iterable[Manifest | OwnCode] = self._reports.values()
+        if version:
+            sources = [self.bundles.get(version, _NO_BUNDLE)]
+        for code in sources:
+            if full_name in code.specs:
+                return full_name
+            if full_name in code.aliases:
+                return code.aliases[full_name]
+        return None
+
+    def named_queues(self) -> dict[str, ChangeQueue]:
+        """Return the queues that the current code names, each as the request that creates it."""
+        bundle = self.bundles.get(self.current)
+        names = {spec.queue for spec in (bundle.specs if bundle else self._listed).values() if spec.queue}
+        queues = {name: ChangeQueue("set", name) for name in sorted(names.union(bundle.queues if bundle else ()))}
+        reports = () if bundle else self._reports.values()
+        return queues | {queue.name: queue for each in reports for queue in each.queues}
+
+    @property
+    def has_declarations(self) -> bool:
+        """True if the workers' code declares something that needs a ledger."""
+        has_queues = any(name != "default" for name in self.named_queues())
+        return has_queues or bool(self.declarations) or any(each.schedules for each in self.periodic.values())
+
+
+_NO_BUNDLE = Manifest()

@@ -1,0 +1,89 @@
+"""Completes the specs of a deployment whose labels or engines no worker had when it was checked."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
+
+from dida import errors
+from dida.errors import DidaError
+from dida.protocols.wire.deployments import DEPLOY_TIMEOUT, Inspect, Manifest, combined
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.messages import expect_ok
+from dida.scheduler.core.election import Election
+from dida.scheduler.ledger.ledger import Ledger
+from dida.scheduler.server.workers import Workers
+
+RETRY_INTERVAL = 3.0
+REFUSAL_INTERVAL = 30.0
+"""The seconds after which a worker is asked again that has failed to import the code."""
+
+
+class LateInspections:
+    """Asks one able worker at a time, for the current version and for those that queued runs are waiting for."""
+
+    def __init__(self, election: Election, workers: Workers) -> None:
+        self._election = election
+        self._workers = workers
+        self._catalog = election.environment.catalog
+        self._asking: set[str] = set()
+        self._ask_again_at: dict[tuple[str, str], float] = {}
+        """By version and worker."""
+
+    def tick(self, ledger: Ledger, now: float) -> None:
+        """Begin the inspections that are due."""
+        jobs = ledger.jobs
+        self._ask_again_at = {key: time for key, time in self._ask_again_at.items() if time > now}
+        awaited = {jobs.labels.code_for(job) for backlog in jobs.active for job in backlog.set_aside()}
+        for version in {jobs.code, *awaited}.intersection(ledger.deployments.incomplete) - self._asking:
+            able = self._able(version, ledger.deployments.bundles[version].manifest)
+            if worker := next((id for id in able if (version, id) not in self._ask_again_at), None):
+                self._asking.add(version)
+                Deferred.fromCoroutine(self._inspect(ledger, version, worker))
+
+    def _able(self, version: str, manifest: Manifest) -> Iterator[str]:
+        """Yield the workers that would import something which none has."""
+        code, workers = self._catalog.of(version), self._workers.reachable
+        for label in manifest.unimported:
+            yield from self._catalog.with_label(label, code.modern(workers))
+        for name in manifest.unread:
+            yield from code.able(name, workers)
+
+    async def _inspect(self, ledger: Ledger, version: str, worker: str) -> None:
+        request, pause = Inspect(version, self._election.url, deadline=DEPLOY_TIMEOUT), REFUSAL_INTERVAL
+        try:
+            reply = expect_ok(await self._workers[worker].link.ask(request, request.deadline))
+            found = structure(reply.object, Manifest)
+        except DidaError as problem:
+            pause = REFUSAL_INTERVAL if problem.code == errors.BAD_REQUEST else RETRY_INTERVAL
+            if problem.code == errors.BAD_REQUEST and self._is_current(ledger, version):
+                self._show_problem(ledger, version, worker, f"on {worker}: {' '.join(problem.words)}")
+        else:
+            if self._is_current(ledger, version):
+                self._store(ledger, version, worker, found)
+        finally:
+            self._asking.remove(version)
+            self._ask_again_at[version, worker] = self._election.environment.now() + pause
+        self._election.wake()
+
+    def _is_current(self, ledger: Ledger, version: str) -> bool:
+        return self._election.state.ledger is ledger and version in ledger.deployments.bundles
+
+    def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
+        """A worker of release 0.8 does not say what it has left unimported, so only its labels and engines count."""
+        stored = ledger.deployments.bundles[version].manifest
+        labels, engines = ("", *self._catalog.labels.get(worker, ())), ("", *self._catalog.engines.get(worker, ()))
+        specs = {name: spec for name, spec in found.specs.items() if spec.label in labels and spec.engine in engines}
+        others = {name: replace(spec, is_complete=False) for name, spec in found.specs.items() if name not in specs}
+        unimported = tuple(label for label in stored.unimported if label not in labels)
+        found = replace(found, unimported=unimported).with_specs(specs | others)
+        ledger.deployments.amend(version, combined([stored, found]))
+
+    def _show_problem(self, ledger: Ledger, version: str, worker: str, problem: str) -> None:
+        """Tell the runs why they wait. That is not stored, since the worker's environment may be repaired."""
+        stored, code = ledger.deployments.bundles[version].manifest, self._catalog.of(version)
+        failed = [name for name in stored.unread if worker in code.able(name, self._workers.reachable)]
+        specs = {name: replace(stored.specs[name], problem=problem) for name in failed}
+        self._catalog.declared.on_bundle(version, stored.with_specs({**stored.specs, **specs}))

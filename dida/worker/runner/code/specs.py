@@ -1,0 +1,32 @@
+"""Makes and validates the spec of an operator that has been imported."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dida.functions.definition import Definition, Target, name_of
+from dida.functions.texts import bounded
+from dida.protocols.wire.specs import NO_OPTIONS, TaskSpec
+from dida.worker.core.effects import StepFailed
+from dida.worker.runner.policy import DEFAULT_TIMEOUT, policy_of
+
+MAX_PROBLEM = 500
+
+
+def spec_of(target: Target) -> TaskSpec:
+    """Return the spec of a class or a function. If its options are invalid, that is incomplete and says why."""
+    spec = NO_OPTIONS
+    if isinstance(target, Definition):
+        spec = replace(target.spec, is_sql_step=target.sql is not None)
+    try:
+        policy = policy_of(target, DEFAULT_TIMEOUT)
+        spec = replace(spec, is_pooled=policy.isolation == "pool", engine=policy.engine)
+        policy.check_combination()
+    except StepFailed as problem:
+        return with_problem(spec, f"{name_of(target)} {problem}")
+    return spec
+
+
+def with_problem(spec: TaskSpec, problem: str) -> TaskSpec:
+    """Return a spec whose durable runs wait until its code is repaired."""
+    return replace(spec, is_complete=False, problem=bounded(problem, MAX_PROBLEM))
