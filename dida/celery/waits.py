@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, wraps
-from itertools import cycle, islice
+from itertools import count, cycle, islice
 from typing import Any
 
 from celery.backends.asynchronous import AsyncBackendMixin
@@ -27,8 +27,10 @@ from dida.protocols.wire.chains import MAX_AWAITED
 Method = Callable[..., Any]
 EARLIEST = MAX_AWAITED // 2
 """How many of a wait's unfinished tasks are always named. The others take turns."""
-_EARLIER = "_dida_earlier"
-"""The attribute in which a polled result keeps its `_Unfinished`."""
+_UNFINISHED = "_dida_unfinished"
+"""The attribute in which a result keeps its `_Unfinished`, for all the later results that are polled."""
+_TURNS = "_dida_turns"
+"""The attribute that counts how often a result was polled."""
 
 _before_group: ContextVar[Any] = ContextVar("before_group", default=None)
 """The parent of the group whose members are being asked one by one. They do not know it themselves."""
@@ -64,12 +66,14 @@ class _Unfinished:
 
 def _earlier_than(result: Any) -> list[str]:
     """Return tasks that must end before that of a polled result is even sent."""
-    before = [_before_group.get(), result.parent]
-    if not any(each is not None for each in before):
+    before = [each for each in (_before_group.get(), result.parent) if each is not None]
+    if not before:
         return []
-    if _EARLIER not in vars(result):
-        vars(result)[_EARLIER] = _Unfinished(before)
-    unfinished: _Unfinished = vars(result)[_EARLIER]
+    turn = next(vars(result).setdefault(_TURNS, count()))
+    source = before[turn % len(before)]
+    if _UNFINISHED not in vars(source):
+        vars(source)[_UNFINISHED] = _Unfinished([source])
+    unfinished: _Unfinished = vars(source)[_UNFINISHED]
     return unfinished.next_ids()
 
 

@@ -349,7 +349,7 @@ class Signature:
         written = self._arranged(positional, keywords, values)
         if rule.as_written:
             if has_unset:
-                _restore_unset([values[name] for name in given], arguments, form, shape)
+                _restore_unset({name: values[name] for name in given}, arguments, form, shape)
             return written
 
         is_same_call = len(written.args) == len(self._positional) and len(given) == len(values)
@@ -503,15 +503,15 @@ def _is_from_older_release(form: str, shape: str) -> bool:
     return not shape and form not in ("", FAILURE_FORM)
 
 
-def _restore_unset(given: list[Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
+def _restore_unset(given: dict[str, Any], arguments: Mapping[str, _Argument], form: str, shape: Shape) -> None:
     """The shape of an input without a form describes it as one value, although it may have held several arguments."""
     if form:
-        restore_unset(given, shape.unset)
+        restore_unset(list(given.values()), shape.unset)
     elif shape.unset == TOO_MANY:
         advise(TOO_MANY_WARNING)
     else:
         is_spread = any(each.form == "member" for each in arguments.values())
-        restore_unset([given] if is_spread else given, shape.unset, may_have_moved=True)
+        restore_unset([given] if is_spread else list(given.values()), shape.unset, may_have_moved=True)
 
 
 def _names_as_written(arguments: Mapping[str, _Argument], form: str, shape: Shape) -> tuple[list[str], list[str]]:

@@ -64,6 +64,8 @@ def restore_unset(value: Any, description: str, may_have_moved: bool = False) ->
         part, node = waiting.pop()
         if isinstance(node, list):
             waiting += zip(_items_of(part), node, strict=False)
+        elif isinstance(node, dict) and isinstance(part, Mapping):  # a record that was spread over parameters
+            waiting += ((item, node.get(name) or node.get(f"{name}{_UNSET}")) for name, item in part.items())
         elif isinstance(node, dict):
             for field in fields_of(type(part)) or ():
                 key = field.name
@@ -118,7 +120,9 @@ def _has_default(model: Any, name: str) -> bool:
     if field is None or field.is_required():
         return False
     value = getattr(model, name, None)
-    return field.default_factory is not None or value is field.default or is_plain(value, field.default)
+    if field.default_factory is not None:
+        return not (isinstance(value, list | dict | set | str) and value and field.default_factory is type(value))
+    return value is field.default or is_plain(value, field.default)
 
 
 def written_to_validate(value: Any, write: Callable[[Writer], str]) -> str:

@@ -65,6 +65,9 @@ def _in_new_run(name: str, option: Option) -> Option:
     return nullable if option.default == "" else durable.in_body(name, option)
 
 
+InputForm = Annotated[list[Annotated[str, Meta(max_length=MAX_SHAPE)]], Meta(min_length=2, max_length=2)]
+
+
 class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     """The body that starts a run: either `operators` or `application`."""
 
@@ -73,7 +76,7 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     application: Annotated[str, Meta(min_length=1, max_length=200)] | UnsetType = UNSET
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
-    input_form: tuple[Annotated[str, Meta(max_length=1000)], Annotated[str, Meta(max_length=MAX_SHAPE)]] | None = None
+    input_form: InputForm | None = None
     """That of the run whose `input` this is. Without it, the unset fields of Pydantic models arrive as set."""
     run_deadline: Deadline | None = None
     add_fields(vars(), RunOptions, _in_new_run)

@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from celery import Celery, uuid
@@ -10,6 +10,7 @@ from celery.backends.asynchronous import AsyncBackendMixin
 from celery.exceptions import TimeoutError as ResultTimeout
 from celery.result import AsyncResult, GroupResult, ResultSet
 
+from dida.celery import waits
 from dida.celery.store import ResultStore
 from dida.celery.worker import Worker
 from dida.functions.origin import awaiting_run
@@ -166,3 +167,12 @@ def test_polling_a_group_names_the_tasks_before_it(app, method):
     with reports(with_looks=True) as told:
         getattr(GroupResult(uuid(), [member], parent=first, app=app), method)()
     assert told == [([member.id, first.id], 0)]
+
+
+def test_the_members_of_a_polled_group_share_one_look_at_the_earlier_group(app, monkeypatch):
+    earlier = GroupResult(uuid(), [app.AsyncResult(uuid()) for _ in range(3)], app=app)
+    polled = GroupResult(uuid(), [app.AsyncResult(uuid()) for _ in range(3)], parent=earlier, app=app)
+    monkeypatch.setattr(waits, "_tasks_of", looks := Mock(wraps=waits._tasks_of))
+    with reports(limit=10, with_looks=True):
+        polled.completed_count()
+    assert looks.call_count == 1

@@ -19,6 +19,7 @@ from dida.django import backend
 from dida.django import client as django_client
 from dida.errors import DidaError, TimedOut, Unavailable
 from dida.functions.warnings import collector
+from dida.protocols.wire.messages import Error
 from dida.protocols.wire.runs import Run
 from tests.client.test_restarts import PCS, RUN, SCHEDULER
 from tests.client.test_restarts import machine as machine
@@ -195,3 +196,18 @@ def test_calls_that_waited_behind_accepted_ones_all_end_in_time_if_the_scheduler
         with pytest.raises(FAILURES):
             with_django(machine, began=0.0)
     assert machine.now == pytest.approx(25)
+
+
+def test_the_success_of_other_calls_does_not_extend_one_that_is_refused(machine):
+    answer = machine.answer
+
+    def refusing(step):
+        if not isinstance(step.request, Run):
+            return answer(step)
+        shared._accepted_at[()] = machine.now
+        assert machine.now < 100
+        return Error("unavailable", ("the backlog is full",))
+
+    machine.answer = refusing
+    with pytest.raises(Unavailable, match="the backlog is full"):
+        with_django(machine)

@@ -90,6 +90,8 @@ class _Call(Deadline):
     """True if a run may have been stored although no reply said so."""
     is_refused_in_doubt: bool = False
     """True if a scheduler has said that it may have stored the run before it lost the lead."""
+    is_refused: bool = False
+    """True once a node has replied that it is unavailable. The success of other calls is then no reason to wait."""
 
     def limit(self, wanted: float) -> float:
         if (left := self.left()) <= 0:
@@ -131,7 +133,7 @@ class _TimedDriver(Driver):
             return await super()._reply(step)
         if self.restart_seen_at is not None:  # perhaps by another call, while this one waited for a thread
             call.renew(self.restart_seen_at)
-        call.renew(_accepted_at.get(self.url, -inf))
+        self._follow_progress(call)
         try:
             reply = await super()._reply(msgspec.structs.replace(step, timeout=call.limit(step.timeout)))
         except DidaError as problem:
@@ -140,11 +142,16 @@ class _TimedDriver(Driver):
             raise
         if isinstance(reply, Error) and not (reply.code == TIMED_OUT and getattr(step.request, "timeout", None)):
             refusal = DidaError(reply.code, *reply.words, object=reply.object)
-            call.problem = refusal if isinstance(refusal, Unavailable) else call.problem
+            if isinstance(refusal, Unavailable):
+                call.problem, call.is_refused = refusal, True
             await self._on_failure(step, refusal, call)
-        elif isinstance(step.request, Run):
+        elif isinstance(step.request, Run) and "repeated" not in reply.object:
             _accepted_at[self.url] = monotonic()
         return reply
+
+    def _follow_progress(self, call: _Call) -> None:
+        if not call.is_refused:
+            call.renew(_accepted_at.get(self.url, -inf))
 
     async def _use_blobs(self, step: UseBlobs) -> Any:
         try:
@@ -159,7 +166,7 @@ class _TimedDriver(Driver):
             call.is_refused_in_doubt = True
         elif isinstance(step.request, Run) and may_have_begun(problem):
             call.uncertain = True
-        call.renew(_accepted_at.get(self.url, -inf))
+        self._follow_progress(call)
         token = _call.set(None)  # the question has its own timeout, and is not the call's failure
         try:
             if await self.result(call.is_returning(problem, partial(self.find_pcs, step.address))):

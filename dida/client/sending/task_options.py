@@ -67,7 +67,7 @@ class _Options(AbstractContextManager[None]):
         _check(members)
         if "django.db" in sys.modules:
             _prepare_commit_hooks()
-        _block.set(_Block(members, collector.get(), _block.get()))
+        _block.set(_Block(members, collector.get_own(), _block.get()))
 
     def __exit__(self, *details: object) -> None:
         block = _block.get()
@@ -95,7 +95,7 @@ def _prepare_commit_hooks() -> None:
 def current_options() -> Mapping[str, Any]:
     """Return the options that are set for a task which is sent now, as members of its request."""
     block = _block.get()
-    return block.members if block is not None and block.attempt is collector.get() else {}
+    return block.members if block is not None and block.attempt is collector.get_own() else {}
 
 
 def is_in_block() -> bool:
@@ -105,7 +105,7 @@ def is_in_block() -> bool:
 
 def call_with_options(members: Mapping[str, Any], send: Callable[[], object]) -> None:
     """Call a function with exactly these options, which `current_options` has returned earlier."""
-    token = _block.set(_Block(members, collector.get(), None))
+    token = _block.set(_Block(members, collector.get_own(), None))
     try:
         send()
     finally:

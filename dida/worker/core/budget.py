@@ -70,7 +70,7 @@ class Budget:
         self.awaited: AwaitedRuns | None = None
         """Set once the current attempt has asked for another run."""
         self.assumed: AwaitedRuns | None = None
-        """The waits of threads in the attempt's process that belong to no attempt."""
+        """The waits of other threads in the attempt's process, which need not hold it up."""
         self.lends_until = inf
         """Once its worker is stopping, the time until which runs may start in its slot."""
         self.is_hopeless = False

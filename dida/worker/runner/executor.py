@@ -1,23 +1,24 @@
 """The default executor of the asyncio loop that steps share, which runs `asyncio.to_thread` and name look-ups.
 
 It has asyncio's usual size, since programs rely on that to bound their connections. While it is full, a task that has
-no call running may still make one, so the runs of one task cannot stop all others. No task ever has more calls running
-than that size.
+no call at work may still make one, so the runs of one task cannot stop all others. A call that waits for another run is
+not at work, since that run may need a thread too.
 """
 
 from __future__ import annotations
 
 import os
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import Context, ContextVar
+from contextlib import contextmanager
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from itertools import count
-from threading import Lock
+from threading import Lock, local
 from typing import Any, NamedTuple, TypeVar
 
-from dida.base.step_variables import Inheritance
 from dida.functions.origin import current_run
 
 T = TypeVar("T")
@@ -27,6 +28,7 @@ MAX_SPARE = 1000
 
 calling_task: ContextVar[str] = ContextVar("calling_task", default="")
 """The name of the task whose step runs in this context."""
+_this_thread = local()
 
 
 class _Call(NamedTuple):
@@ -34,59 +36,106 @@ class _Call(NamedTuple):
     task: str
     work: Callable[[], Any]
     future: Future[Any]
+    context: Context
+    """The caller's. Tracing libraries wrap `ThreadPoolExecutor.submit`, and look there."""
 
 
 class SharedExecutor(ThreadPoolExecutor):
-    """It keeps the waiting calls itself, and gives each of the others a thread."""
+    """It keeps the waiting calls itself, and submits each one when a thread is free for it."""
 
     def __init__(self, size: int = 0, thread_name_prefix: str = "asyncio") -> None:
         self._size = size or min(32, (os.cpu_count() or 1) + 4)
-        super().__init__(self._size + MAX_SPARE, thread_name_prefix)
+        super().__init__(self._size, thread_name_prefix)
         self.calls: dict[Future[Any], str] = {}
         """The run of each call that is running or waiting."""
+        self._spare = ThreadPoolExecutor(MAX_SPARE, f"{thread_name_prefix}-spare")
         self._lock = Lock()
         self._numbers = count()
-        self._running: Counter[str] = Counter()
+        self._running = 0
+        self._free = self._size
+        """Of the usual threads."""
+        self._at_work: Counter[str] = Counter()
         self._waiting: dict[str, deque[_Call]] = {}
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        work = partial(fn, *args, **kwargs)
-        if inheritance := Inheritance.capture():
-            work = partial(inheritance.call, work)
-        call = _Call(next(self._numbers), calling_task.get(), work, Future())
+        call = _Call(next(self._numbers), calling_task.get(), partial(fn, *args, **kwargs), Future(), copy_context())
         self.calls[call.future] = current_run.get()
         call.future.add_done_callback(self.calls.pop)
-
         with self._lock:
-            if self._may_start(call.task):
-                self._running[call.task] += 1
-                Context().run(super().submit, self._work, call)  # it goes on with the calls of other steps
-            else:
-                self._waiting.setdefault(call.task, deque()).append(call)
+            self._waiting.setdefault(call.task, deque()).append(call)
+        self._start_calls()
         return call.future
 
-    def _may_start(self, task: str) -> bool:
-        return not self._running[task] or self._running.total() < self._size
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        for future in list(self.calls) if cancel_futures else ():
+            future.cancel()
+        if wait:
+            futures.wait(list(self.calls))
+        super().shutdown(wait)
+        self._spare.shutdown(wait)
 
-    def _work(self, call: _Call | None) -> None:
-        """Make a call, and then the waiting ones that may take its place."""
-        while call is not None:
-            _complete(call.future, call.work)
+    def _start_calls(self) -> None:
+        while True:
             with self._lock:
-                self._running[call.task] -= 1
-                call = self._next_call()
+                if (call := self._next_call()) is None:
+                    return
+                is_usual = self._free > 0
+                self._count(call, is_usual, 1)
+            try:
+                call.context.run(super().submit if is_usual else self._spare.submit, self._work, call, is_usual)
+            except RuntimeError as problem:  # it has been shut down, or no thread can start
+                with self._lock:
+                    self._count(call, is_usual, -1)
+                _complete(call.future, partial(_raise, problem))
 
     def _next_call(self) -> _Call | None:
-        """Take the oldest call that may start. A task that has none running goes first."""
-        allowed = [calls[0] for task, calls in self._waiting.items() if self._may_start(task)]
+        """Take the oldest call that may start. A task that has none at work goes first."""
+        has_room = self._running < self._size
+        allowed = [calls[0] for task, calls in self._waiting.items() if has_room or not self._at_work[task]]
         if not allowed:
             return None
-        call = min(allowed, key=lambda each: (self._running[each.task] > 0, each.number))
+        call = min(allowed, key=lambda each: (self._at_work[each.task] > 0, each.number))
         self._waiting[call.task].popleft()
         if not self._waiting[call.task]:
             del self._waiting[call.task]
-        self._running[call.task] += 1
         return call
+
+    def _count(self, call: _Call, is_usual: bool, change: int) -> None:
+        self._running += change
+        self._free -= change * is_usual
+        self._at_work[call.task] += change
+
+    def _work(self, call: _Call, is_usual: bool) -> None:
+        _this_thread.on_wait = partial(self._on_wait, call.task)
+        _complete(call.future, call.work)
+        del _this_thread.on_wait
+        with self._lock:
+            self._count(call, is_usual, -1)
+        self._start_calls()
+
+    def _on_wait(self, task: str, change: int) -> None:
+        with self._lock:
+            self._at_work[task] -= change
+        self._start_calls()
+
+
+@contextmanager
+def not_at_work() -> Iterator[None]:
+    """Mark a block that waits for other runs. It matters only in a thread of the shared executor."""
+    on_wait = vars(_this_thread).pop("on_wait", None)  # a wait within this one must not count again
+    if on_wait is None:
+        yield
+        return
+    on_wait(1)
+    try:
+        yield
+    finally:
+        on_wait(-1)
+        _this_thread.on_wait = on_wait
+
+
+def _raise(problem: Exception) -> None:
+    raise problem
 
 
 def _complete(future: Future[T], work: Callable[[], T]) -> None:

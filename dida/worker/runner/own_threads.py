@@ -1,6 +1,6 @@
 """Lets the threads that an attempt creates, and its calls in thread pools, follow the rules of that attempt.
 
-Python has no hook for either, so the two methods are wrapped. `dida.base.step_variables` says what they inherit.
+Python has no hook for either, so their methods are wrapped. `dida.base.step_variables` says what they inherit.
 """
 
 from __future__ import annotations
@@ -20,13 +20,17 @@ from dida.functions.link import running_steps
 from dida.functions.origin import DescribeWait, awaiting_run
 from dida.protocols.wire.chains import MAX_AWAITED
 
+_INHERITANCE = "_dida_inheritance"
+"""The attribute of a thread that has not started yet."""
+
 
 @cache
 def watch_threads() -> None:
-    """Wrap `Thread.__init__` and `ThreadPoolExecutor.submit`, and notice the waits of all other threads."""
+    """Wrap the methods of `Thread` and `ThreadPoolExecutor.submit`, and notice the waits of all other threads."""
     thread: Any = Thread
     executor: Any = ThreadPoolExecutor
     thread.__init__ = _around_init(thread.__init__)
+    thread.start = _around_start(thread.start)
     executor.submit = _around_submit(executor.submit)
     awaiting_run.default = _awaiting_for_any_step
 
@@ -50,10 +54,20 @@ def _around_init(original: Callable[..., None]) -> Callable[..., None]:
     def initialize(thread: Thread, *args: Any, **kwargs: Any) -> None:
         original(thread, *args, **kwargs)
         if inheritance := Inheritance.capture():
-            # Sentry wraps `run` in the same way, and expects to find a method.
-            vars(thread)["run"] = MethodType(partial(_run, inheritance, thread.run), thread)
+            vars(thread)[_INHERITANCE] = inheritance
 
     return initialize
+
+
+def _around_start(original: Callable[..., None]) -> Callable[..., None]:
+    @wraps(original)
+    def start(thread: Thread, *args: Any, **kwargs: Any) -> None:
+        if inheritance := vars(thread).pop(_INHERITANCE, None):
+            # Sentry wraps `run` in the same way, and expects to find a method.
+            vars(thread)["run"] = MethodType(partial(_run, inheritance, thread.run), thread)
+        return original(thread, *args, **kwargs)
+
+    return start
 
 
 def _run(inheritance: Inheritance, run: Callable[[], None], thread: Thread) -> None:

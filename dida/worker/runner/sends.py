@@ -11,11 +11,12 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count, islice
 
-from dida.functions.origin import DescribeWait
+from dida.functions.origin import DescribeWait, current_run
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.chains import MAX_AWAITED
 from dida.worker.core.budget import BRIEF_WAIT
 from dida.worker.runner import messages as m
+from dida.worker.runner.executor import not_at_work
 
 PATIENCE = 600.0
 """The seconds for which a durable step's client tries to send a run, unless it was given a deadline."""
@@ -49,8 +50,9 @@ class Sends:
     def awaiting_run(self, is_assumed: bool = False) -> Iterator[DescribeWait]:
         """Count a block as a wait for other runs. Yield a function that names them.
 
-        A wait `is_assumed` if its thread belongs to no attempt, so that it may or may not hold this one up.
+        A wait `is_assumed` if it may or may not hold this attempt up, as in a thread that the attempt has started.
         """
+        is_assumed = is_assumed or not current_run.get_own()
         report = partial(m.AwaitingRun, self._id, number=next(self._numbers), is_assumed=is_assumed)
 
         def describe(runs: Iterable[str], timeout: float | None) -> None:
@@ -60,7 +62,8 @@ class Sends:
 
         self._tell(report(False))
         try:
-            yield describe
+            with not_at_work():
+                yield describe
         finally:
             self._tell(report(True))
 

@@ -146,7 +146,7 @@ async def test_the_runs_of_one_task_share_the_size_of_the_executor(loop, release
     loop.asyncio.set_default_executor(executor := SharedExecutor(size=2))
     _, have_ended = await on_loop(loop, *[lambda: asyncio.to_thread(released.wait)] * 6)
     await until(lambda: len(executor.calls) == 6 and sum(call.running() for call in executor.calls) >= 2)
-    assert executor._running.total() == 2
+    assert executor._running == 2
     released.set()
     await until(have_ended)
 

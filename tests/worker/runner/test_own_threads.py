@@ -9,6 +9,7 @@ from threading import Event, Thread
 import pytest
 
 import dida
+from dida.client.sending.task_options import current_options
 from dida.functions.origin import current_run, waiting_for
 from dida.worker.hosts.connection import Connection
 from tests.support.projects import client_with_defaults
@@ -86,7 +87,7 @@ def test_a_thread_sends_and_waits_for_its_task(client, reported, elsewhere):
     child, *results = run.value()
     assert results == [1, None]
     assert client.find(child).status()["sent_by"] == run.id
-    assert next((message.is_assumed, step) for message, step in reported if child in message.runs) == (False, run.id)
+    assert next((message.is_assumed, step) for message, step in reported if child in message.runs) == (True, run.id)
 
 
 def test_a_shared_pool_works_for_whoever_has_submitted(client, shared_pool):
@@ -137,3 +138,34 @@ def test_a_wait_outside_of_any_task_is_assumed_for_those_that_run(client, report
 
     run = order.enqueue()
     assert [(message.runs, message.is_assumed, step) for message, step in reported] == [(("r7",), True, run.id)]
+
+
+def test_a_thread_keeps_its_own_block_of_options_when_its_task_ends(client):
+    entered, ended, seen = Event(), Event(), SimpleQueue()
+
+    def send_later():
+        with dida.task_options(queue_key="ann"):
+            entered.set()
+            ended.wait(30)
+            seen.put(dict(current_options()))
+
+    @dida.task
+    def fires_and_forgets() -> None:
+        Thread(target=send_later).start()
+        entered.wait(30)
+
+    client.call(fires_and_forgets)
+    ended.set()
+    assert seen.get(timeout=30) == {"queue_key": "ann"}
+
+
+def test_run_is_an_ordinary_method_until_its_thread_starts(client):
+    class Job(Thread):
+        def run(self, answer=None):
+            return answer
+
+    @dida.task
+    def calls_directly() -> int:
+        return Job().run(answer=42)
+
+    assert client.call(calls_directly) == 42
