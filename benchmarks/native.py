@@ -10,11 +10,13 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from benchmarks import peers
 from benchmarks.bench import Bench
 from benchmarks.celery_systems import DIDA, output_of, start_process
 from benchmarks.ledger import at_least, in_turns_row
+from benchmarks.load import compiled
 from benchmarks.nodes import listens
 from benchmarks.report import Row
 from dida.protocols.wire.defaults import LATEST
@@ -36,11 +38,21 @@ WORKERS = {
 }
 
 
+class Running(NamedTuple):
+    """A library's broker and workers."""
+
+    measure: Callable[[str, int], float]
+    """Takes one of the application's measurements."""
+    pid: int
+    """Of the process that has started last."""
+
+
 @contextmanager
-def _system(library: str) -> Iterator[Callable[[str, int], float]]:
-    """Start a library's broker and workers. Yield a function that takes one of the application's measurements."""
-    if library != "dida" and not (find_spec("redis") and find_spec(library)):
-        raise peers.Missing(f"pip install redis {library}")
+def running(library: str, has_slow_syncs: bool = False) -> Iterator[Running]:
+    """Start a library's broker and workers. Dask's measurement starts its own."""
+    needed = {"dida": [], "dask": ["distributed"]}.get(library, ["redis", library])
+    if not all(map(find_spec, needed)):
+        raise peers.Missing(f"pip install {' '.join(needed)}")
 
     def measure(name: str, count: int) -> float:
         return float(output_of([sys.executable, APPLICATION.name, name, str(count)], folder, variables))
@@ -49,29 +61,33 @@ def _system(library: str) -> Iterator[Callable[[str, int], float]]:
         folder, port = Path(stack.enter_context(TemporaryDirectory())), free_port()
         shutil.copy(APPLICATION, folder)
         variables = environment({"BENCH_LIBRARY": library, "BENCH_BROKER": f"redis://127.0.0.1:{port}"})
+        if library == "dask":
+            yield Running(measure, 0)
+            return
         if library == "dida":
             (folder / "dida.toml").write_text(SETTINGS)
-            start_process(stack, [*DIDA, "up", "--quiet", "--ports", str(port)], folder, variables)
+            more = {"LD_PRELOAD": str(compiled("slowsync", "-shared", "-fPIC"))} if has_slow_syncs else {}
+            process = start_process(stack, [*DIDA, "up", "--quiet", "--ports", str(port)], folder, variables | more)
             until("dida up is ready", (folder / ".dida/system.json").exists, peers.TIMEOUT)
         else:
             redis = [peers.find_program("redis-server"), "--bind", "127.0.0.1", "--port", str(port)]
             start_process(stack, redis, folder, variables)
             until("Redis listens", lambda: listens(port))
-            start_process(stack, [sys.executable, "-m", library, *WORKERS[library]], folder, variables)
+            process = start_process(stack, [sys.executable, "-m", library, *WORKERS[library]], folder, variables)
         measure("rate", 25)
-        yield measure
+        yield Running(measure, process.pid)
 
 
 def native(bench: Bench) -> Iterator[Row]:
     """Every task stores its result. DIDA also syncs and archives."""
     bench.note("a default Redis neither replicates nor syncs")
     with ExitStack() as stack:
-        ours = stack.enter_context(_system("dida"))
-        theirs = {name: bench.peer(stack, name, _system(name.lower())) for name in ("Celery", "Dramatiq")}
+        ours = stack.enter_context(running("dida")).measure
+        theirs = {name: bench.peer(stack, name, running(name.lower())) for name in ("Celery", "Dramatiq")}
         for what, unit, measurement, count, targets in (
             ("empty tasks, four senders", "/s", "rate", 500, {"Celery": at_least(1.3)}),
             ("a send and its result, p50", "ms", "latency", 50, {}),
         ):
             arguments = measurement, bench.scaled(count)
-            others = [(name, partial(it, *arguments), targets.get(name)) for name, it in theirs.items() if it]
+            others = [(name, partial(it.measure, *arguments), targets.get(name)) for name, it in theirs.items() if it]
             yield in_turns_row(bench, "native", what, unit, partial(ours, *arguments), others)

@@ -25,6 +25,7 @@ from benchmarks.durable import durable
 from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
 from benchmarks.failover import failover
+from benchmarks.fan_out import fan_out
 from benchmarks.history import history, on_call
 from benchmarks.keys import keys
 from benchmarks.leader import scale
@@ -366,6 +367,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "backlog": ledger.backlog,
     "keys": keys,
     "native": native,
+    "fan-out": fan_out,
     "scale": scale,
     "flows": ledger.flows,
     "one-node": ledger.one_node,

@@ -52,7 +52,11 @@ _PUBLIC = {
         "functions.flows.errors": "StepFailed Cancelled",
     },
     "clients": {"client.sync": "connect Client Run", "": "aio"},
-    "tasks": {"client.sending.task_options": "task_options"},
+    "tasks": {
+        "client.sending.task_options": "task_options",
+        "client.sending.bulk": "bulk",
+        "client.completion": "as_completed",
+    },
     "sql": {"": "sql"},
     "results": {
         "client.outcomes": "Outcome",
@@ -86,9 +90,11 @@ if TYPE_CHECKING:
     from dida.base.records import Record as Record
     from dida.base.versions import Version as Version
     from dida.blobs.handle import Blob as Blob
+    from dida.client.completion import as_completed as as_completed
     from dida.client.outcomes import Outcome as Outcome
     from dida.client.outcomes import RunFailed as RunFailed
     from dida.client.requests.live import StreamItem as StreamItem
+    from dida.client.sending.bulk import bulk as bulk
     from dida.client.sending.task_options import task_options as task_options
     from dida.client.sending.tasks import flow as flow
     from dida.client.sending.tasks import task as task
@@ -123,8 +129,8 @@ if TYPE_CHECKING:
     from dida.protocols.wire.records import StepMeta as StepMeta
     # <!-- end -->
 else:
-    # A star import must not replace psycopg's `sql` or Django's `task`.
-    __all__ = [name for name in _MODULES if name not in ("sql", "task")]
+    # A star import must not replace psycopg's `sql`, Django's `task`, or the like of other libraries.
+    __all__ = [name for name in _MODULES if name not in ("sql", "task", "bulk", "as_completed")]
 
 sys.meta_path.insert(0, MovedModules())  # first: a leftover __pycache__ directory would pass for an empty package
 

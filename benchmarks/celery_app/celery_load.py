@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 import uuid
+from contextlib import nullcontext
 from pathlib import Path
 
 from celery import Celery
@@ -158,6 +159,19 @@ def enqueue(count, size):
     with multiprocessing.get_context("fork").Pool(SENDERS) as pool:
         pool.map(send_large, [size] * count)
     return {}
+
+
+def sending(count, together):
+    """Return the tasks per second that one script sends, perhaps in a bulk."""
+    import dida
+
+    early.delay(0).get(TIMEOUT)
+    began = time.perf_counter()
+    with dida.bulk() if together else nullcontext():
+        sent = [early.delay(0) for _ in range(count)]
+    seconds = time.perf_counter() - began
+    sent[-1].get(TIMEOUT)
+    return {"rate": count / seconds}
 
 
 def latency(count):

@@ -3,9 +3,11 @@
 import json
 import multiprocessing
 import os
+import resource
 import statistics
 import sys
 import time
+from contextlib import ExitStack, nullcontext
 
 SENDERS = 4
 TIMEOUT = 120
@@ -23,11 +25,12 @@ if LIBRARY == "dida":
     echo = dida.task(echo)
     send = echo.enqueue
 elif LIBRARY == "celery":
-    from celery import Celery
+    from celery import Celery, group
 
     app = Celery("load", broker=URL, backend=URL)
-    send = app.task(name="echo")(echo).delay
-else:
+    task = app.task(name="echo")(echo)
+    send = task.delay
+elif LIBRARY == "dramatiq":
     import dramatiq
     from dramatiq.brokers.redis import RedisBroker
     from dramatiq.results import Results
@@ -72,6 +75,53 @@ def latency(count):
         send_all(1)
         times.append(time.perf_counter() - began)
     return 1000 * statistics.median(times)
+
+
+def sending(count, together=True):
+    """Return the tasks per second that one script sends. DIDA's are on disk at the end."""
+    send_all(1)
+    began = time.perf_counter()
+    with dida.bulk() if LIBRARY == "dida" and together else nullcontext():
+        sent = [send(number) for number in range(count)]
+    seconds = time.perf_counter() - began
+    assert result_of(sent[-1]) == count - 1
+    return count / seconds
+
+
+def sending_one_by_one(count):
+    """Return the same without a bulk."""
+    return sending(count, together=False)
+
+
+def results_of(numbers):
+    """Run a task for each number in the library's own way, and return an iterable of all results."""
+    if LIBRARY == "dida":
+        return echo.map(numbers)
+    if LIBRARY == "celery":
+        return group(task.s(number) for number in numbers).delay().get(TIMEOUT)
+    if LIBRARY == "dask":
+        client = sys.modules["distributed"].get_client()
+        return client.gather(client.map(echo, numbers, pure=False))
+    return map(result_of, [send(number) for number in numbers])
+
+
+def fan_out(count):
+    """Return the tasks per second from the first send to the last result."""
+    with ExitStack() as stack:
+        if LIBRARY == "dask":
+            from distributed import Client
+
+            stack.enter_context(Client(n_workers=2, host="127.0.0.1", dashboard_address=None))
+        list(results_of(range(100)))
+        began = time.perf_counter()
+        assert sum(results_of(range(count))) == count * (count - 1) // 2
+        return count / (time.perf_counter() - began)
+
+
+def peak_memory(count):
+    """Return the most MiB that a sender has during a map."""
+    fan_out(count)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
 if __name__ == "__main__":

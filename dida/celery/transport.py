@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from itertools import islice
 from traceback import walk_stack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import _state, signals
 from celery.exceptions import ImproperlyConfigured
@@ -32,11 +34,14 @@ from dida.celery.sending import Unroutable, current_series, holds_back
 from dida.celery.sensitive_messages import HEADER, carried_operators, with_inherited_mark
 from dida.client.lowlevel import ask_leader, run_request, store_input
 from dida.client.sending.shared import Destination, create_queue, submit, test_client
-from dida.errors import IdInUse, UserError
-from dida.functions.origin import on_direct_call, with_origin
+from dida.errors import DidaError, IdInUse, UserError, plain
+from dida.functions.origin import bulk_for_send, on_direct_call, with_origin
 from dida.functions.warnings import collector
-from dida.protocols.wire.runs import TASK_ID, CallInfo, ListWorkers
+from dida.protocols.wire.runs import TASK_ID, CallInfo, ListWorkers, Run
 from dida.sql.sender import envelope_for
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
 
 PIDBOX = ".pidbox"
 """The ending of the exchanges and queues of Celery's remote control."""
@@ -179,18 +184,31 @@ class Channel(virtual.Channel):
     def _submit(self, task: TaskMessage, members: Mapping[str, Any]) -> None:
         input = task.encode()
         series = current_series()
-        with connected(self.destination, f"send {task.name}") as client:
+        bulk = bulk_for_send()
+        connect = partial(connected, self.destination, f"send {task.name}")
+        start = submit if series is None else _submit_in_series
+        with connect() as client:
             if size_on_line(input) > MAX_ON_LINE:
                 input = store_input(client, input)
             request = run_request(client, input, operator_name(task.name), series.next_key() if series else None)
+            request = replace(request, **members)
+            if bulk is None:
+                start(client, request)
+        if bulk is not None:
             try:
-                submit(client, replace(request, **members))
-            except IdInUse:
-                if series is None:  # in a series, the earlier message had another sender in its headers
-                    raise
+                bulk.add(client, request, connect, start)
+            except DidaError as problem:
+                raise OperationalError(plain(problem)) from problem
         self.connection.is_checked = True
         if series:
             series.sent += 1
+
+
+def _submit_in_series(client: Client, request: Run) -> str:
+    """The key may have had an earlier message, with another sender in its headers."""
+    with suppress(IdInUse):
+        return submit(client, request)
+    return ""
 
 
 class QueueLengths:

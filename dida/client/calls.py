@@ -124,6 +124,9 @@ class BaseRun(Generic[R]):
         self._drive = drive
         self._started = started
 
+    def __repr__(self) -> str:
+        return f"<Run {self.id}>"
+
     @property
     def id(self) -> str:
         """The run's id, as accepted by `Client.find` and `dida show`."""

@@ -88,6 +88,8 @@ class Started(Struct, eq=False, weakref=True):
     """What a durable run will not survive."""
     is_queue_undeclared: bool = False
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
+    is_stored: bool = False
+    """True if a scheduler has acknowledged it as durable. If that knows nothing of it later, it has ended."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

@@ -16,6 +16,7 @@ MAX_FLOWS = 20
 """The most flows that are expanded."""
 NOTABLE = ("parked", "failed", "compensating", "running", "waiting", "queued")
 """The phases that are shown in preference to others."""
+ENDED = ("done", "failed", "cancelled")
 
 Fetch = Callable[..., Mapping[str, Any]]
 """Returns a page of children for `(run, limit=, phase=)`."""
@@ -44,7 +45,8 @@ def tree_lines(flow: Mapping[str, Any], indent: str = "  ") -> Iterator[str]:
     notes = []
     if hidden > 0:
         counts = ", ".join(f"{count} {phase}" for phase, count in flow["counts"].items())
-        notes.append(f"… {hidden} more ({flow['total']} in all: {counts})")
+        is_calling = any(each.get("run") and each["phase"] not in ENDED for each in children)  # as during a map
+        notes.append(f"… {hidden} more ({flow['total']} {'so far' if is_calling else 'in all'}: {counts})")
     unread = flow.get("unread", ())
     notes += [f"signal {name}  received, not read" for name in unread]
     if more := flow.get("unread_total", 0) - len(unread):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import AbstractContextManager
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
@@ -20,10 +21,11 @@ from dida.django.handles import handle_for
 from dida.django.registry import full_name, operator_name
 from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
-from dida.functions.origin import with_origin
+from dida.functions.origin import bulk_for_send, with_origin
+from dida.protocols.clock import monotonic
 from dida.protocols.wire.arguments import format_arguments
 from dida.protocols.wire.run_ids import computed
-from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.runs import CallInfo, Run
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -104,13 +106,23 @@ class Submission:
             update(self.result, id=handle_for(self._request_id))
 
     def send(self, began: float) -> None:
-        """Store the run. Its queue is created if the system does not have it. Raises DidaError."""
+        """Store the run, or give it to the caller's bulk. A missing queue is created. Raises DidaError."""
+        bulk = bulk_for_send()
+        if bulk is not None and "unique" in self._task_options:  # only the scheduler knows the result's id
+            bulk.flush()
+            bulk = None
         with connected(self._options, began + self._options.timeout, self._action) as client:
-            self._start(client)
+            request = run_request(client, self._input, self._operator, **self._task_options, **_run_options(self._call))
+            request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
+            if bulk is None:
+                self._start(client, request)
+        if bulk is not None:
+            bulk.add(client, request, self._connect, self._start)
 
-    def _start(self, client: Client) -> None:
-        request = run_request(client, self._input, self._operator, **self._task_options, **_run_options(self._call))
-        request = replace(request, id=self._request_id, retry=self._has_key, call=self._info)
+    def _connect(self) -> AbstractContextManager[Client]:
+        return connected(self._options, monotonic() + self._options.timeout, self._action)
+
+    def _start(self, client: Client, request: Run) -> str:
         try:
             run = submit(client, request)
         except NoSuchOperator as problem:  # from the test client, or a scheduler of release 0.7
@@ -118,3 +130,4 @@ class Submission:
             raise NoSuchOperator(self._operator, f"cannot {self._action}: {hint}") from None
         if "unique" in self._task_options:
             update(self.result, id=run)
+        return run

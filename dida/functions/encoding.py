@@ -25,15 +25,16 @@ from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachab
 from dida.functions.comparison import Difference, differences, records_in
 from dida.functions.defaults import Generated, stabilized
 from dida.functions.json_text import (
+    NO_ARRAYS,
     SCALARS,
     TOO_DEEP,
     Writer,
     dump,
     is_plain,
     is_too_deep,
+    json_base,
     read_exactly,
     to_json,
-    unsupported,
 )
 from dida.functions.pydantic_types import (
     Adapter,
@@ -237,9 +238,9 @@ class Codec:
         try:
             text = to_json(value, what)
         except InvalidValue as problem:
-            if "has no JSON form: use a dataclass" not in str(problem):
+            if "has no JSON form: use a dataclass" not in str(problem) and NO_ARRAYS not in str(problem):
                 raise
-            with suppress(InvalidValue, ValueError):  # a path or an address, for example
+            with suppress(InvalidValue, ValueError):  # an address, for example
                 return to_json(to_data(value), what)
             raise
         with suppress(InvalidValue):
@@ -410,10 +411,7 @@ def _schema(annotation: Any) -> dict[str, Any]:
         if kind is object:
             return {}
         if not is_custom(kind):
-            base = scalar_base(kind)
-            if base is None:
-                raise TypeError(unsupported(kind))
-            return msgspec.json.schema(base)
+            return msgspec.json.schema(json_base(kind))
         found: dict[str, Any] = adapter_of(kind).schema()
         models.update(found.pop("$defs", {}))
         return found

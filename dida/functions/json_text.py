@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import isfinite
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
@@ -24,6 +25,7 @@ BINARY_FIELD = (
     ': pydantic writes a field of bytes as text, unless its model has ConfigDict(ser_json_bytes="base64",'
     ' val_json_bytes="base64")'
 )
+NO_ARRAYS = "has no JSON form: send it as bytes or a dida.Blob"
 MASK = "**********"
 """What pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
@@ -103,10 +105,21 @@ def unsupported(kind: Any) -> str:
         return f"{type_name(kind)} has no JSON form: put await before the call"
     if hasattr(kind, "read") and hasattr(kind, "seek"):
         return f"{type_name(kind)} has no JSON form: store the file with blobs.put, and pass the dida.Blob"
+    if hasattr(kind, "__array__") or hasattr(kind, "__dataframe__"):
+        small = ", or call its tolist() if it is small" * hasattr(kind, "tolist")
+        return f"{type_name(kind)} {NO_ARRAYS}, as from numpy.save or to_parquet{small}"
     advice = "call its tolist()" if hasattr(kind, "tolist") else ""
     return f"{type_name(kind)} has no JSON form: " + (
         advice or "use a dataclass, an attrs class, a pydantic model or a built-in type"
     )
+
+
+def json_base(kind: Any) -> type:
+    """Return the type as which a path, or a subclass of a scalar, travels. Raises TypeError for any other class."""
+    base = str if isinstance(kind, type) and issubclass(kind, PurePath) else scalar_base(kind)
+    if base is None:
+        raise TypeError(unsupported(kind))
+    return base
 
 
 def builtin(value: Any) -> Any:
@@ -139,6 +152,8 @@ def _convert(data_of_model: Callable[[Any], Any], value: Any) -> Any:
         return plain
     if hasattr(value, "__get_pydantic_core_schema__"):  # a URL or a secret, for example
         return sys.modules["pydantic"].TypeAdapter(type(value)).dump_python(value, mode="json")
+    if isinstance(value, PurePath):
+        return str(value)
     if scalar_base(type(value)):
         return as_base_type(value)
     raise TypeError(unsupported(type(value)))

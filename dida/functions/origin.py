@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
 
@@ -39,6 +39,25 @@ awaiting_run: StepVariable[Callable[[], AbstractContextManager[DescribeWait | No
     "awaiting_run", nullcontext
 )
 """Returns the context in which a caller waits for other runs. In a step, its value takes their ids and the timeout."""
+
+
+class OpenBulk(Protocol):
+    """See `dida.client.sending.bulk.Bulk`."""
+
+    def takes_sends(self) -> bool: ...
+    def add(self, client: Any, request: Run, connect: Callable[[], Any], start: Callable[[Any, Run], str]) -> int: ...
+    def await_send(self, number: int) -> None: ...
+    def flush(self) -> None: ...
+
+
+open_bulk: ContextVar[OpenBulk | None] = ContextVar("open_bulk", default=None)
+"""That of the `dida.bulk` block around the caller."""
+
+
+def bulk_for_send() -> OpenBulk | None:
+    """Return the bulk that takes the caller's send, if there is one."""
+    bulk = open_bulk.get()
+    return bulk if bulk is not None and bulk.takes_sends() else None
 
 
 @contextmanager

@@ -17,9 +17,8 @@ from typing import Annotated, Any, Union, get_args, get_origin
 import msgspec
 
 from dida.base import decoding
-from dida.base.scalars import scalar_base
 from dida.functions.annotations import field_annotations, is_model, is_pydantic_dataclass, reachable, unwrap
-from dida.functions.json_text import Number, dump, read_exactly, unsupported
+from dida.functions.json_text import Number, dump, json_base, read_exactly
 
 Prepare = Callable[[Any], Any]
 Schema = Mapping[str, Any]
@@ -244,10 +243,7 @@ def decode_custom(kind: Any, data: Any) -> Any:
     if kind is object:
         return data
     if not is_custom(kind):
-        base = scalar_base(kind)
-        if base is None:
-            raise TypeError(unsupported(kind))
-        return kind(decoding.convert(data, base))
+        return kind(decoding.convert(data, json_base(kind)))
     try:
         return adapter_of(kind).validate(data)
     except Rejected as problem:

@@ -19,6 +19,7 @@ from dida.http.exchange import Exchange, Response, problem_response
 from dida.http.guard import lacking
 from dida.machine.pcs.messages import Output
 from dida.protocols.wire import durable, grammar, messages, older_texts, runs
+from dida.protocols.wire.batches import BATCHES
 from dida.protocols.wire.control import REMOTE_CONTROL
 from dida.protocols.wire.deployments import LOOPBACK_ONLY, NOT_PRIVATE, Deploy, Install, ListDeployments, Upload
 from dida.protocols.wire.history import DeleteRuns, ListFailures, OperatorTimes
@@ -34,6 +35,7 @@ VERBS = vocabulary(
     *(messages.Commit, messages.Watch, messages.Crash, Output),
     *(runs.FindBlobs, DeleteRuns, ListFailures, OperatorTimes),
     *durable.DURABLE,
+    *BATCHES,
     *REMOTE_CONTROL,
     *(*LIVE, ReadLogs, ReadWorkLog),
     *(Upload, Install, Deploy, ListDeployments),

@@ -20,6 +20,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
 from dida.scheduler.server.blobs import GRACE
 from dida.scheduler.server.node import SchedulerNode
+from dida.scheduler.server.overflow import DEFAULT_SIZE
 from dida.services.node import NodeOptions, NodeService, check_distinct, default_reactor, number
 from dida.services.ports import fail
 from dida.services.servers import following_roster, following_servers
@@ -83,6 +84,7 @@ class Options(NodeOptions):
         ["history-size", None, 2048, "size of the archive of ended runs, in MiB", number(1, 2**30, "MiB")],
         ["blobs", None, None, "where large values go: a directory that all workers see, or s3://BUCKET/PREFIX"],
         ["blob-grace", None, GRACE, "how long a blob outlasts its last use, in s or as in 2d", _grace],
+        ["overflow-size", None, DEFAULT_SIZE, "room for results in the blob store, in MiB", number(0, 2**30, "MiB")],
         ["start-deadline", None, 30.0, "timeout for a worker to start, in s", number(0, 86_400, "seconds", float)],
     ]
 
@@ -137,6 +139,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         failover=bool(options["failover"]),
         archive=_archive(options) if options["data"] is not None and options["history-days"] else None,
         blob_grace=options["blob-grace"],
+        overflow_size=int(options["overflow-size"]),
         data=options["data"],
         project=options["project"],
     )

@@ -23,6 +23,7 @@ from dida.functions.warnings import DidaWarning, collector, is_advice, warn_or_l
 from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
+from dida.protocols.wire.batches import AwaitRuns, StartRuns
 from dida.protocols.wire.control import WorkerStats
 from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
@@ -33,6 +34,7 @@ from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.protocols.wire.settings import Duration, as_seconds
 from dida.protocols.wire.whole import whole
+from dida.scheduler.core.awaited_runs import ended_among
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs.run_view import RunView, result, still_running
 from dida.testing.app import app_for
@@ -199,6 +201,10 @@ class LocalSystem(Driver):
                 if (run := self._find(request.run, request)).state == GOING_ON:
                     raise still_running(run, request.detail, scheduler.now())
                 return result(run, request.detail)
+            case StartRuns():
+                return scheduler.answer(lambda: machine.requests.submit_all(request, self._is_ready))
+            case AwaitRuns():
+                return self._await_runs(request)
             case ReadStream() | AskFlow():
                 return self._await(request)
             case ReadLogs():
@@ -238,6 +244,21 @@ class LocalSystem(Driver):
         if scheduler.ledger.jobs.waiters.keys:
             scheduler.settle()
         return reply
+
+    def _is_ready(self, request: Run) -> bool:
+        for name in request.operator:
+            self.catalog.target(name)
+        self._vary_ids()
+        return self.durable.machine.known(request) is None
+
+    def _await_runs(self, request: AwaitRuns) -> Reply:
+        """Skip time until one of the runs has ended, unless time cannot end any."""
+        has_news = partial(ended_among, self.durable.machine, request.runs)
+        for run in request.runs if request.timeout else ():
+            if has_news():
+                break
+            self.durable.wait(run, lambda: bool(has_news()))
+        return Ok((), has_news())
 
     def _vary_ids(self) -> None:
         """Once there is a database, whose rows outlast the test, a key or a schedule must not repeat an earlier id."""

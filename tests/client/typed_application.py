@@ -139,6 +139,29 @@ async def enqueuing_on_asyncio(ctx: dida.AsyncContext) -> None:
     await write_invoice.aenqueue("1")  # type: ignore[arg-type]
 
 
+def mapping() -> None:
+    assert_type(list(write_invoice.map([1, 2])), list[str])
+    assert_type(list(write_invoice.options(key="k").map([1], ["note"], concurrency=5)), list[str])
+    assert_type(next(with_context.map(range(3), return_exceptions=True)), bytes | Exception)
+    assert_type(next(awaiting.map([1])), float)
+    assert_type(next(bill.map([1])), str)
+    with dida.bulk():
+        runs = [write_invoice.enqueue(order) for order in range(3)]
+    assert_type(next(dida.as_completed(runs, timeout="1m")), dida.Run[str])
+
+    write_invoice.map(["1"])  # type: ignore[list-item]
+    write_invoice.map([1], [2])  # type: ignore[list-item]
+    with_context.map(["1"])  # type: ignore[list-item]
+    bill.options(key="k").map(["1"])  # type: ignore[list-item]
+
+
+async def mapping_on_asyncio() -> None:
+    async for text in write_invoice.amap([1]):
+        assert_type(text, str)
+    assert_type(await anext(awaiting.amap([1], return_exceptions=True)), float | Exception)
+    write_invoice.amap(["1"])  # type: ignore[list-item]
+
+
 async def through_the_outbox(db: dida.sql.SQLAlchemy) -> None:
     db.submit(write_invoice, 1)
     db.submit(with_context, 1)

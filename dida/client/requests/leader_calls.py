@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dida import errors
 from dida.base.addresses import Address
 from dida.base.permissions import Permission
-from dida.client.effects import Ask, Call
+from dida.client.effects import Ask, Call, Compute
 from dida.client.outcomes import advice_for, in_doubt, may_have_begun
 from dida.client.requests.discovery import FIND, GRACE, Discovery
 from dida.client.results import OperatorInfo, WorkerInfo
@@ -19,6 +19,7 @@ from dida.errors import (
     DidaError,
     Unreachable,
 )
+from dida.functions.origin import open_bulk
 from dida.protocols.wire.durable import ChangeQueue, ListQueues
 from dida.protocols.wire.messages import (
     Error,
@@ -54,6 +55,8 @@ class LeaderCalls(Discovery):
 
         A `slow` request keeps its whole deadline, even where a standby could take over sooner.
         """
+        if bulk := open_bulk.get():
+            yield Compute(bulk.flush)
         if lacks_id := getattr(request, "id", None) == "":
             request = replace(request, id=self.new_id())
         is_change = hasattr(request, "id") or request.is_repeatable_change

@@ -17,14 +17,14 @@ from dida.base.adapters import declared_databases
 from dida.base.addresses import Address
 from dida.base.scalars import as_base_type
 from dida.blobs.references import PREFIX, value_reference
-from dida.client.effects import Call, Pause
+from dida.client.effects import Call, Compute, Pause
 from dida.client.outcomes import Outcome, RunFailed, Started, advice_for, in_doubt, may_have_begun
 from dida.client.requests.blob_calls import BlobCalls, input_of
 from dida.client.requests.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.requests.restarts import Deadline, pcs_beside
 from dida.client.results import RunInfo, RunPage
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
-from dida.functions.origin import check_send, current_run, sending, sql_body, waiting_for, with_origin
+from dida.functions.origin import check_send, current_run, open_bulk, sending, sql_body, waiting_for, with_origin
 from dida.protocols.clock import time_of_day
 from dida.protocols.tracing import current_traceparent
 from dida.protocols.wire.durable import UNDECLARED_QUEUE, Tree
@@ -34,6 +34,7 @@ from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
     DONE,
     MAX_DEADLINE,
+    OUTCOME_DROPPED,
     CallInfo,
     Cancel,
     Changes,
@@ -193,6 +194,8 @@ class RunCalls(BlobCalls):
         `is_resent` says that a scheduler has accepted the request before.
         """
         check_send(request, has_key=request.retry)
+        if bulk := open_bulk.get():
+            yield Compute(bulk.flush)
         # A wait for the outcome is the caller's own time.
         with nullcontext(0.0) if request.wait else sending.get()() as patience:
             return (yield from self._start(request, hopeless, keep_id, is_resent, patience))
@@ -247,9 +250,9 @@ class RunCalls(BlobCalls):
                 self.seen.on_lost(reply.object)
             again = None if reply.object.get("durable") else request
             repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
-            return Started(
-                reply.words[0], again, repeated, warning=warning, is_queue_undeclared=UNDECLARED_QUEUE in reply.object
-            )
+            started = Started(reply.words[0], again, repeated, warning=warning, is_stored=again is None)
+            started.is_queue_undeclared = UNDECLARED_QUEUE in reply.object
+            return started
 
     def _pcs_of_leader(self) -> list[Address]:
         return [pcs for leader in self.nodes.schedulers[:1] for pcs in pcs_beside(self.nodes, leader)]
@@ -268,6 +271,8 @@ class RunCalls(BlobCalls):
         A scheduler that has lost the run is given it again: the updates that it has made count once.
         """
         seconds = None if timeout is None else as_seconds(timeout, "timeout")
+        if bulk := open_bulk.get():
+            yield Compute(bulk.flush)
         with waiting_for([run.id], None if seconds == FOREVER else seconds):
             return (yield from self._ended(run, seconds))
 
@@ -301,6 +306,9 @@ class RunCalls(BlobCalls):
                     if relayed_by is None:
                         relayed_by = self._now() + RELAY_TIMEOUT
                     yield from self._await_relay(run.id, relayed_by, timeout)
+                elif problem.code == errors.NO_SUCH_RUN and run.is_stored and len(problem.words) == 1:
+                    text = f"it has ended, but {OUTCOME_DROPPED}, unless it was deleted or lost with the storage"
+                    raise errors.NoSuchRun(run.id, text) from None
                 elif problem.code not in (errors.TIMED_OUT, errors.UNAVAILABLE):
                     raise
                 elif not self.options.get("wait_parked", True) and (why := (yield from self._parked(problem.object))):

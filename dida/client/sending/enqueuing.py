@@ -15,6 +15,7 @@ from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
+from dida.blobs.references import ESCAPED, MAX_ON_LINE, PREFIX
 from dida.client import calls
 from dida.client.outcomes import Started
 from dida.client.requests.conversation import Call, Conversation, check_outside_sql_step
@@ -25,14 +26,17 @@ from dida.client.sync import Client, Driver, Run
 from dida.errors import BadRequest, DidaError, NoSuchRun, UserError
 from dida.functions.definition import definition_of, encode_call, name_of
 from dida.functions.large import in_thread, may_block
-from dida.functions.origin import on_direct_call
+from dida.functions.origin import OpenBulk, bulk_for_send, on_direct_call
 from dida.functions.warnings import advise
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import merged_options
-from dida.protocols.wire.run_ids import LENGTH, is_run_id, is_whole_id
+from dida.protocols.wire.run_ids import LENGTH, computed, is_run_id, is_whole_id
+from dida.protocols.wire.runs import Input
+from dida.protocols.wire.runs import Run as RunRequest
 
 if TYPE_CHECKING:
     from dida.client import awaited
+    from dida.functions.encoding import Codec
 
 T = TypeVar("T")
 Function = Callable[..., Any]
@@ -46,16 +50,66 @@ _asyncio_drives: WeakKeyDictionary[Driver, awaited.Drive] = WeakKeyDictionary()
 
 def enqueue(function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Run:
     """See `Enqueuer.enqueue`. `options` has the arguments of each call of `options`."""
-    _check_sender(function)
+    check_sender(function)
+    bulk = bulk_for_send()
+    if bulk is not None and _has_known_id(members := members_of(options)):
+        return _enqueue_in_bulk(bulk, function, members, *encode_call(function, args, kwargs))
+    if bulk is not None:
+        bulk.flush()
     return _blocking_run(*_send(function, options, args, kwargs, monotonic()))
+
+
+def members_of(options: _Options) -> Mapping[str, Any]:
+    """Return the run options of a send."""
+    return reduce(merged_options, options, {"durable": True, **current_options()})
+
+
+def _has_known_id(members: Mapping[str, Any]) -> bool:
+    """Return True unless the scheduler chooses the id of the run."""
+    return bool(members["durable"]) and members.get("key") is None and not members.get("unique")
+
+
+def _enqueue_in_bulk(
+    bulk: OpenBulk, function: Function, members: Mapping[str, Any], input: Input, result: Codec
+) -> Run:
+    connect = partial(connected_for, function)
+    with connect() as client:
+        talk, driver = calls.with_members(client._talk, members), client._drive
+        request = talk.request(stored_input(talk, driver, input), [function], None, "")
+    number = bulk.add(client, request, connect, start_alone)
+
+    def drive(call: Call[T]) -> T:
+        bulk.await_send(number)
+        return driver(follow_system(talk, driver, call))
+
+    id = computed(request.id or "", request.input, request.operator, request.application)
+    return Run(talk, drive, Started(id, result=result, is_stored=True))
+
+
+def connected_for(function: Function) -> AbstractContextManager[Client]:
+    """Return the client for a send that begins now."""
+    return _connected(f"enqueue {name_of(function)}", monotonic())
+
+
+def stored_input(talk: Conversation, driver: Driver, input: Input) -> Input:
+    """Return an input as it is sent. A large one goes to the blob store."""
+    if type(input.text) is str and len(input.text) <= MAX_ON_LINE // ESCAPED and not input.text.startswith(PREFIX):
+        return input
+    stored: Input = driver(talk.stored_input(input))
+    return stored
+
+
+def start_alone(client: Client, request: RunRequest) -> str:
+    """Store a run that was meant for a batch, and return its id."""
+    return client._drive(client._talk.start(request, keep_id=request.durable)).id
 
 
 async def aenqueue(
     function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> awaited.Run:
     """See `Enqueuer.aenqueue`."""
-    _check_sender(function)
-    return _awaited_run(*await _off_loop(partial(_send, function, options, args, kwargs, monotonic())))
+    check_sender(function)
+    return _awaited_run(*await off_loop(partial(_send, function, options, args, kwargs, monotonic())))
 
 
 def find(function: Function, options: _Options, run: str | None, key: str | None) -> Run:
@@ -67,10 +121,11 @@ def find(function: Function, options: _Options, run: str | None, key: str | None
 async def afind(function: Function, options: _Options, run: str | None, key: str | None) -> awaited.Run:
     """See `Enqueuer.afind`."""
     _check_finder(function, run, key)
-    return _awaited_run(*await _off_loop(partial(_find, function, options, run, key, monotonic())))
+    return _awaited_run(*await off_loop(partial(_find, function, options, run, key, monotonic())))
 
 
-def _check_sender(function: Function) -> None:
+def check_sender(function: Function) -> None:
+    """Raise UserError where a task must not be sent."""
     name = function.__name__
     if on_direct_call.get() is not None:
         raise UserError(f"a flow would enqueue {name} again at every replay: write await flow.call({name}, ...)")
@@ -91,7 +146,7 @@ def _send(
     function: Function, options: _Options, args: Sequence[Any], kwargs: Mapping[str, Any], began: float
 ) -> _Found:
     input, result = encode_call(function, args, kwargs)  # wrong arguments are refused even while the system is down
-    members = reduce(merged_options, options, {"durable": True, **current_options()})
+    members = members_of(options)
     with _connected(f"enqueue {name_of(function)}", began) as client:
         talk = calls.with_members(client._talk, members)
         return talk, client._drive, client._drive(calls.start_encoded(talk, function, input, result))
@@ -142,7 +197,8 @@ def _is_under_pytest() -> bool:
     return "pytest" in sys.modules and ("PYTEST_CURRENT_TEST" in os.environ or "PYTEST_VERSION" in os.environ)
 
 
-async def _off_loop(work: Callable[[], T]) -> T:
+async def off_loop(work: Callable[[], T]) -> T:
+    """Call a function that blocks, in the thread that suits the sender."""
     if test_client() is not None and "django.db" in sys.modules and _running_loop():
         # The task runs at once, and needs the thread that has the test's transaction.
         result: T = await sys.modules["asgiref.sync"].sync_to_async(work)()
@@ -166,11 +222,16 @@ def _blocking_run(talk: Conversation, driver: Driver, started: Started) -> Run:
 def _awaited_run(talk: Conversation, driver: Driver, started: Started) -> awaited.Run:
     from dida.client import awaited  # a blocking sender does without
 
+    return awaited.Run(talk, awaited_drive(talk, driver), started)
+
+
+def awaited_drive(talk: Conversation, driver: Driver) -> awaited.Drive:
+    """Return what carries out the calls of a shared client's conversation on the caller's event loop."""
     if test_client() is not None or not _running_loop():  # a test's system has no sockets, and Twisted has no such loop
         drive: awaited.Drive = partial(_drive_in_thread, driver)
     else:
         drive = _drive_on_asyncio(talk, driver)
-    return awaited.Run(talk, lambda call: drive(follow_system(talk, driver, call)), started)
+    return lambda call: drive(follow_system(talk, driver, call))
 
 
 def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
@@ -183,7 +244,7 @@ def _drive_on_asyncio(talk: Conversation, driver: Driver) -> awaited.Drive:
 
 def _drive_in_thread(drive: Driver, call: Call[T]) -> Awaitable[T]:
     """As in `dida.aio`, the call begins before it is awaited."""
-    work = _off_loop(partial(drive, call))
+    work = off_loop(partial(drive, call))
     loop = _running_loop()
     begun: Awaitable[T] = loop.create_task(work) if loop else work
     return begun

@@ -7,13 +7,14 @@ no client, so `dida.client.sending.enqueuing` is imported when a method is first
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.functions.definition import Definition, Options, check_option_names, declare
 from dida.protocols.wire.options import RunOptions, documented, to_members
 
 if TYPE_CHECKING:
     from dida.client import awaited
+    from dida.client.sending.map_types import AsyncMapMethod, MapMethod
     from dida.client.sync import Run
     from dida.functions.context import AsyncContext, Context
     from dida.functions.flows.api import Flow
@@ -23,7 +24,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 F_co = TypeVar("F_co", covariant=True)
 
-METHODS = ("enqueue", "aenqueue", "find", "afind", "options")
+METHODS = ("enqueue", "aenqueue", "find", "afind", "map", "amap", "options")
 
 
 class Enqueuer(Generic[F_co]):
@@ -116,6 +117,31 @@ class Enqueuer(Generic[F_co]):
         """Like `find`, without blocking the event loop. The methods of the run are awaited too."""
         return await _client().afind(self._function, self._options, run, key)
 
+    if TYPE_CHECKING:
+        map: ClassVar[MapMethod]
+        amap: ClassVar[AsyncMapMethod]
+    else:
+
+        def map(self, /, *iterables, concurrency=None, return_exceptions=False):
+            """Send a durable run for each item, and iterate over their values in order, as `Executor.map` does.
+
+            There is an iterable for each parameter. They are read as you iterate, and at most `concurrency` runs are
+            open at once, by default 500. With the option `key`, item N has the key ``KEY:N``, so a repeat resumes.
+
+            Raises an item's `RunFailed` when its turn comes, or yields it if you set `return_exceptions`.
+            """
+            return _mapping().Results(self._function, self._options, iterables, concurrency, return_exceptions)
+
+        def amap(self, /, *iterables, concurrency=None, return_exceptions=False):
+            """Like `map`, for ``async for``. The iterables may be asynchronous too."""
+            return _mapping().AsyncResults(self._function, self._options, iterables, concurrency, return_exceptions)
+
+
+def _mapping() -> Any:
+    from dida.client.sending import mapping
+
+    return mapping
+
 
 def _client() -> Any:
     from dida.client.sending import enqueuing
@@ -168,7 +194,7 @@ def task(function: Any = None, /, **options: Any) -> Any:
 
     A task is an `operator`, and takes the same options, but it has two other defaults. It has no time limit unless it
     or the worker sets one. And ``enqueue`` and `Client.submit` send it as durable, unless given ``durable=False``.
-    The function gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+    The function gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind``, ``map``, ``amap`` and ``options``.
 
     :raises TypeError: for an unknown option, or for anything but a function.
     """
@@ -185,7 +211,7 @@ def flow(*, name: str = ...) -> TaskDecorator: ...
 def flow(function: Any = None, /, *, name: str = "") -> Any:
     """Make an ``async def``, whose first parameter is a `Flow`, a durable workflow.
 
-    Like a `task`, it gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind`` and ``options``.
+    It gets the methods of a `task`, such as ``enqueue`` and ``map``.
 
     :param name: the name by which it is started; by default the function's.
     :raises TypeError: for any other kind of function.

@@ -63,7 +63,8 @@ export default function flowTree(root, query, signal) {
     const timed = level.children.filter((item) => item.start);
     const axis = [Math.min(...timed.map((item) => item.start)), Math.max(...timed.map(endOf))];
     return section("Flow",
-      h("div", { className: "shares", "aria-hidden": "true" }, PHASES.toReversed().map((phase) => level.counts[phase] && h("span", { className: phase, style: `flex-grow: ${level.counts[phase]}` }))),
+      // While the flow goes on, the number of its calls is not known, and the bar would pass for its progress.
+      run.state !== "going on" && h("div", { className: "shares", "aria-hidden": "true" }, PHASES.toReversed().map((phase) => level.counts[phase] && h("span", { className: phase, style: `flex-grow: ${level.counts[phase]}` }))),
       controls(level), table(COLUMNS, rows(level, axis), level.total ? "No calls match." : "No calls are recorded."),
       h("p", { className: "quiet small" }, timed.length > 0 && `The timeline spans ${took(1000 * (axis[1] - axis[0]))} from ${time(axis[0])}. Dashes are time spent queued. `,
         run.state === "going on" && level.owed > 0 && `${plural(level.owed, "compensation")} will run if the flow fails or is cancelled.`));

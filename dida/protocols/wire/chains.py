@@ -13,6 +13,7 @@ from dida.base.permissions import Permission
 from dida.base.versions import Version
 from dida.protocols.wire import messages
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory
+from dida.protocols.wire.batches import BATCHES
 from dida.protocols.wire.control import REMOTE_CONTROL, WORKER_CONTROL
 from dida.protocols.wire.deployments import DEPLOYMENT, Build, Inspect, PartIndex, TryImport
 from dida.protocols.wire.durable import DURABLE
@@ -531,6 +532,7 @@ SCHEDULER = (
     Cancel,
     *DURABLE,
     *RELAY,
+    *BATCHES,
     *HISTORY,
     *OUTBOX,
     BackupHistory,

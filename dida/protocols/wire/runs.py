@@ -55,6 +55,10 @@ The arbitrary digits keep it apart from the keys that applications already use.
 """
 OUTBOX_SUFFIX = "sql"
 """The end of that id. No other kind of id has the same length."""
+OUTCOME_DROPPED = (
+    "its result is no longer kept, because it was too old or others needed the room"
+    " (a scheduler has more with a blob store, --overflow-size and --keep-runs)"
+)
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
 

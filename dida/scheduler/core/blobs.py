@@ -59,7 +59,8 @@ def last_uses(machine: SchedulerMachine, ids: Collection[str]) -> dict[str, floa
     if (ledger := machine.election.state.ledger) is not None:
         for (_, id), digests in ledger.table.blobs.items():
             if (job := ledger.jobs.all.get(id.partition("/")[0])) and job.id in ids:
-                uses.append((ledger.jobs.all.get(ledger.jobs.families.root(job), job).ended, digests))
+                ended = ledger.jobs.all.get(ledger.jobs.families.root(job), job).ended
+                uses.append((max(ended, job.moved), digests))
     return {digest: ended for ended, digests in sorted(uses, key=itemgetter(0)) for digest in digests}
 
 

@@ -14,7 +14,7 @@ from dida.errors import NO_SUCH_RUN, DidaError
 from dida.protocols.wire.durable import Retry, Tree
 from dida.protocols.wire.history import ENDINGS, Entry
 from dida.protocols.wire.messages import Ok, Request
-from dida.protocols.wire.runs import DONE, FAILED, TASK_ID, Cancel, ListRuns, Result
+from dida.protocols.wire.runs import DONE, FAILED, OUTCOME_DROPPED, TASK_ID, Cancel, ListRuns, Result
 from dida.protocols.wire.sensitive import HIDDEN, with_errors_hidden, without_values
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.run_view import RunView, result, summary, summary_as_arguments
@@ -219,7 +219,7 @@ def answer(entry: Entry, request: Request, now: float) -> Ok:
             if phase == DONE and (detail.get("cut_text") or "sensitive" in members):  # this is not its result
                 del members["after"]
                 kept = "a sensitive output is not" if "sensitive" in members else "only the beginning of its output is"
-                text = f"it is archived, and {kept} kept: see dida show {entry.id}"
+                text = f"it has succeeded, but {OUTCOME_DROPPED}. In the archive {kept} kept: see dida show {entry.id}"
                 raise DidaError(NO_SUCH_RUN, entry.id, text, object=members | {"state": DONE, "output": detail["text"]})
             return Ok((DONE if phase == DONE else FAILED, detail["text"]), members)
         case Tree():

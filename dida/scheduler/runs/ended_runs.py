@@ -54,6 +54,13 @@ class EndedRuns(Generic[T]):
         self._success_bytes -= success_size
         self.bytes -= success_size + self._failures.pop(run, (0, 0))[1]
 
+    def resize(self, success: T, change: int) -> None:
+        """Change the size of a success. It keeps its place."""
+        place, size = self._successes[success]
+        self._successes[success] = place, size + change
+        self.bytes += change
+        self._success_bytes += change
+
     def oldest(self, failed: bool) -> T | None:
         """Return the oldest failure, or the oldest success."""
         return next(iter(self._failures if failed else self._successes), None)

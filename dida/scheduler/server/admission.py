@@ -81,6 +81,12 @@ class Admission:
             return self._start(request)
         return Deferred.fromCoroutine(self._start_later(request, self._now() + request.deadline * PART))
 
+    def is_ready(self, request: Run) -> bool:
+        """Return True if `admit` would give a durable run to the ledger at once. Raises id-in-use."""
+        if self._may_be_too_long(request) or not all(map(is_operator_name, request.operator)):
+            return False
+        return self._known(request) is None and (self._may_await_operators(request) or self._has_operators(request))
+
     def find(self, run: str, seconds: float) -> RunView | Deferred[RunView]:
         """Return the run; wait for an unknown one while workers may still report it. Raises no-such-run."""
         if found := self._runs.shown(run):
@@ -222,8 +228,11 @@ class Admission:
             await self._for_reports.wait(run, ends - self._now())
         return found
 
+    def _may_be_too_long(self, request: Run) -> bool:
+        return len(request.input) + 300 * len(request.operator) > self._max_line // 8
+
     def _start(self, request: Run) -> Answer:
-        if len(request.input) + 300 * len(request.operator) > self._max_line // 8:
+        if self._may_be_too_long(request):
             size = len(grammar.encode(request)) + 400 * len(request.operator) + 1000
             if size > self._max_line:
                 raise DidaError(errors.LINE_TOO_LONG, "the input is too long for requests between workers: send less")

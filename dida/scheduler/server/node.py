@@ -64,6 +64,7 @@ from dida.scheduler.server.heap import LedgerHeap
 from dida.scheduler.server.history import History
 from dida.scheduler.server.metrics import ledger_metrics
 from dida.scheduler.server.outboxes import OutboxControl
+from dida.scheduler.server.overflow import DEFAULT_SIZE, Overflow
 from dida.scheduler.server.presence import Presence
 from dida.scheduler.server.results import Results
 from dida.scheduler.server.routing import Router
@@ -111,6 +112,7 @@ class SchedulerNode(ClientVerbs):
         failover: bool = False,
         archive: Archive | None = None,
         blob_grace: float = GRACE,
+        overflow_size: int = DEFAULT_SIZE,
         data: str | None = None,
         project: str | None = None,
     ) -> None:
@@ -154,6 +156,7 @@ class SchedulerNode(ClientVerbs):
         self._next_sample = float("-inf")
         saved = keeping.saved if keeping is not None else lambda id: None
         self._sweeper = Sweeper(reactor, self.machine, blob_grace, time_of_day)
+        self._overflow = Overflow(reactor, self.machine, self._sweeper, overflow_size * 2**20)
         home = "" if failover else data and ascii(os.path.realpath(data))
         self._control = RemoteControl(self.workers, self.runs.catalog, deadlines)
         self._outboxes = OutboxControl(self.machine, self.driver, deadlines, home, project or str(me.address))
@@ -385,7 +388,8 @@ class SchedulerNode(ClientVerbs):
         """For each part that needs a disk or a bucket, why it does not work; empty if it does."""
         problem = self._archiver.problem if self._archiver else ""
         history = problem and f"ended runs are not archived: {problem}"
-        return {"runs": self._unsaveable(), "blobs": self._sweeper.problem, "history": history}
+        blobs = self._sweeper.problem or self._overflow.problem
+        return {"runs": self._unsaveable(), "blobs": blobs, "history": history}
 
     @property
     def _notes(self) -> list[str]:
@@ -456,6 +460,7 @@ class SchedulerNode(ClientVerbs):
             if self._archiver is not None:
                 self._archiver.tick(now)
             self._sweeper.tick(now)
+            self._overflow.tick(now)
             self._outboxes.tick(bool(self.workers.reachable))
             self.driver.journals.tick(self.runs.open, now)
         except Exception:  # noqa: BLE001 - a LoopingCall whose call raised never calls again

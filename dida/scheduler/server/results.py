@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import Any
 
+from twisted.internet.defer import Deferred
+
+from dida.errors import Unavailable
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer
 from dida.protocols.wire.messages import Reply
@@ -13,6 +18,8 @@ from dida.scheduler.server.waiting import WaitingRoom
 
 MAX_WAITING = 1_000_000
 """The most requests that wait for results."""
+MAX_GROUPS = 1000
+"""The most of those that wait for any of several runs."""
 
 
 class Results(WaitingRoom[RunView]):
@@ -30,6 +37,33 @@ class Results(WaitingRoom[RunView]):
         self._find = find
         self._now = now
         self._on_waiter = on_waiter
+        self._groups: dict[str, frozenset[str]] = {}
+        """The runs of each request that waits for any of several, by the name under which it waits."""
+        self._numbers = count()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._waiting or (bool(self._groups) and any(name in runs for runs in self._groups.values()))
+
+    def call(self, name: str, value: RunView | None = None) -> None:
+        super().call(name, value)
+        if self._groups:
+            for group in [group for group, runs in self._groups.items() if name in runs]:
+                super().call(group)
+
+    def wait_for_any(self, runs: Iterable[str], seconds: float) -> Deferred[Any]:
+        """Fire when one of the runs has ended, or after `seconds`. Raises Unavailable if too many requests wait."""
+        if len(self._groups) >= MAX_GROUPS:
+            raise Unavailable(self._full)
+
+        def forget(result: object) -> object:
+            del self._groups[group]
+            return result
+
+        group = f" {next(self._numbers)}"  # no run has such an id
+        waiting = self.wait(group, seconds)
+        self._groups[group] = frozenset(runs)
+        self._on_waiter()
+        return waiting.addBoth(forget)
 
     def of(self, run: RunView, seconds: float, detail: bool = False) -> Answer:
         """Return the run's result, or a Deferred of it. After `seconds` it fails with timed-out; with `detail` that has

@@ -7,6 +7,8 @@ from functools import partial
 from itertools import count
 from typing import cast
 
+from twisted.logger import Logger
+
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.deadlines import Deadline
 from dida.worker.core.budget import Budget
@@ -23,6 +25,12 @@ TIMEOUT_GRACE = 0.5
 """The seconds in which an adapter's step may unwind after its own time limit."""
 MAX_ENDING = 16
 """The most replaced processes that have the whole drain time to end. Each holds the application's memory."""
+MATH_THREADS = (
+    "note: NumPy starts a thread for each core in each process of the pool, which can slow them all down:"
+    " set OMP_NUM_THREADS in the worker's environment to the cores divided by the processes, usually 1"
+)
+
+_log = Logger()
 
 
 def hurry_oldest(processes: Iterable[RunnerProcess]) -> None:
@@ -39,8 +47,11 @@ class PoolProcess(RunnerProcess):
     loss = StepFailed
     _unwinding_step = 0
     """The id of the last step that has sent `Begun`. An adapter's users expect their `finally` blocks to run."""
+    has_math_threads = False
 
     def on_message(self, message: m.ToWorker) -> None:
+        if isinstance(message, m.HasMathThreads):
+            self.has_math_threads = True
         if isinstance(message, m.Begun):
             self._unwinding_step = message.id
         if isinstance(message, m.Done) and (step := self.steps.get(message.id)) and step.is_overdue:
@@ -74,6 +85,7 @@ class Pool(RunnerGroup):
         """The number of steps that have a slot, and are waiting for a process to import the code."""
         self._unwinding: set[RunnerProcess] = set()
         """The terminated processes, which keep their slots until they have ended."""
+        self._has_noted_math_threads = False
 
     async def execute(self, connection: Connection) -> m.Done:
         """See `dida.worker.hosts.connection.Host`."""
@@ -135,6 +147,9 @@ class Pool(RunnerGroup):
                 process.terminate()
             else:
                 self._review(process)
+            if process.has_math_threads and not self._has_noted_math_threads and self._settings.processes.size > 1:
+                self._has_noted_math_threads = True
+                _log.warn(MATH_THREADS)
 
     @property
     def _limits(self) -> RunnerLimits:

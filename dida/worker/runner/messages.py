@@ -376,6 +376,10 @@ class Replace(Message):
     """Tells a forked process of a pool that it is closed to be replaced, so its programs may go on."""
 
 
+class HasMathThreads(Message):
+    """Says that a process of a pool has imported NumPy, and that nothing limits the threads of its libraries."""
+
+
 class HandBack(Message):
     """Tells a retired runner to decline the attempts that its blocked asyncio loop has not begun."""
 
@@ -421,4 +425,4 @@ ToRunner = (
     | Replace
     | HandBack
 )
-ToWorker = FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited
+ToWorker = HasMathThreads | FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited

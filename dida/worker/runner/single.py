@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -48,6 +49,8 @@ from dida.worker.runner.process.sandbox import end_with_parent
 if TYPE_CHECKING:
     from dida.worker.runner.loops import Loop
 
+THREAD_LIMITS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
+
 
 class SingleRunner:
     """`printed` takes the output of every attempt. Without it, their output is sent in messages."""
@@ -68,6 +71,7 @@ class SingleRunner:
         self._attempt: Attempt | None = None
         self._operators: dict[str, Operator] = {}
         self._loop: Loop | None = None
+        self._has_numpy = False
 
     @property
     def is_busy(self) -> bool:
@@ -114,6 +118,13 @@ class SingleRunner:
             return attempt.fail(problem)
         attempt.variables = imports.copy()  # the import may have added to it
         return self._run_on_loop(attempt, operator) if operator.policy.asynchronous else attempt.run(operator)
+
+    def report_math_threads(self) -> None:
+        """Tell the worker once if NumPy takes a thread for each core here."""
+        if not self._has_numpy and "numpy" in sys.modules:
+            self._has_numpy = True
+            if os.environ.keys().isdisjoint(THREAD_LIMITS):
+                self._channel.send(m.HasMathThreads(0))
 
     def finish(self, done: m.Done) -> None:
         """Send an attempt's outcome."""
@@ -243,6 +254,7 @@ def main_forked(code: AppCode, await_stopping: Callable[[], None]) -> NoReturn:
 def _serve(runner: SingleRunner, code: Code) -> None:
     has_own_timer = any(signal.getitimer(signal.ITIMER_REAL))
     while (done := runner.execute_next(code)) is not None:
+        runner.report_math_threads()
         if not has_own_timer:
             signal.alarm(0)  # one that the step has left would hit the next step
         runner.finish(done)

@@ -6,7 +6,7 @@
 import json
 import time
 import warnings
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import date, timedelta
 from functools import cache
 from pathlib import Path
@@ -92,6 +92,30 @@ def unique(kind):
     with dida.task_options(unique=f"{kind} once"):
         runs = [send(kind, kinds.notify, delay=timezone.now() + timedelta(hours=1)) for _ in range(2)]
     return len({run.status().run for run in runs})
+
+
+def in_bulk(kind):
+    """Return whether the runs are stored in order when the block ends, although it has raised, and their results."""
+    way, task = kinds.KINDS[kind], kinds.echo[kind]
+    with suppress(KeyError), dida.bulk(), dida.task_options(tags={"bulk": kind}):
+        ids = [way.send(task, (number,)) for number in range(20)]
+        raise KeyError
+    runs = [d.find(id) for id in ids]
+    stored = [each.run for each in reversed(d.runs(tags={"bulk": kind}).runs)]
+    is_in_order = stored == [run.result().id for run in runs]
+    return is_in_order, [way.find(task, id) for id in ids] == list(range(20))
+
+
+def lookup_in_bulk(kind):
+    with dida.bulk():
+        return [result(kind, kinds.echo, number) for number in range(3)]
+
+
+def unique_in_bulk(kind):
+    later = timezone.now() + timedelta(hours=1)
+    with dida.bulk(), dida.task_options(unique=f"{kind} in bulk"):
+        ids = [kinds.KINDS[kind].send(kinds.notify[kind], delay=later) for _ in range(2)]
+    return len({d.find(id).status().run for id in ids})
 
 
 @contextmanager
@@ -180,6 +204,9 @@ TABLE = {
     ),
     "a start time": (start_time, ("done", "queued", True), {}),
     "a unique key": (unique, 1, {}),
+    "a bulk": (in_bulk, (True, True), {}),
+    "a lookup in a bulk": (lookup_in_bulk, [0, 1, 2], {}),
+    "a unique key in a bulk": (unique_in_bulk, 1, {}),
     "a rate": (rate, (True, True), {}),
     "a retry": (lambda kind: result(kind, kinds.fail_once, f"{kind}.marker"), "recovered", {}),
     "an expected error": (lambda kind: send(kind, kinds.refuse).outcome().members.get("expected"), True, {}),

@@ -6,9 +6,10 @@ Rows and packs have separate limits. Only successes are packed, so they leave th
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heappop, heappush
+from itertools import islice
 from math import inf
 from typing import Any, TypeVar
 
@@ -17,6 +18,7 @@ from sortedcontainers import SortedList
 
 from dida.base.interning import MAX_INTERNED, interned
 from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
+from dida.scheduler.ledger.ended.large_outcomes import YOUNG, LargeOutcomes
 from dida.scheduler.ledger.ended.packed_runs import PackedRuns
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.packs import Packs
@@ -29,6 +31,8 @@ T = TypeVar("T")
 
 MAX_BYTES = 2**27
 """Of the ended runs that are rows, and also of those in packs."""
+WHILE_MOVING = 1.5
+"""The factor by which the rows may exceed that, while their large values are on the way to the blob store."""
 MAX_AGE = 7 * 86_400.0
 KEY_AGE = 86_400.0
 """Seconds after the end of its run for which an idempotency key holds, at least."""
@@ -93,6 +97,7 @@ class Retention:
         self._keep = environment.keep
         self._packed = packed
         self._now = -inf
+        self.large = LargeOutcomes(environment)
         self._ended: EndedRuns[Job] = EndedRuns()
         self._held: OrderedDict[Job, None] = OrderedDict()
         self._calls: OrderedDict[Job, None] = OrderedDict()
@@ -181,6 +186,7 @@ class Retention:
         if job.phase != DONE or not self._packed.runs:  # else it will soon be packed too
             _share_values(job)
         self._ended.add(job, self.size_of(job) + more, failed=job.phase != DONE)
+        self.large.add(job)
         if job.parent and not (job.undoing and job.failure):
             self.calls_of.setdefault(job.parent, {})[job] = None
         if job.parent and not (more or job.failure):
@@ -197,6 +203,7 @@ class Retention:
     def remove(self, job: Job) -> None:
         """Note that a job is open again."""
         self._ended.discard(job)
+        self.large.remove(job)
         self._held.pop(job, None)
         self.unqueue(job)
         if job.parent and job in (calls := self.calls_of.get(job.parent, {})):
@@ -214,6 +221,24 @@ class Retention:
         """Remove a run from `packable`, if it is there."""
         if self.packable.pop(job, None) is not None and not job.parent:
             self._packable_runs -= 1
+
+    @property
+    def excess(self) -> int:
+        """The bytes by which the rows exceed their room, or a negative number."""
+        return self._ended.bytes - MAX_BYTES
+
+    @property
+    def are_packs_nearly_full(self) -> bool:
+        """True if the rest of their room should be left to small outcomes."""
+        return self._packed.runs.bytes + self._packed.calls.bytes > MAX_BYTES * 7 // 8
+
+    def on_moved(self, job: Job, references: Mapping[str, str]) -> None:
+        """Replace a run's large values with those references, unless it has been dropped or packed meanwhile."""
+        if job in self.large.inline:
+            size = self.size_of(job)
+            self.large.replace_values(job, references)
+            self._ended.resize(job, self.size_of(job) - size)
+            self._table.put(job)
 
     def may_expire(self, now: float) -> bool:
         """Return False if `expire` can wait, since it has just run and the rows are within their limits."""
@@ -245,7 +270,8 @@ class Retention:
         for _ in range(min(AT_ONCE, len(self._ended))):
             job = min(filter(None, map(self._ended.oldest, (False, True))), key=lambda each: each.ended)
             young = now < job.ended + MAX_AGE
-            too_large = self._ended.bytes > MAX_BYTES
+            is_moving = self.large.inline and not self._calls and self._environment.overflow()
+            too_large = self._ended.bytes > MAX_BYTES * (WHILE_MOVING if is_moving else 1)
             full = len(self._ended) > self._keep or too_large
             call = next(iter(self._calls), None)
             if call and (full or len(self._calls) > self._keep // 10):
@@ -253,14 +279,28 @@ class Retention:
             elif young and not full:
                 break
             elif young:
-                job = self._ended.next_to_drop(too_large)
+                job = self._next_for_size(now) if too_large else self._ended.next_to_drop(by_size=False)
             self.drop(job, now)
             yield job
+        for job in islice(self.large.over_limit(), AT_ONCE):
+            self.large.on_lost(1, job.ended)
+            self.drop(job, now)
+            yield job
+
+    def _next_for_size(self, now: float) -> Job:
+        """Return the run that makes room. Among young successes, large ones go first."""
+        job = self._ended.next_to_drop(by_size=True)
+        if job.phase == DONE and now < job.ended + YOUNG:
+            job = self.large.first_to_drop() or job
+        self.large.on_lost(1, job.ended)
+        return job
 
     def _expire_packs(self, now: float) -> None:
         dropped = 0
         while dropped < AT_ONCE and (pack := self._surplus_pack(now)):
             dropped += pack.count
+            if pack.kind == "Run" and self._packed.runs.bytes > MAX_BYTES:
+                self.large.on_lost(pack.count, pack.time)
             self._drop_pack(pack, now)
 
     def _surplus_pack(self, now: float) -> Pack | None:

@@ -29,6 +29,8 @@ class LedgerEnvironment:
     max_backlog: int = 1_000_000
     keep: int = 100_000
     """The most outcomes that are kept."""
+    overflow: Callable[[], int] = lambda: 0
+    """Returns the bytes that outcomes may take in the blob store, or 0 while none can be moved there."""
     labelled_threads: Callable[[str], int] = lambda label: 0
     """The same as `room`, of the workers that have a label."""
     upgraded: bool = False

@@ -172,6 +172,8 @@ class Job(Row, eq=False):
     (`dida.scheduler.ledger.life.task_queues`)."""
     undo_unset: tuple[str, ...] = ()
     """The options that its call has left to the task of its `undo`. Releases up to 0.7 ignore these two."""
+    moved: float = 0.0
+    """When its large values went to the blob store, to make room for other outcomes. Releases up to 0.8 ignore it."""
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""

@@ -1,0 +1,159 @@
+"""`dida.bulk`: a block whose sends return at once, while one thread stores them in batches."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from contextvars import copy_context
+from itertools import islice
+from threading import Condition, Thread, get_ident
+from typing import TYPE_CHECKING
+
+from dida.client.sending.batching import MAX_BATCH, BatchSender, Connect, Send, Start, own_error
+from dida.client.sending.shared import test_client
+from dida.errors import DidaError, UnknownOutcome
+from dida.functions.origin import bulk_for_send, check_send, current_run, open_bulk, sending
+from dida.protocols.wire.runs import Run
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client
+
+MAX_PENDING = 1000
+"""The most sends that are not stored yet. The next one waits."""
+MAX_PENDING_SIZE = 8 * 2**20
+
+
+@contextmanager
+def bulk() -> Iterator[None]:
+    """Return a context manager for sending many tasks. All of them are stored, in order, when its block ends.
+
+    In the block, `enqueue`, Celery's `delay` and Django's `enqueue` check their arguments and return at once. An
+    exception in the block still stores the earlier sends. If the system refuses a send, no later one is stored. The
+    error is raised by the next send or at the end of the block, and says how many are stored and how many in doubt.
+    """
+    if outer := bulk_for_send():
+        try:
+            yield
+        finally:
+            outer.flush()
+        return
+
+    with closing(Bulk()) as own:
+        token = open_bulk.set(own)
+        try:
+            yield
+        finally:
+            open_bulk.reset(token)
+            own.flush()
+
+
+class Bulk:
+    """The sends of one block."""
+
+    def __init__(self) -> None:
+        self._owner = os.getpid(), get_ident(), current_run.get()
+        self._sender = BatchSender()
+        self._changed = Condition()
+        self._pending: deque[Send] = deque()
+        self._pending_size = 0
+        self._stored = 0
+        self._problem: Exception | None = None
+        self._thread: Thread | None = None
+        self._is_closed = False
+
+    def takes_sends(self) -> bool:
+        """Return True in the block itself. Other threads, and the tasks that a test runs there, send as usual."""
+        return not self._is_closed and self._owner == (os.getpid(), get_ident(), current_run.get())
+
+    def add(self, client: Client, request: Run, connect: Connect, start: Start) -> int:
+        """Take a send as soon as there is room for it, and return its number. Raises the error of an earlier one."""
+        check_send(request, has_key=request.retry)
+        send = Send(client, request, connect, start)
+        with self._changed:
+            if len(self._pending) >= MAX_PENDING or self._pending_size >= MAX_PENDING_SIZE:
+                self._await_stored(self._stored + 1)
+            if self._problem is not None:
+                raise self._problem
+            self._pending.append(send)
+            self._pending_size += send.size
+            number = self._stored + len(self._pending)
+            if len(self._pending) == 1:
+                self._changed.notify_all()
+
+        if test_client() is not None:  # its tasks run at once, and may need this thread's transaction
+            token = open_bulk.set(None)
+            try:
+                self._store_first([send])
+            finally:
+                open_bulk.reset(token)
+            self.flush()
+        elif self._thread is None:
+            self._thread = Thread(target=copy_context().run, args=(self._store_all,), name="dida-bulk", daemon=True)
+            self._thread.start()
+        return number
+
+    def await_send(self, number: int) -> None:
+        """Wait until the send with that number is stored, even after the block. Raises an error if it never will be."""
+        if number <= self._stored or os.getpid() != self._owner[0]:
+            return
+        with self._changed:
+            self._await_stored(number)
+            if number > self._stored:
+                raise self._problem or UnknownOutcome("its bulk was interrupted before this send was acknowledged")
+
+    def flush(self) -> None:
+        """Wait until the sends so far are stored. Raises the error of one that is not."""
+        if self._is_closed or os.getpid() != self._owner[0]:
+            return
+        with self._changed:
+            self._await_stored(self._stored + len(self._pending))
+            if self._problem is not None:
+                raise self._problem
+
+    def close(self) -> None:
+        """Let the thread end. Sends that are still pending, as after an interrupt, are dropped."""
+        self._is_closed = True
+        if os.getpid() == self._owner[0]:
+            with self._changed:
+                self._changed.notify_all()
+
+    def _await_stored(self, count: int) -> None:
+        if self._stored < count and self._problem is None:
+            with sending.get()():
+                self._changed.wait_for(lambda: self._stored >= count or self._problem or self._is_closed)
+
+    def _store_all(self) -> None:
+        open_bulk.set(None)
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._pending or self._is_closed)
+                if self._is_closed or self._problem:
+                    return
+                sends = list(islice(self._pending, MAX_BATCH))
+            self._store_first(sends)
+
+    def _store_first(self, sends: list[Send]) -> None:
+        try:
+            count, problem = len(self._sender.store_first(sends)), None
+        except Exception as caught:  # noqa: BLE001 - it is raised in the block
+            count, problem = 0, own_error(caught)
+        with self._changed:
+            self._stored += count
+            self._pending_size -= sum(self._pending.popleft().size for _ in range(count))
+            if problem is not None:
+                self._problem = _with_account(problem, self._stored, self._sender.in_doubt)
+            self._changed.notify_all()
+
+
+def _with_account(problem: Exception, stored: int, in_doubt: int) -> Exception:
+    """Let the error of a send say what has become of the others."""
+    doubt = f"the next {in_doubt:,} may be" if in_doubt else "none is in doubt"
+    text = f"send {stored + 1:,} of the bulk has failed: the first {stored:,} are stored, {doubt}, and the rest are not"
+    if isinstance(problem, DidaError):
+        problem.words = (*problem.words[:-1], f"{''.join(problem.words[-1:])} ({text})")
+        problem.object = {**problem.object, "stored": stored, "unconfirmed": in_doubt}
+    else:
+        problem.add_note(text)
+    return problem

@@ -1,0 +1,172 @@
+"""What type checkers see of `task.map` and `task.amap`. Nothing imports it at run time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Required, TypedDict, TypeVar, Unpack, overload
+
+from dida.client.sending.mapping import AsyncResults, Results
+from dida.client.sending.tasks import Enqueuer
+from dida.functions.context import AsyncContext, Context
+from dida.functions.flows.api import Flow
+
+P = ParamSpec("P")
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+R = TypeVar("R")
+F_co = TypeVar("F_co", covariant=True)
+Items = Iterable[A] | AsyncIterable[A]
+
+
+class _Raising(TypedDict, total=False):
+    concurrency: int | None
+    return_exceptions: Literal[False]
+
+
+class _Returning(TypedDict, total=False):
+    concurrency: int | None
+    return_exceptions: Required[bool]
+
+
+class Mapper(Protocol[F_co]):
+    """The type of `map`. `F_co` is the task as its senders see it: without a context, and awaited."""
+
+    @overload
+    def __call__(self: Mapper[Callable[[A], R]], a: Iterable[A], /, **how: Unpack[_Raising]) -> Results[R]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[[A], R]], a: Iterable[A], /, **how: Unpack[_Returning]
+    ) -> Results[R | Exception]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[[A, B], R]], a: Iterable[A], b: Iterable[B], /, **how: Unpack[_Raising]
+    ) -> Results[R]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[[A, B], R]], a: Iterable[A], b: Iterable[B], /, **how: Unpack[_Returning]
+    ) -> Results[R | Exception]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[[A, B, C], R]], a: Iterable[A], b: Iterable[B], c: Iterable[C], /, **how: Unpack[_Raising]
+    ) -> Results[R]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[[A, B, C], R]],
+        a: Iterable[A],
+        b: Iterable[B],
+        c: Iterable[C],
+        /,
+        **how: Unpack[_Returning],
+    ) -> Results[R | Exception]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[..., R]],
+        a: Iterable[Any],
+        b: Iterable[Any],
+        c: Iterable[Any],
+        d: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **how: Unpack[_Raising],
+    ) -> Results[R]: ...
+    @overload
+    def __call__(
+        self: Mapper[Callable[..., R]],
+        a: Iterable[Any],
+        b: Iterable[Any],
+        c: Iterable[Any],
+        d: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **how: Unpack[_Returning],
+    ) -> Results[R | Exception]: ...
+
+
+class AsyncMapper(Protocol[F_co]):
+    """The type of `amap`. `F_co` is the task as its senders see it: without a context, and awaited."""
+
+    @overload
+    def __call__(self: AsyncMapper[Callable[[A], R]], a: Items[A], /, **how: Unpack[_Raising]) -> AsyncResults[R]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[[A], R]], a: Items[A], /, **how: Unpack[_Returning]
+    ) -> AsyncResults[R | Exception]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[[A, B], R]], a: Items[A], b: Items[B], /, **how: Unpack[_Raising]
+    ) -> AsyncResults[R]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[[A, B], R]], a: Items[A], b: Items[B], /, **how: Unpack[_Returning]
+    ) -> AsyncResults[R | Exception]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[[A, B, C], R]], a: Items[A], b: Items[B], c: Items[C], /, **how: Unpack[_Raising]
+    ) -> AsyncResults[R]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[[A, B, C], R]], a: Items[A], b: Items[B], c: Items[C], /, **how: Unpack[_Returning]
+    ) -> AsyncResults[R | Exception]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[..., R]],
+        a: Items[Any],
+        b: Items[Any],
+        c: Items[Any],
+        d: Items[Any],
+        /,
+        *more: Items[Any],
+        **how: Unpack[_Raising],
+    ) -> AsyncResults[R]: ...
+    @overload
+    def __call__(
+        self: AsyncMapper[Callable[..., R]],
+        a: Items[Any],
+        b: Items[Any],
+        c: Items[Any],
+        d: Items[Any],
+        /,
+        *more: Items[Any],
+        **how: Unpack[_Returning],
+    ) -> AsyncResults[R | Exception]: ...
+
+
+class MapMethod(Protocol):
+    """Gives a task its `Mapper`."""
+
+    @overload
+    def __get__(
+        self, task: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
+    ) -> Mapper[Callable[P, R]]: ...
+    @overload
+    def __get__(
+        self, task: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
+    ) -> Mapper[Callable[P, R]]: ...
+    @overload
+    def __get__(self, task: Enqueuer[Callable[Concatenate[Context, P], R]], _: object, /) -> Mapper[Callable[P, R]]: ...
+    @overload
+    def __get__(self, task: Enqueuer[Callable[P, Awaitable[R]]], _: object, /) -> Mapper[Callable[P, R]]: ...
+    @overload
+    def __get__(self, task: Enqueuer[Callable[P, R]], _: object, /) -> Mapper[Callable[P, R]]: ...
+
+
+class AsyncMapMethod(Protocol):
+    """Gives a task its `AsyncMapper`."""
+
+    @overload
+    def __get__(
+        self, task: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
+    ) -> AsyncMapper[Callable[P, R]]: ...
+    @overload
+    def __get__(
+        self, task: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
+    ) -> AsyncMapper[Callable[P, R]]: ...
+    @overload
+    def __get__(
+        self, task: Enqueuer[Callable[Concatenate[Context, P], R]], _: object, /
+    ) -> AsyncMapper[Callable[P, R]]: ...
+    @overload
+    def __get__(self, task: Enqueuer[Callable[P, Awaitable[R]]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...
+    @overload
+    def __get__(self, task: Enqueuer[Callable[P, R]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...

@@ -1,0 +1,101 @@
+"""The successful runs with large values: which go to the blob store when room is short, and which are dropped first.
+
+`dida.scheduler.server.overflow` writes the blobs.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from math import inf
+
+from attrs import evolve
+
+from dida.blobs.references import value_reference
+from dida.scheduler.ledger.store.effects import LedgerEnvironment
+from dida.scheduler.ledger.store.rows import DONE, Job
+
+LARGE = 4096
+"""A value is large if it has more characters than this. The archive keeps the others whole."""
+YOUNG = 3600.0
+"""The seconds after its end in which an outcome may well be unread."""
+REPORTED_FOR = 600.0
+
+
+def values_of(job: Job) -> list[str]:
+    """Return a run's input and the outputs of its steps."""
+    return [job.input, *(step.output for step in job.steps)]
+
+
+def large_size(job: Job) -> int:
+    """Return the characters of a run's large values."""
+    return sum(size for size in map(len, values_of(job)) if size > LARGE)
+
+
+class LargeOutcomes:
+    """Both lists have the oldest run first, each with the size of its values."""
+
+    def __init__(self, environment: LedgerEnvironment) -> None:
+        self.inline: OrderedDict[Job, int] = OrderedDict()
+        self.unwanted: dict[str, float] = {}
+        """The blobs of moved runs that are gone, each with the time at which it was written."""
+        self._environment = environment
+        self._inline_bytes = 0
+        self._moved: OrderedDict[Job, int] = OrderedDict()
+        self._moved_bytes = 0
+        self._lost = 0
+        self._lost_at = -inf
+
+    def add(self, job: Job) -> None:
+        """Take note of an ended run. The calls of flows are left out, since their flow's history has their results."""
+        if job.phase != DONE or job.parent:
+            return
+        if job.moved:
+            self._moved[job] = size = sum(each.size for each in map(value_reference, values_of(job)) if each)
+            self._moved_bytes += size
+        elif size := large_size(job):
+            self.inline[job] = size
+            self._inline_bytes += size
+
+    def remove(self, job: Job) -> None:
+        """Forget a run, if it is known."""
+        self._inline_bytes -= self.inline.pop(job, 0)
+        if job in self._moved:
+            self._moved_bytes -= self._moved.pop(job)
+            if self._environment.overflow():
+                self.unwanted |= {each.digest: job.moved for each in map(value_reference, values_of(job)) if each}
+
+    def replace_values(self, job: Job, references: Mapping[str, str]) -> None:
+        """Let a run refer to the blobs that its large values were written to."""
+        self.remove(job)
+        job.input = references.get(job.input, job.input)
+        job.steps = tuple(evolve(step, output=references.get(step.output, step.output)) for step in job.steps)
+        job.moved = self._environment.wall()
+        self.add(job)
+
+    def over_limit(self) -> Iterator[Job]:
+        """Yield the oldest moved run for as long as they take too much of the blob store. The caller drops it."""
+        while self._moved and self._moved_bytes > (self._environment.overflow() or inf):
+            yield next(iter(self._moved))
+
+    def first_to_drop(self) -> Job | None:
+        """Return the oldest of the larger ones. The very largest may have ended just now."""
+        least = self._inline_bytes / max(1, len(self.inline)) / 2
+        return next((job for job, size in self.inline.items() if size >= least), None)
+
+    def on_lost(self, count: int, ended: float) -> None:
+        """Note that outcomes were dropped for their size. `ended` is when the last of them did."""
+        now = self._environment.now()
+        if self._environment.wall() >= ended + YOUNG:
+            return
+        is_news = now >= self._lost_at + REPORTED_FOR
+        self._lost, self._lost_at = count + (0 if is_news else self._lost), now
+        if is_news:
+            self._environment.warn(self.notes()[0])
+
+    def notes(self) -> list[str]:
+        """Return the line for the status, if young outcomes were dropped lately."""
+        if self._environment.now() >= self._lost_at + REPORTED_FOR:
+            return []
+        advice = "raise --overflow-size" if self._environment.catalog.blobs else "set blobs, so that they can go there"
+        return [f"{self._lost:,} results were dropped within an hour of their runs, for lack of room: {advice}"]

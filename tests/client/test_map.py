@@ -1,0 +1,219 @@
+"""`task.map`, `task.amap` and `dida.as_completed` in a test's system, where waiting skips time."""
+
+import asyncio
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import dida
+from dida.client.sending import map_window
+from dida.errors import BadRequest, IdInUse, TimedOut, Unavailable
+
+pytestmark = pytest.mark.usefixtures("dida_client")
+executed = []
+
+
+@pytest.fixture(autouse=True)
+def _forget():
+    executed.clear()
+
+
+@dida.task
+def square(number: int) -> int:
+    executed.append(number)
+    if number < 0:
+        raise ValueError("negative")
+    return number * number
+
+
+@dida.task
+def join(folder: Path, name: str) -> Path:
+    return folder / name
+
+
+@dida.flow
+async def nap(flow: dida.Flow, seconds: int) -> float:
+    await flow.sleep(seconds)
+    return flow.now().timestamp()
+
+
+def test_values_are_typed_and_in_order():
+    results = join.map([Path("a"), Path("b"), Path("c")], ["1.10", "x"])
+    assert (len(results), list(results)) == (2, [Path("a/1.10"), Path("b/x")])
+
+
+def test_only_sized_inputs_give_a_length():
+    with pytest.raises(TypeError, match="has no length"):
+        len(results := square.map(iter([1])))
+    assert list(results) == [1]
+
+
+def test_a_failure_is_raised_in_its_turn_and_ends_the_map():
+    results = square.map([2, -1, 3])
+    assert next(results) == 4
+    with pytest.raises(dida.RunFailed, match="negative"):
+        next(results)
+    assert list(results) == []
+
+
+def test_errors_of_items_can_be_returned():
+    kinds = [type(each) for each in square.map([2, -1, "three", 4], return_exceptions=True)]
+    assert kinds == [int, dida.RunFailed, dida.InvalidValue, int]
+
+
+def test_nothing_is_sent_after_an_invalid_item():
+    results = square.map([2, "three", 4])
+    assert next(results) == 4
+    with pytest.raises(dida.InvalidValue) as caught:
+        next(results)
+    assert (executed, caught.value.__notes__) == ([2], ["This concerns item 1 of the map."])
+
+
+def test_an_error_of_the_input_follows_the_earlier_results():
+    def rows():
+        yield 2
+        raise dida.InvalidValue("a bad row")
+
+    results = square.map(rows(), return_exceptions=True)
+    assert next(results) == 4
+    with pytest.raises(dida.InvalidValue, match="a bad row"):
+        next(results)
+
+
+def test_an_argument_is_encoded_before_the_next_one_is_read():
+    @dida.task
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    def growing(numbers):
+        for number in (1, 2):
+            numbers.append(number)
+            yield numbers
+
+    assert list(total.map(growing([]))) == [1, 3]
+
+
+def test_inputs_are_read_lazily_and_leaving_the_loop_cancels_nothing(dida_client):
+    numbers = count(1)
+    for _ in nap.map(numbers, concurrency=4):
+        break
+    assert next(numbers) == 5
+    dida_client.advance(10)
+    assert [run.phase for run in dida_client.runs().runs] == ["done"] * 4
+
+
+def test_a_slow_reader_holds_the_map_up():
+    results = square.map(count(), concurrency=8)
+    for _ in range(20):
+        next(results)
+    assert len(executed) <= 28
+
+
+def test_others_go_on_behind_a_slow_item_but_not_without_bound(monkeypatch):
+    monkeypatch.setattr(map_window, "MAX_AHEAD", 10)
+    slow, *others = nap.map([1000] + [1] * 12, concurrency=2)
+    assert [ended < slow for ended in others] == [True] * 9 + [False] * 3
+
+
+def test_at_most_so_many_runs_are_open():
+    ends = list(nap.map([100] * 6, concurrency=2))
+    assert [round((each - ends[0]) / 100) for each in ends] == [0, 0, 1, 1, 2, 2]
+
+
+def test_a_repeat_with_a_key_executes_nothing_twice():
+    keyed = square.options(key="march")
+    assert list(keyed.map([1, 2])) == [1, 4]
+    assert list(keyed.map([1, 2, 3])) == [1, 4, 9]
+    assert (executed, square.find(key="march:2").value()) == ([1, 2, 3], 9)
+
+    results = keyed.map([1, 7, 3])
+    assert next(results) == 1
+    with pytest.raises(IdInUse):
+        next(results)
+
+
+def test_a_full_backlog_only_slows_it_down(dida_client):
+    dida_client.system.durable.ledger.environment.max_backlog = 3
+    assert len(list(nap.map([3600] * 10))) == 10
+
+
+def test_a_backlog_that_others_have_filled_is_an_error(dida_client):
+    dida_client.system.durable.ledger.environment.max_backlog = 1
+    nap.enqueue(3600)
+    with pytest.raises(Unavailable, match="backlog is full"):
+        list(square.map([1]))
+
+
+def test_items_have_the_options_of_their_task_and_of_the_block(dida_client):
+    @dida.task(queue="mail")
+    def send(number: int) -> None: ...
+
+    with dida.task_options(tags={"month": "march"}):
+        results = send.options(priority=3).map([1, 2])
+    list(results)
+    assert {(run.queue, run["tags"]["month"]) for run in dida_client.runs().runs} == {("mail", "march")}
+
+
+@pytest.mark.parametrize("start", [lambda: square.options(unique="u").map([1]), lambda: square.map([1], concurrency=0)])
+def test_bad_options_are_refused_at_once(start):
+    with pytest.raises(BadRequest):
+        start()
+
+
+@pytest.mark.parametrize("method", ["map", "amap"])
+def test_a_map_that_is_never_iterated_warns(method):
+    with pytest.warns(dida.DidaWarning, match=f"square.{method} has sent nothing"):
+        getattr(square, method)([1])
+
+
+def test_an_attribute_of_the_author_is_kept():
+    def lookup(): ...
+
+    lookup.map = {"a": 1}
+    assert dida.task(lookup).map == {"a": 1}
+
+
+def test_it_works_inside_a_task_but_not_in_a_workflow():
+    @dida.task
+    def total(count: int) -> int:
+        return sum(square.map(range(count)))
+
+    @dida.flow
+    async def wrong(flow: dida.Flow) -> None:
+        list(square.map([1]))
+
+    assert total.enqueue(4).value() == 14
+    assert "would enqueue square again" in wrong.options(wait_parked=False).enqueue().outcome().reason
+
+
+def test_amap_takes_both_kinds_of_iterables():
+    async def names():
+        for name in "xy":
+            yield name
+
+    async def collect():
+        return [each async for each in join.amap([Path("a"), Path("b"), Path("c")], names())]
+
+    assert asyncio.run(collect()) == [Path("a/x"), Path("b/y")]
+
+
+def test_runs_come_as_they_end_whether_or_not_they_succeed():
+    late, failed, early = nap.enqueue(100), square.enqueue(-1), nap.enqueue(10)
+    assert list(dida.as_completed([late, failed, early, late])) == [failed, early, late]
+    assert failed.outcome().reason
+    assert late.id in repr(late)
+
+
+def test_more_runs_than_one_request_can_name(monkeypatch):
+    monkeypatch.setattr("dida.client.completion.MAX_RUNS", 2)
+    runs = [nap.enqueue(1000), nap.enqueue(1000), *(square.enqueue(number) for number in range(5))]
+    completed = dida.as_completed(runs, timeout=0)
+    assert [next(completed) for _ in range(5)] == runs[2:]
+    with pytest.raises(TimedOut, match="2 runs have not ended"):
+        next(completed)
+
+
+def test_only_runs_are_taken():
+    with pytest.raises(TypeError, match=r"not builtins\.str"):
+        dida.as_completed(["r1"])

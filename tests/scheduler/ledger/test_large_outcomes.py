@@ -1,0 +1,84 @@
+"""What becomes of large outcomes when their room is full."""
+
+import pytest
+
+from dida.blobs.references import pack
+from dida.protocols.wire.live import PACKS_FORMAT
+from dida.scheduler.ledger.ended import large_outcomes, retention
+from dida.scheduler.ledger.store.rows import Format
+from tests.support.ledgers import StoredLedger
+
+SIZE = 100_000
+
+
+@pytest.fixture
+def it(monkeypatch):
+    monkeypatch.setattr(retention, "MAX_BYTES", 5 * SIZE + 30_000)
+    return StoredLedger()
+
+
+def ended(it, size=SIZE):
+    run = it.submit()
+    it.advance()
+    it.finish(run, run.ljust(size, "x"))
+    it.advance(1)
+    it.advance(1)
+    return run
+
+
+def kept(it, runs):
+    return [it.jobs.get(run) is not None for run in runs]
+
+
+def move(it, run):
+    job = it.jobs.all[run]
+    it.jobs.retention.on_moved(job, {job.steps[0].output: str.__str__(pack(job.steps[0].output, "it", limit=0))})
+    it.advance(1)
+
+
+def test_among_young_outcomes_the_oldest_large_ones_go_first_and_the_status_says_so(it):
+    small, medium = ended(it, 10), ended(it, 10_000)
+    large = [ended(it) for _ in range(5)] + [ended(it, 2 * SIZE)]
+    assert kept(it, [small, medium, *large]) == [True, True, False, False, True, True, True, True]
+    (note,) = it.jobs.retention.large.notes()
+    assert note.startswith("2 results were dropped")
+    it.advance(large_outcomes.REPORTED_FOR)
+    assert not it.jobs.retention.large.notes()
+
+
+def test_old_outcomes_go_first_whatever_their_size_and_in_silence(it):
+    old = [ended(it, 10), *(ended(it) for _ in range(5))]
+    it.advance(large_outcomes.YOUNG)
+    assert kept(it, [*old, ended(it)]) == [False, False, True, True, True, True, True]
+    assert not it.jobs.retention.large.notes()
+
+
+def test_outcomes_wait_to_be_moved_but_not_without_bound(it):
+    it.environment.overflow = lambda: 100 * SIZE
+    runs = [ended(it) for _ in range(7)]
+    assert all(kept(it, runs))
+    assert kept(it, [*runs, ended(it)]) == [False] + [True] * 7
+
+
+def test_moved_values_free_the_room_and_have_a_limit_that_outlasts_a_failover(it):
+    it.environment.overflow = lambda: 3 * SIZE
+    runs = [ended(it) for _ in range(6)]
+    assert it.jobs.retention.excess > 0
+    for run in runs[:3]:
+        move(it, run)
+    assert it.jobs.retention.excess < 0
+
+    it.fail_over()
+    assert it.jobs.all[runs[0]].steps[0].output.startswith("dida-blob:text:")
+    move(it, runs[3])
+    assert kept(it, runs) == [False] + [True] * 5
+    assert len(it.jobs.retention.large.unwanted) == 1
+
+
+def test_nearly_full_packs_leave_their_room_to_small_outcomes(monkeypatch):
+    monkeypatch.setattr(retention.Retention, "are_packs_nearly_full", True)
+    it = StoredLedger(pack_rows=1, loose_rows=0)
+    it.ledger.table.put(Format("ledger", PACKS_FORMAT))
+    small, large = ended(it, 10), ended(it, 10_000)
+    ended(it, 10)
+    assert (small in it.jobs.all, large in it.jobs.all) == (False, True)
