@@ -109,7 +109,8 @@ def test_the_reference_has_exactly_the_public_names():
     exported = {f"{module.__name__}.{name}" for module in modules for name in module.__all__}
     documented = set(re.findall(r"^\.\. \S+:: (.+)", PYTHON.read_text(), re.MULTILINE))
     assert exported - documented == {"dida.aio", "dida.errors"}
-    assert documented - exported == {"dida.task", "dida.client.sync.Storage", "dida.client.results"}
+    not_starred = {"dida.task", "dida.bulk", "dida.as_completed"}
+    assert documented - exported == {*not_starred, "dida.client.sync.Storage", "dida.client.results"}
 
 
 @pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)

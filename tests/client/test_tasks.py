@@ -47,9 +47,7 @@ def test_it_is_a_real_function_with_methods(function):
     assert inspect.isfunction(function)
     assert inspect.iscoroutinefunction(function) == (function is not add)
     assert pickle.loads(pickle.dumps(function)) is function
-    assert [inspect.iscoroutinefunction(getattr(function, name)) for name in METHODS] == [
-        name.startswith("a") for name in METHODS
-    ]
+    assert [name for name in METHODS if inspect.iscoroutinefunction(getattr(function, name))] == ["aenqueue", "afind"]
 
 
 def test_a_direct_call_is_an_ordinary_call():

@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from dida.console.flow_tree import load_tree
+from dida.console.flow_tree import load_tree, tree_lines
 from dida.console.run_report import Outcome, run_report
 from dida.protocols.wire.durable import Signal, Tree
 from dida.protocols.wire.flows import Command
@@ -86,3 +86,9 @@ def test_unread_signals_are_listed():
     assert "\x1b" not in "".join(run.lines())
     assert len(run.rows()) == 12
     assert run.lines()[-1] == "  └─ … 11 more names of unread signals"
+
+
+@pytest.mark.parametrize(("last", "said"), [("running", "40 so far"), ("done", "40 in all")])
+def test_the_calls_of_a_flow_that_is_still_calling_are_not_its_total(last, said):
+    call = {"number": 0, "kind": "call", "name": "nap", "run": "r2-a", "input": "", "phase": last}
+    assert said in list(tree_lines({"total": 40, "counts": {last: 40}, "children": [call]}))[-1]

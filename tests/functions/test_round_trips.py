@@ -517,3 +517,21 @@ def test_pydantic_metadata_leaves_the_other_checks_on(kind, bad):
 def test_a_parameter_whose_validator_converts_twice_is_refused():
     with pytest.raises(InvalidValue, match="would arrive as 500 instead of 5"):
         trip(Annotated[int, pydantic.AfterValidator(lambda euros: 100 * euros)], 5)
+
+
+def test_a_path_travels_as_text():
+    typed = codec(dict[str, list[Path]])
+    text = typed.encode({"files": [Path("a/b.csv")]}, "it")
+    assert (text, typed.decode(text, "it")) == ('{"files":["a/b.csv"]}', {"files": [Path("a/b.csv")]})
+    assert (codec(Path).decode("a/b.csv", "it"), codec(Path).schema) == (Path("a/b.csv"), {"type": "string"})
+    assert codec(Any).decode(codec(Any).encode(Path("1.10"), "it"), "it") == "1.10"
+
+
+def test_a_table_is_refused_with_advice_unless_pydantic_can_write_it():
+    class Table:
+        def __array__(self): ...
+
+    with pytest.raises(InvalidValue, match=r"send it as bytes or a dida\.Blob"):
+        codec(Any).encode(Table(), "it")
+    written = Annotated[Table, pydantic.PlainValidator(lambda _: Table()), pydantic.PlainSerializer(lambda _: "rows")]
+    assert codec(written).encode(Table(), "it") == '"rows"'

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Required, TypedDict, TypeVar, Unpack, overload
 
 from dida.client.sending.mapping import AsyncResults, Results
-from dida.client.sending.tasks import Enqueuer
 from dida.functions.context import AsyncContext, Context
 from dida.functions.flows.api import Flow
 
@@ -17,6 +16,11 @@ C = TypeVar("C")
 R = TypeVar("R")
 F_co = TypeVar("F_co", covariant=True)
 Items = Iterable[A] | AsyncIterable[A]
+
+
+class _Task(Protocol[F_co]):
+    @property
+    def _function(self) -> F_co: ...
 
 
 class _Raising(TypedDict, total=False):
@@ -137,18 +141,18 @@ class MapMethod(Protocol):
 
     @overload
     def __get__(
-        self, task: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
+        self, task: _Task[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
     ) -> Mapper[Callable[P, R]]: ...
     @overload
     def __get__(
-        self, task: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
+        self, task: _Task[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
     ) -> Mapper[Callable[P, R]]: ...
     @overload
-    def __get__(self, task: Enqueuer[Callable[Concatenate[Context, P], R]], _: object, /) -> Mapper[Callable[P, R]]: ...
+    def __get__(self, task: _Task[Callable[Concatenate[Context, P], R]], _: object, /) -> Mapper[Callable[P, R]]: ...
     @overload
-    def __get__(self, task: Enqueuer[Callable[P, Awaitable[R]]], _: object, /) -> Mapper[Callable[P, R]]: ...
+    def __get__(self, task: _Task[Callable[P, Awaitable[R]]], _: object, /) -> Mapper[Callable[P, R]]: ...
     @overload
-    def __get__(self, task: Enqueuer[Callable[P, R]], _: object, /) -> Mapper[Callable[P, R]]: ...
+    def __get__(self, task: _Task[Callable[P, R]], _: object, /) -> Mapper[Callable[P, R]]: ...
 
 
 class AsyncMapMethod(Protocol):
@@ -156,17 +160,17 @@ class AsyncMapMethod(Protocol):
 
     @overload
     def __get__(
-        self, task: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
+        self, task: _Task[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], _: object, /
     ) -> AsyncMapper[Callable[P, R]]: ...
     @overload
     def __get__(
-        self, task: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
+        self, task: _Task[Callable[Concatenate[Flow, P], Awaitable[R]]], _: object, /
     ) -> AsyncMapper[Callable[P, R]]: ...
     @overload
     def __get__(
-        self, task: Enqueuer[Callable[Concatenate[Context, P], R]], _: object, /
+        self, task: _Task[Callable[Concatenate[Context, P], R]], _: object, /
     ) -> AsyncMapper[Callable[P, R]]: ...
     @overload
-    def __get__(self, task: Enqueuer[Callable[P, Awaitable[R]]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...
+    def __get__(self, task: _Task[Callable[P, Awaitable[R]]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...
     @overload
-    def __get__(self, task: Enqueuer[Callable[P, R]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...
+    def __get__(self, task: _Task[Callable[P, R]], _: object, /) -> AsyncMapper[Callable[P, R]]: ...

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator, Iterable, Mapping, Sequence, Sized
 from typing import Any, Generic, Self, TypeVar
@@ -17,7 +18,7 @@ from dida.functions.warnings import advise
 R = TypeVar("R")
 
 DEFAULT_CONCURRENCY = 500
-NEVER_ITERATED = "{0} has sent nothing, because it was never iterated: loop over its results, or enqueue in dida.bulk()"
+NEVER_ITERATED = "{} has sent nothing, since its results were never read ({}): loop over them, or use dida.bulk()"
 
 
 class _Map(ABC):
@@ -41,7 +42,9 @@ class _Map(ABC):
         self._window = MapWindow(function, members, concurrency or DEFAULT_CONCURRENCY, return_exceptions)
         self._iterables = iterables
         self._prepare()
-        self._warning = finalize(self, advise, NEVER_ITERATED.format(self._name))
+        caller = sys._getframe(2)
+        place = f"{caller.f_code.co_filename}, line {caller.f_lineno}"
+        self._warning = finalize(self, advise, NEVER_ITERATED.format(self._name, place))
 
     @abstractmethod
     def _prepare(self) -> None:

@@ -24,7 +24,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 F_co = TypeVar("F_co", covariant=True)
 
-METHODS = ("enqueue", "aenqueue", "find", "afind", "map", "amap", "options")
+METHODS = ("enqueue", "aenqueue", "find", "afind", "options", "map", "amap")
 
 
 class Enqueuer(Generic[F_co]):

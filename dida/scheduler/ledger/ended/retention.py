@@ -18,7 +18,7 @@ from sortedcontainers import SortedList
 
 from dida.base.interning import MAX_INTERNED, interned
 from dida.protocols.wire.runs import OUTBOX_KEY, SENT_BY
-from dida.scheduler.ledger.ended.large_outcomes import YOUNG, LargeOutcomes
+from dida.scheduler.ledger.ended.large_outcomes import LARGE, YOUNG, LargeOutcomes
 from dida.scheduler.ledger.ended.packed_runs import PackedRuns
 from dida.scheduler.ledger.store.effects import LedgerEnvironment
 from dida.scheduler.ledger.store.packs import Packs
@@ -185,8 +185,10 @@ class Retention:
         """Note that a job has ended; `more` are the bytes of other rows that go with it."""
         if job.phase != DONE or not self._packed.runs:  # else it will soon be packed too
             _share_values(job)
-        self._ended.add(job, self.size_of(job) + more, failed=job.phase != DONE)
-        self.large.add(job)
+        size = self.size_of(job)
+        self._ended.add(job, size + more, failed=job.phase != DONE)
+        if size > LARGE or job.moved:
+            self.large.add(job)
         if job.parent and not (job.undoing and job.failure):
             self.calls_of.setdefault(job.parent, {})[job] = None
         if job.parent and not (more or job.failure):
@@ -203,7 +205,8 @@ class Retention:
     def remove(self, job: Job) -> None:
         """Note that a job is open again."""
         self._ended.discard(job)
-        self.large.remove(job)
+        if self.large.inline or job.moved:
+            self.large.remove(job)
         self._held.pop(job, None)
         self.unqueue(job)
         if job.parent and job in (calls := self.calls_of.get(job.parent, {})):
