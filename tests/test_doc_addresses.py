@@ -12,14 +12,14 @@ from tools.doc_tables import DOCS
 SITE = runpy.run_path(str(DOCS / "conf.py"))
 PUBLISHED = {
     "contributors": "architecture chains decisions disks extend ledger protocol replication testing",
-    "daemons": "console index keep-records operator-classes puppetmaster start-by-hand telnet tls",
+    "daemons": "console how-it-works index keep-records operator-classes puppetmaster start-by-hand telnet tls",
     "explanation": """
         alternatives architecture chains concepts control decisions disks ledger performance reliability replication
         security test-results
         """,
     "guide": """
-        celery clusters concepts django failures fastapi-and-flask guarantees install operations production queues
-        retries sql state testing troubleshooting tutorial workflows
+        batches celery clusters concepts django failures fastapi-and-flask guarantees install operations production
+        queues retries sql state testing troubleshooting tutorial workflows
         """,
     "howto": """
         agents attach-to-a-system backups by-hand celery celery-beat command-line containers dashboard dask-and-ray
@@ -36,7 +36,7 @@ PUBLISHED = {
         """,
     "tutorial": "puppetmaster telnet web-shop",
 }
-"""The pages of all releases up to 0.8.0, by folder."""
+"""The pages of all releases up to 0.9.0, by folder."""
 
 
 def test_a_published_page_exists_or_redirects():

@@ -110,7 +110,9 @@ def test_the_reference_has_exactly_the_public_names():
     documented = set(re.findall(r"^\.\. \S+:: (.+)", PYTHON.read_text(), re.MULTILINE))
     assert exported - documented == {"dida.aio", "dida.errors"}
     not_starred = {"dida.task", "dida.bulk", "dida.as_completed"}
-    assert documented - exported == {*not_starred, "dida.client.sync.Storage", "dida.client.results"}
+    of_sql = {"dida.sql.Django", "dida.sql.SQLAlchemy", "dida.sql.tables", "dida.sql.api.ApplicationDatabase"}
+    returned = {"dida.client.sync.Storage", "dida.client.results", "dida.client.sending.tasks.Enqueuer"}
+    assert documented - exported == not_starred | of_sql | returned
 
 
 @pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)

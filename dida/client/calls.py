@@ -200,10 +200,13 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Self:
-        """Return a client whose runs have these options. It shares this one's connections.
+        """Return a client whose runs have these options. It shares this one's connections::
 
-        For example, `d.options(queue="mail", delay="10m").submit(send, user)`. A time is a number of seconds, a
-        timedelta, or a text such as "10m".
+            d.options(queue="mail", delay="10m").submit(send, user)
+
+        ``durable`` stores a run before it is acknowledged. ``queue``, ``priority`` and ``delay`` say where and when it
+        starts. Repeating a ``key`` returns the same run, and ``unique`` joins an open one. ``deadline`` limits it, and
+        ``tags`` label it. A duration is a number of seconds, a timedelta, or a text such as ``"10m"``.
         """
         other = copy(self)
         other._talk = with_options(self._talk, options)

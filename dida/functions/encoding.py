@@ -45,6 +45,7 @@ from dida.functions.pydantic_types import (
     is_marker,
     preparer,
     validator,
+    version_problem,
 )
 from dida.functions.unset_fields import written_to_validate
 from dida.functions.warnings import warn
@@ -79,6 +80,7 @@ class Codec:
             raise TypeError(f"{type_name(annotation)} contains itself: use a class with a field of that type") from None
         except Exception as problem:  # noqa: BLE001 - libraries refuse a type with exceptions of any class
             text = str(problem).partition("\n")[0] or type(problem).__name__
+            text += f" ({version_problem()})" if version_problem() else ""
             raise TypeError(_TAKES_SELF if "takes_self" in text else text) from None
 
     def _inspect(self, parts: list[tuple[Any, tuple[Any, ...]]]) -> None:

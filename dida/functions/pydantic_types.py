@@ -7,9 +7,10 @@ may write a field under one key and read it from another. pydantic is never impo
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from itertools import chain, repeat
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
@@ -19,8 +20,11 @@ import msgspec
 from dida.base import decoding
 from dida.functions.annotations import field_annotations, is_model, is_pydantic_dataclass, reachable, unwrap
 from dida.functions.json_text import Number, dump, json_base, read_exactly
+from dida.functions.warnings import log_warning
 
 Prepare = Callable[[Any], Any]
+OLDEST = (2, 9)
+
 Schema = Mapping[str, Any]
 """A node of a pydantic core schema."""
 
@@ -68,10 +72,25 @@ def is_marker(kind: Any) -> bool:
     return is_custom(kind) and kind.__bases__ == (object,) and "__init__" not in vars(kind)
 
 
+def version_problem() -> str:
+    """Return what to do if the imported pydantic is older than any that DIDA is tested with."""
+    version = str(getattr(sys.modules.get("pydantic"), "VERSION", ""))
+    if not version or tuple(map(int, re.findall(r"\d+", version)[:2])) >= OLDEST:
+        return ""
+    return f"DIDA needs pydantic {OLDEST[0]}.{OLDEST[1]} or newer, not {version}: upgrade it"
+
+
+@cache
+def _warn_if_too_old() -> None:
+    if problem := version_problem():
+        log_warning(problem)
+
+
 class Adapter:
     """pydantic's view of one annotation."""
 
     def __init__(self, annotation: Any) -> None:
+        _warn_if_too_old()
         self._adapter = sys.modules["pydantic"].TypeAdapter(annotation)
         self.schema = partial(self._adapter.json_schema)
         self.to_data = partial(self._adapter.dump_python, mode="json", by_alias=True, round_trip=True, warnings=False)

@@ -1,8 +1,10 @@
 """What applications rely on: exports, error classes and types."""
 
+import inspect
 import json
 import pickle  # noqa: TID251 - only what this test has pickled
 import pydoc
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +18,8 @@ import dida
 from dida import errors
 from dida.client import awaited, sync
 from dida.client.outcomes import may_have_begun
+from dida.client.sending.tasks import Enqueuer
+from dida.functions.definition import Options
 
 CODES = [code for name, code in vars(errors).items() if name.isupper() and isinstance(code, str)]
 
@@ -76,3 +80,15 @@ def test_an_application_passes_strict_type_checks(checker, tmp_path):
 def test_help_shows_what_a_method_returns_to_its_caller(method, result):
     assert "Call[" not in pydoc.render_doc(method)
     assert get_type_hints(method)["return"] == result
+
+
+@pytest.mark.parametrize(
+    "function", [dida.task, Enqueuer.options, dida.Client.options, dida.Flow.options, dida.Flow.call]
+)
+def test_an_editor_shows_an_example(function):
+    """An editor reads the source, and so sees nothing that is added to a docstring at run time."""
+    assert "::\n" in inspect.getsource(function)
+
+
+def test_the_docstring_of_task_names_its_options():
+    assert {name for name in Options.__annotations__ if not re.search(rf"\b{name}\b", dida.task.__doc__)} == {"inline"}

@@ -139,6 +139,13 @@ async def enqueuing_on_asyncio(ctx: dida.AsyncContext) -> None:
     await write_invoice.aenqueue("1")  # type: ignore[arg-type]
 
 
+async def mapping_in_a_flow(flow: dida.Flow) -> None:
+    assert_type(await flow.map(write_invoice, [1]), list[str])
+    assert_type(await flow.map(awaiting, [1], concurrency=5), list[float])
+    assert_type(await flow.map(bill, [1], return_exceptions=True), list[str | Exception])
+    assert_type(await flow.map("by_name", [1]), list[Any])
+
+
 def mapping() -> None:
     assert_type(list(write_invoice.map([1, 2])), list[str])
     assert_type(list(write_invoice.options(key="k").map([1], ["note"], concurrency=5)), list[str])

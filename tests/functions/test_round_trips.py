@@ -22,6 +22,7 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, PositiveInt
 
 import dida
 from dida.errors import InvalidValue
+from dida.functions import pydantic_types
 from dida.functions.encoding import Codec, codec
 from dida.functions.json_text import MAX_DEPTH
 from dida.functions.warnings import DidaWarning
@@ -535,3 +536,11 @@ def test_a_table_is_refused_with_advice_unless_pydantic_can_write_it():
         codec(Any).encode(Table(), "it")
     written = Annotated[Table, pydantic.PlainValidator(lambda _: Table()), pydantic.PlainSerializer(lambda _: "rows")]
     assert codec(written).encode(Table(), "it") == '"rows"'
+
+
+@pytest.mark.parametrize(("version", "warns"), [("2.8.2", True), ("2.9.0", False), ("2.12.0b1", False)])
+def test_an_old_pydantic_is_named_when_a_type_needs_it(monkeypatch, caplog, version, warns):
+    monkeypatch.setattr(pydantic, "VERSION", version)
+    monkeypatch.setattr(pydantic_types, "_warn_if_too_old", pydantic_types._warn_if_too_old.__wrapped__)
+    codec(pydantic.create_model("Order", id=(int, ...)))
+    assert ("needs pydantic 2.9 or newer" in caplog.text) == warns

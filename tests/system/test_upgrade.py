@@ -4,21 +4,25 @@ import shutil
 import subprocess
 import sys
 from collections import Counter, namedtuple
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 
+import dida
 from dida import __version__
 from dida.protocols.wire.live import LEDGER_FORMAT
 from tests.support.machines import Machine
 from tools.bank import check_out
+from tools.harness.clusters import StorageCluster
 from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 Release = namedtuple("Release", "commit version format")
-PREVIOUS = Release("0ca7c65a", "0.7.0", 7)
-OLDER = Release("2460b0fb", "0.6.0", 6)
+PREVIOUS = Release("3f2452b8", "0.8.0", 7)
+OLDER = Release("0ca7c65a", "0.7.0", 7)
 """The release before the previous one, from which test_aged_upgrade.py does not start."""
-OLDEST = Release("970f2a12", "0.5.0", 5)
+OLDEST = Release("2460b0fb", "0.6.0", 6)
 PROJECT = ROOT / "tests/support/upgrade"
 
 
@@ -198,3 +202,45 @@ def test_one_machine_with_an_outbox_loses_nothing(journal, tmp_path, release, or
         machine.becomes("healthy")
     finally:
         machine.power_off()
+
+
+def test_three_daemons_that_were_started_by_hand_upgrade_under_load(tmp_path):
+    """No acknowledged write or compare-and-swap is lost, in any mix of the two releases."""
+    variables = {"PYTHONPATH": str(install_release(PREVIOUS.commit, tmp_path))}
+    cluster = StorageCluster(tmp_path, 3, more=variables, disks=True)
+    acknowledged, is_over = [], Event()
+
+    def load(storage):
+        while not is_over.is_set():
+            count = len(acknowledged)
+            storage.write(f"key/{count}", "written")
+            assert storage.update_if_value_is("counter", str(count), str(count + 1))
+            acknowledged.append(count)
+
+    def await_progress():
+        wanted = len(acknowledged) + 100
+        until("more updates are acknowledged", lambda: loading.done() or len(acknowledged) > wanted, 60)
+
+    try:
+        urls = [f"127.0.0.1:{port}" for port in cluster.ports.values()]
+        with dida.connect(*urls, deadline=60) as d, ThreadPoolExecutor(1) as thread:
+            assert {node.status()["release"] for node in cluster.nodes.values()} == {PREVIOUS.version}
+            d.storage.write("counter", "0")
+            loading = thread.submit(load, d.storage)
+            try:
+                variables["PYTHONPATH"] = str(ROOT)
+                for number in cluster.ports:
+                    await_progress()
+                    cluster.stop(number)
+                    await_progress()
+                    cluster.start(number)
+                await_progress()
+            finally:
+                is_over.set()
+            loading.result()
+            cluster.wait_equal(1, 2, 3)
+            assert {node.status()["release"] for node in cluster.nodes.values()} == {__version__}
+            assert d.storage.read("counter").value == str(len(acknowledged))
+            assert all(d.storage.read(f"key/{count}").value == "written" for count in acknowledged)
+    finally:
+        cluster.end()

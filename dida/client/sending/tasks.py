@@ -13,9 +13,8 @@ from dida.functions.definition import Definition, Options, check_option_names, d
 from dida.protocols.wire.options import RunOptions, documented, to_members
 
 if TYPE_CHECKING:
-    from dida.client import awaited
+    from dida.client import awaited, sync
     from dida.client.sending.map_types import AsyncMapMethod, MapMethod
-    from dida.client.sync import Run
     from dida.functions.context import AsyncContext, Context
     from dida.functions.flows.api import Flow
 
@@ -39,9 +38,14 @@ class Enqueuer(Generic[F_co]):
 
     @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Enqueuer[F_co]:
-        """Return an object whose methods use these options, besides those of `dida.task_options`.
+        """Return the same task with options for the runs that you send through it::
 
-        For example, `send.options(queue="mail", delay="10m").enqueue(user)`.
+            send.options(queue="mail", delay="10m", key=f"welcome/{user}").enqueue(user)
+
+        ``queue``, ``priority`` and ``delay`` say where and when a run starts, and ``queue_key`` groups runs within
+        their queue. Repeating a ``key`` returns the same run. ``unique`` joins an open run, and ``debounce`` and
+        ``max_wait`` put its start off. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it.
+        They add to those of `dida.task_options`. Raises `BadRequest` for an invalid value.
         """
         to_members(options, RunOptions)  # a mistake is reported where it is written
         return Enqueuer(self._function, (*self._options, options))
@@ -49,19 +53,19 @@ class Enqueuer(Generic[F_co]):
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[AsyncContext, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Run[R]: ...
+    ) -> sync.Run[R]: ...
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[Flow, P], Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Run[R]: ...
+    ) -> sync.Run[R]: ...
     @overload
     def enqueue(
         self: Enqueuer[Callable[Concatenate[Context, P], R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Run[R]: ...
+    ) -> sync.Run[R]: ...
     @overload
-    def enqueue(self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    def enqueue(self: Enqueuer[Callable[P, Awaitable[R]]], /, *args: P.args, **kwargs: P.kwargs) -> sync.Run[R]: ...
     @overload
-    def enqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> Run[R]: ...
+    def enqueue(self: Enqueuer[Callable[P, R]], /, *args: P.args, **kwargs: P.kwargs) -> sync.Run[R]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Store a durable run with these arguments, and return it without waiting for its end.
 
@@ -94,9 +98,9 @@ class Enqueuer(Generic[F_co]):
     @overload
     def find(
         self: Enqueuer[Callable[..., Awaitable[R]]], run: str | None = None, *, key: str | None = None
-    ) -> Run[R]: ...
+    ) -> sync.Run[R]: ...
     @overload
-    def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> Run[R]: ...
+    def find(self: Enqueuer[Callable[..., R]], run: str | None = None, *, key: str | None = None) -> sync.Run[R]: ...
     def find(self, run: str | None = None, *, key: str | None = None) -> Any:
         """Return an earlier run by its whole id, or by its idempotency key. Its value has the function's result type.
 
@@ -190,12 +194,38 @@ def task(function: Callable[P, R], /, **options: Unpack[Options]) -> Task[P, R]:
 @overload
 def task(**options: Unpack[Options]) -> TaskDecorator: ...
 def task(function: Any = None, /, **options: Any) -> Any:
-    """Make a function a task, which ``function.enqueue(...)`` sends to the workers. You can still call it directly.
+    """Make a function a task, which the workers run. You can still call it directly::
 
-    A task is an `operator`, and takes the same options, but it has two other defaults. It has no time limit unless it
-    or the worker sets one. And ``enqueue`` and `Client.submit` send it as durable, unless given ``durable=False``.
-    The function gets the methods ``enqueue``, ``aenqueue``, ``find``, ``afind``, ``map``, ``amap`` and ``options``.
+        @dida.task(retries=3, queue="mail")
+        def send(user: int) -> str: ...
 
+        run = send.enqueue(7)
+        print(run.value())
+
+    The function gets the methods ``enqueue``, ``find``, ``map`` and ``options``, and ``aenqueue``, ``afind`` and
+    ``amap`` for coroutines. Its runs are durable unless you give ``durable=False``. A first parameter ``ctx`` gets a
+    `Context`. A duration is a number of seconds, a timedelta, or a text such as ``"5m"``.
+
+    :param name: the task's name; by default the function's. It may contain dots.
+    :param queue: the queue of its durable runs, unless a run names another. Loading the application creates it.
+    :param priority: the priority of its durable runs, unless a run has its own.
+    :param atomic: run it as one transaction over ``ctx.state``. The body may run several times.
+    :param timeout: a duration for one attempt, or ``math.inf``; by default there is no limit.
+    :param retries: how often a failed attempt is repeated.
+    :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
+    :param expected: the exceptions that are refusals, and not faults. They fail the run, but are not retried unless
+        ``retry_on`` names them, and ``dida failures``, bulk retries and the alert leave them out.
+    :param backoff: the pause before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
+    :param on_failure: a function that is queued with a `Failure` when the task has failed for good.
+    :param rate: the most starts across the cluster, retries included: a number per second, or a text such as
+        ``"100/m"``.
+    :param sensitive: keep its arguments and results out of lists, pages and the archive, and from viewers.
+    :param isolation: ``"pool"`` runs it in the main thread of a reusable process, which has no other task meanwhile.
+        ``"process"`` runs each attempt in a new process, which gets the secrets in ``pass_env``.
+    :param on: a label, such as ``"gpu"``. The task runs only on workers that were started with that ``--label``.
+    :param engine: ``"dask"`` or ``"ray"`` runs it on that cluster, on a worker that has the ``cores``, ``memory``,
+        ``gpus`` and ``resources`` asked for (see `Needs`).
+    :param loop: ``"twisted"`` runs an ``async def`` on the reactor instead of asyncio.
     :raises TypeError: for an unknown option, or for anything but a function.
     """
     check_option_names(options, TaskDefinition)

@@ -9,7 +9,7 @@ from functools import partial, wraps
 from itertools import islice
 from math import inf
 from random import Random
-from typing import Any, NoReturn, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, NoReturn, TypeVar, Unpack, cast, overload
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
@@ -82,9 +82,13 @@ class Flow:
 
     @documented(SingleRunOptions)
     def options(self, **options: Unpack[FlowOptions]) -> Flow:
-        """Return the same calls with run options.
+        """Return the same flow with options for the calls that you make through it::
+
+            await flow.options(queue="payments", undo=refund).call(charge, order)
 
         ``undo`` is a compensation that gets the arguments of the call, and is owed exactly if the call succeeds.
+        ``queue``, ``priority`` and ``delay`` say where and when a call starts, ``deadline`` limits it, and ``tags``
+        label it.
         """
         undo = options.pop("undo", self._undo)
         earlier = msgspec.to_builtins(self._options or {})
@@ -111,7 +115,12 @@ class Flow:
     async def call(self, function: str, /, *args: Any, **kwargs: Any) -> Any: ...
     @_awaited
     async def call(self, function: Target, /, *args: Any, **kwargs: Any) -> Any:
-        """Run an operator or another flow, and return its value.
+        """Run a task or another flow with these arguments, and return its value::
+
+            receipt = await flow.call(charge, order, cents=100)
+
+        The result is recorded, so after a crash the flow goes on without running the task again. ``function`` is a
+        task, a flow, or the name of one. To choose a queue or a compensation, write ``flow.options(...).call(...)``.
 
         :raises StepFailed: if it fails, after its own retries.
         """
@@ -173,6 +182,46 @@ class Flow:
         self._replay.targets[target] = None
         return name
 
+    @overload
+    async def map(
+        self,
+        function: str | type[Any],
+        items: Iterable[Any],
+        *,
+        concurrency: int = 100,
+        return_exceptions: bool = False,
+    ) -> list[Any]: ...
+    @overload
+    async def map(
+        self,
+        function: Callable[..., Awaitable[T]],
+        items: Iterable[Any],
+        *,
+        concurrency: int = 100,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+    @overload
+    async def map(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        *,
+        concurrency: int = 100,
+        return_exceptions: Literal[False] = False,
+    ) -> list[T]: ...
+    @overload
+    async def map(
+        self,
+        function: Callable[..., Awaitable[T]],
+        items: Iterable[Any],
+        *,
+        concurrency: int = 100,
+        return_exceptions: bool,
+    ) -> list[T | Exception]: ...
+    @overload
+    async def map(
+        self, function: Callable[..., T], items: Iterable[Any], *, concurrency: int = 100, return_exceptions: bool
+    ) -> list[T | Exception]: ...
     @_awaited
     async def map(
         self, function: Target, items: Iterable[Any], *, concurrency: int = 100, return_exceptions: bool = False
