@@ -1,7 +1,9 @@
 """`dida.bulk` against a scheduler that loses requests and replies. All times are virtual."""
 
 import threading
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from functools import partial
 from random import Random
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 import dida
 from dida.client.sending import bulk, enqueuing
 from dida.errors import BadRequest, Unavailable, UnknownOutcome
+from dida.functions.origin import open_bulk
 from dida.protocols.wire.batches import StartRuns
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.run_ids import computed
@@ -195,3 +198,59 @@ def test_in_a_test_each_task_runs_at_once_and_may_send_others(dida_client):
         assert parent.enqueue().status().phase == "done"
     with pytest.raises(BadRequest, match="send 1 of the bulk has failed"), dida.bulk():
         send.options(queue="missing").enqueue(1)
+
+
+def test_a_map_sends_what_it_has_read_while_its_input_blocks(leader):
+    is_stored = threading.Event()
+    leader.after = lambda request: len(leader.runs) == 3 and is_stored.set()
+
+    def inputs():
+        yield from range(3)
+        assert is_stored.wait(10)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        list(send.map(inputs()))
+    assert leader.numbers == [0, 1, 2]
+
+
+def test_an_interrupt_at_the_end_says_what_is_stored(leader, monkeypatch):
+    def interrupt(self, count):
+        raise KeyboardInterrupt
+
+    def send_all():
+        with dida.bulk():
+            send.enqueue(0).value()
+            leader.is_open.clear()
+            send.enqueue(1)
+            monkeypatch.setattr(bulk.Bulk, "_await_stored", interrupt)
+
+    with pytest.raises(KeyboardInterrupt, match="the first 1 are stored, and the next 1 may be"):
+        send_all()
+    leader.is_open.set()
+
+
+def test_a_block_may_end_in_another_thread(leader):
+    def sender():
+        with dida.bulk():
+            yield send_held(leader, 3)
+
+    next(generator := sender())
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(list, generator).result(30) == []
+    assert leader.numbers == [0, 1, 2]
+
+
+def test_the_end_of_the_block_raises_the_error_of_the_senders_framework(leader):
+    class OperationalError(Exception): ...
+
+    def start(client, request):
+        raise OperationalError("full") from Unavailable("the backlog is full")
+
+    def send_all():
+        with dida.bulk(), enqueuing.connected_for(send) as client:
+            open_bulk.get().add(client, Run("1", ("send",), id="a"), partial(nullcontext, client), start)
+
+    with pytest.raises(OperationalError, match="send 1 of the bulk has failed") as caught:
+        send_all()
+    assert caught.value.__cause__.object["stored"] == 0

@@ -1,6 +1,7 @@
 """`task.map`, `task.amap` and `dida.as_completed` in a test's system, where waiting skips time."""
 
 import asyncio
+import functools
 from itertools import count
 from pathlib import Path
 
@@ -25,6 +26,11 @@ def square(number: int) -> int:
     if number < 0:
         raise ValueError("negative")
     return number * number
+
+
+@dida.task
+def length(text: str) -> int:
+    return len(text)
 
 
 @dida.task
@@ -174,6 +180,28 @@ def test_an_attribute_of_the_author_is_kept():
     assert dida.task(lookup).map == {"a": 1}
 
 
+class Batched:
+    def __init__(self, function):
+        functools.update_wrapper(self, function)
+
+    def __call__(self, item):
+        return self.__wrapped__(item)
+
+    def map(self, items, factor):
+        return [factor * self.__wrapped__(item) for item in items]
+
+
+@Batched
+@dida.task
+def wrapped(number: int) -> int:
+    return number + 1
+
+
+def test_a_decorator_keeps_its_own_method():
+    assert wrapped.map([1, 2], factor=10) == [20, 30]
+    assert list(wrapped.__wrapped__.map([1, 2])) == [2, 3]
+
+
 def test_it_works_inside_a_task_but_not_in_a_workflow():
     @dida.task
     def total(count: int) -> int:
@@ -217,3 +245,66 @@ def test_more_runs_than_one_request_can_name(monkeypatch):
 def test_only_runs_are_taken():
     with pytest.raises(TypeError, match=r"not builtins\.str"):
         dida.as_completed(["r1"])
+
+
+def test_an_error_of_the_input_leaves_earlier_failures_as_values():
+    def inputs():
+        yield from (-1, 2)
+        square.enqueue(-2).value()
+
+    results = square.map(inputs(), return_exceptions=True)
+    assert (type(next(results)), next(results)) == (dida.RunFailed, 4)
+    with pytest.raises(dida.RunFailed):
+        next(results)
+
+
+def test_text_that_cannot_be_sent_concerns_only_its_item():
+    results = list(length.map(["caf\udce9", "café"], return_exceptions=True))
+    assert (type(results[0]), results[1]) == (dida.InvalidValue, 4)
+
+
+@pytest.mark.parametrize("key", ["", "k" * 195])
+def test_a_key_that_some_item_could_not_have_is_refused_at_once(key):
+    with pytest.raises(BadRequest, match="key"):
+        square.options(key=key).map([1])
+
+
+def test_an_interrupted_map_does_not_seem_complete():
+    def inputs():
+        yield 1
+        raise KeyboardInterrupt
+
+    results = square.map(inputs())
+    with pytest.raises(KeyboardInterrupt):
+        list(results)
+    with pytest.raises(RuntimeError, match="was interrupted"):
+        list(results)
+
+
+def test_a_cancelled_amap_does_not_seem_complete():
+    async def inputs():
+        yield await asyncio.Future()
+
+    async def read():
+        results = square.amap(inputs())
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(results), 0.01)
+        with pytest.raises(RuntimeError, match="was interrupted"):
+            await anext(results)
+
+    asyncio.run(read())
+
+
+def test_results_do_not_wait_behind_a_slow_input(monkeypatch):
+    now, read = [0.0], []
+    monkeypatch.setattr(map_window, "monotonic", lambda: now[0])
+
+    def inputs():
+        for number in count():
+            now[0] += number >= 5
+            read.append(number)
+            yield number
+
+    results = square.map(inputs())
+    assert [next(results) for _ in range(6)] == [0, 1, 4, 9, 16, 25]
+    assert len(read) == 6

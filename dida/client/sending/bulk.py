@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import copy_context
 from itertools import islice
 from threading import Condition, Thread, get_ident
@@ -45,8 +45,9 @@ def bulk() -> Iterator[None]:
         try:
             yield
         finally:
-            open_bulk.reset(token)
-            own.flush()
+            with suppress(ValueError):  # a generator may end in another thread
+                open_bulk.reset(token)
+            own.finish()
 
 
 class Bulk:
@@ -112,6 +113,15 @@ class Bulk:
             if self._problem is not None:
                 raise self._problem
 
+    def finish(self) -> None:
+        """Do the same at the end of the block, where an interrupt drops the other sends."""
+        try:
+            self.flush()
+        except KeyboardInterrupt as interrupt:
+            account = f"the first {self._stored:,} are stored, and the next {len(self._pending):,} may be"
+            interrupt.add_note(f"Of the sends of the bulk, {account}.")
+            raise
+
     def close(self) -> None:
         """Let the thread end. Sends that are still pending, as after an interrupt, are dropped."""
         self._is_closed = True
@@ -138,7 +148,7 @@ class Bulk:
         try:
             count, problem = len(self._sender.store_first(sends)), None
         except Exception as caught:  # noqa: BLE001 - it is raised in the block
-            count, problem = 0, own_error(caught)
+            count, problem = 0, caught
         with self._changed:
             self._stored += count
             self._pending_size -= sum(self._pending.popleft().size for _ in range(count))
@@ -151,9 +161,9 @@ def _with_account(problem: Exception, stored: int, in_doubt: int) -> Exception:
     """Let the error of a send say what has become of the others."""
     doubt = f"the next {in_doubt:,} may be" if in_doubt else "none is in doubt"
     text = f"send {stored + 1:,} of the bulk has failed: the first {stored:,} are stored, {doubt}, and the rest are not"
-    if isinstance(problem, DidaError):
-        problem.words = (*problem.words[:-1], f"{''.join(problem.words[-1:])} ({text})")
-        problem.object = {**problem.object, "stored": stored, "unconfirmed": in_doubt}
-    else:
+    if isinstance(cause := own_error(problem), DidaError):
+        cause.words = (*cause.words[:-1], f"{''.join(cause.words[-1:])} ({text})")
+        cause.object = {**cause.object, "stored": stored, "unconfirmed": in_doubt}
+    if cause is not problem or not isinstance(problem, DidaError):
         problem.add_note(text)
     return problem

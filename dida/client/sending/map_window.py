@@ -17,11 +17,12 @@ from dida.client.requests.conversation import Call, Conversation
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
 from dida.client.sending.shared import follow_system
-from dida.errors import DidaError, IdInUse, InvalidValue, LineTooLong, NoSuchRun
+from dida.errors import BadRequest, DidaError, IdInUse, InvalidValue, LineTooLong, NoSuchRun
 from dida.functions.definition import definition_of, encode_call
 from dida.functions.origin import check_send, open_bulk
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.batches import MAX_RUNS
+from dida.protocols.wire.grammar import SURROGATES
 from dida.protocols.wire.runs import Input
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
+MAX_KEY = 190
 READING_TIME = 0.05
 """The seconds for which it reads a slow input before it sends what it has, and looks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
@@ -55,6 +57,8 @@ class MapWindow:
     def __init__(
         self, function: Callable[..., Any], members: Mapping[str, Any], concurrency: int, return_exceptions: bool
     ) -> None:
+        if (key := members.get("key")) is not None and not 0 < len(key) <= MAX_KEY:
+            raise BadRequest(f"the key of a map must have 1 to {MAX_KEY} characters, since each item adds its number")
         self._function = function
         self._result = definition_of(function).signature.result
         self._members = members
@@ -67,7 +71,10 @@ class MapWindow:
         self._open: dict[Started, _Item] = {}
         self._count = 0
         self._has_input = True
-        self._reads_until = -inf
+        self._input_problem: Exception | None = None
+        self._read_at = self._reads_until = -inf
+        self._is_input_slow = False
+        """True if the last input alone has taken all the time for reading. Results then come first."""
         self._is_held_up = False
         """True while the system takes no runs. The next try follows a wait for the open ones."""
         self._sender = BatchSender()
@@ -95,23 +102,30 @@ class MapWindow:
 
     def begin_reading(self) -> bool:
         """Return True if inputs should be read now. While there are results, that waits until it is worth a request."""
+        if self.has_result and self._is_input_slow:
+            return False
         if self._room < (max(1, self._concurrency // 4) if self.has_result else 1):
             return False
-        self._reads_until = monotonic() + READING_TIME
+        self._read_at = monotonic()
+        self._reads_until = self._read_at + READING_TIME
         return True
 
-    @property
-    def wants_input(self) -> bool:
-        """True if one more input should be read."""
-        return self._room > 0 and monotonic() < self._reads_until
+    def continue_reading(self) -> bool:
+        """Return True if one more input should be read, after one has been."""
+        before, self._read_at = self._read_at, monotonic()
+        self._is_input_slow = self._read_at - before >= READING_TIME
+        return self._room > 0 and self._read_at < self._reads_until
 
     def add(self, args: Sequence[Any]) -> None:
         """Take the arguments of the next item. They are encoded at once, since their owner may change them."""
         item = self._new_item()
         try:
             item.input = encode_call(self._function, args, {})[0]
+            str.encode(item.input.text)
         except InvalidValue as problem:
             self._fail(item, problem)
+        except UnicodeEncodeError:
+            self._fail(item, InvalidValue(f"the input has {SURROGATES}"))
         else:
             self._unsent.append(item)
             self._unsent_size += len(item.input.text)
@@ -120,8 +134,7 @@ class MapWindow:
         """Note that there are no more inputs, perhaps because reading them has failed."""
         self._has_input = False
         if problem is not None:
-            self._returned = tuple(each for each in self._returned if not isinstance(problem, each))
-            self._new_item().problem = problem
+            self._new_item().problem = self._input_problem = problem
             self._items[-1].has_ended = True
 
     def _new_item(self) -> _Item:
@@ -223,6 +236,8 @@ class MapWindow:
                 raise item.problem
             return [self._result.decode(item.output or "", f"result of run {item.run.id}")]
         except self._returned as problem:
+            if problem is self._input_problem:
+                raise
             return [problem]
 
     def take(self) -> Call[Any]:

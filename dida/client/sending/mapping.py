@@ -5,13 +5,17 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator, Iterable, Mapping, Sequence, Sized
+from contextvars import copy_context
+from functools import partial
+from threading import Lock, Timer, current_thread
 from typing import Any, Generic, Self, TypeVar
 from weakref import finalize
 
 from dida.client.requests.streams import check_map_options
 from dida.client.sending import enqueuing
 from dida.client.sending.enqueuing import Function
-from dida.client.sending.map_window import MapWindow
+from dida.client.sending.map_window import READING_TIME, MapWindow
+from dida.client.sending.shared import test_client
 from dida.errors import BadRequest
 from dida.functions.warnings import advise
 
@@ -41,6 +45,9 @@ class _Map(ABC):
         check_map_options(members := enqueuing.members_of(options))
         self._window = MapWindow(function, members, concurrency or DEFAULT_CONCURRENCY, return_exceptions)
         self._iterables = iterables
+        self._has_length = all(isinstance(each, Sized) for each in iterables)
+        self._meanwhile = _Meanwhile(self._window, may_block=not self._has_length and test_client() is None)
+        self._is_interrupted = False
         self._prepare()
         caller = sys._getframe(2)
         place = f"{caller.f_code.co_filename}, line {caller.f_lineno}"
@@ -50,9 +57,18 @@ class _Map(ABC):
     def _prepare(self) -> None:
         """Raise TypeError if an input cannot be iterated."""
 
+    def _begin_item(self) -> None:
+        self._warning.detach()
+        if self._is_interrupted:
+            raise RuntimeError(f"{self._name} was interrupted, and cannot go on: begin anew, or resume it by its key")
+
+    def _on_end(self, reason: BaseException) -> None:
+        self._meanwhile.stop()
+        self._is_interrupted = not isinstance(reason, Exception)
+
     def __len__(self) -> int:
         """Return the number of all items. Raises TypeError unless every input has a length."""
-        if not all(isinstance(each, Sized) for each in self._iterables):
+        if not self._has_length:
             raise TypeError(f"{self._name} has no length, because one of its inputs has none")
         return min(map(len, self._iterables))
 
@@ -69,14 +85,18 @@ class Results(_Map, Generic[R]):
     _method = "map"
 
     def _prepare(self) -> None:
-        self._values = _values(self._window, zip(*self._iterables, strict=False))
+        self._values = _values(self._window, zip(*self._iterables, strict=False), self._meanwhile)
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> R:
-        self._warning.detach()
-        value: R = next(self._values)
+        self._begin_item()
+        try:
+            value: R = next(self._values)
+        except BaseException as problem:
+            self._on_end(problem)
+            raise
         return value
 
     def close(self) -> None:
@@ -92,14 +112,18 @@ class AsyncResults(_Map, Generic[R]):
 
     def _prepare(self) -> None:
         inputs = [aiter(each if isinstance(each, AsyncIterable) else _as_async(iter(each))) for each in self._iterables]
-        self._values = _awaited_values(self._window, inputs)
+        self._values = _awaited_values(self._window, inputs, self._meanwhile)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> R:
-        self._warning.detach()
-        value: R = await anext(self._values)
+        self._begin_item()
+        try:
+            value: R = await anext(self._values)
+        except BaseException as problem:
+            self._on_end(problem)
+            raise
         return value
 
     async def aclose(self) -> None:
@@ -108,18 +132,57 @@ class AsyncResults(_Map, Generic[R]):
         await self._values.aclose()
 
 
-def _values(window: MapWindow, inputs: Any) -> Generator[Any, None, None]:
+class _Meanwhile:
+    """Sends the items that have been read, in a thread, while the input blocks. The input stays in its own thread."""
+
+    def __init__(self, window: MapWindow, may_block: bool) -> None:
+        self.turn = Lock()
+        """Whoever changes the window holds it."""
+        self._window = window
+        self._may_block = may_block
+        self._timer: Timer | None = None
+
+    def begin_reading(self) -> bool:
+        """Return True if inputs should be read now."""
+        is_reading = self._window.begin_reading()
+        if is_reading and self._may_block:
+            self._timer = Timer(2 * READING_TIME, copy_context().run, [self._send])
+            self._timer.daemon = True
+            self._timer.start()
+        return is_reading
+
+    def take(self, args: Sequence[Any] | None, problem: Exception | None = None) -> bool:
+        """Take an item, or with None the end of the input. Return True if one more should be read."""
+        with self.turn:
+            if args is None:
+                self._window.end_input(problem)
+            else:
+                self._window.add(args)
+            if not (is_reading := self._window.continue_reading()):
+                self.stop()
+            return is_reading
+
+    def stop(self) -> None:
+        """Send nothing until the next reading."""
+        timer, self._timer = self._timer, None
+        if timer is not None:
+            timer.cancel()
+
+    def _send(self) -> None:
+        with self.turn:
+            if current_thread() is self._timer and self._window.should_send:
+                self._window.send()
+
+
+def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[Any, None, None]:
     window.connect()
     while not window.is_finished:
-        is_reading = window.begin_reading()
+        is_reading = meanwhile.begin_reading()
         while is_reading:
             try:
-                window.add(next(inputs))
-            except StopIteration:
-                window.end_input()
+                is_reading = meanwhile.take(next(inputs, None))
             except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
-                window.end_input(problem)
-            is_reading = window.wants_input
+                is_reading = meanwhile.take(None, problem)
         if window.should_send:
             window.send()
         if window.has_result:
@@ -128,19 +191,25 @@ def _values(window: MapWindow, inputs: Any) -> Generator[Any, None, None]:
             window.drive(window.wait())
 
 
-async def _awaited_values(window: MapWindow, inputs: Sequence[AsyncIterator[Any]]) -> AsyncGenerator[Any, None]:
+async def _awaited_values(
+    window: MapWindow, inputs: Sequence[AsyncIterator[Any]], meanwhile: _Meanwhile
+) -> AsyncGenerator[Any, None]:
     await enqueuing.off_loop(window.connect)
     drive = enqueuing.awaited_drive(window.talk, window.client._drive)
+
+    async def take(args: Sequence[Any] | None, problem: Exception | None = None) -> bool:
+        work = partial(meanwhile.take, args, problem)
+        return await enqueuing.off_loop(work) if meanwhile.turn.locked() else work()
+
     while not window.is_finished:
-        is_reading = window.begin_reading()
+        is_reading = meanwhile.begin_reading()
         while is_reading:
             try:
-                window.add([await anext(each) for each in inputs])
+                is_reading = await take([await anext(each) for each in inputs])
             except StopAsyncIteration:
-                window.end_input()
+                is_reading = await take(None)
             except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
-                window.end_input(problem)
-            is_reading = window.wants_input
+                is_reading = await take(None, problem)
         if window.should_send:
             await enqueuing.off_loop(window.send)
         if window.has_result:

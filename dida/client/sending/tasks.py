@@ -6,7 +6,9 @@ no client, so `dida.client.sending.enqueuing` is imported when a method is first
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Mapping
+from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from dida.functions.definition import Definition, Options, check_option_names, declare
@@ -171,13 +173,36 @@ if TYPE_CHECKING:
 
 def _with_methods(function: Callable[..., Any]) -> Any:
     """Give a decorated function the methods of an `Enqueuer`. Attributes that its author has set are kept."""
-    enqueuer = Enqueuer(function)
+    enqueuer = _OwnMethods(function)
     attributes = vars(function)
     for name in METHODS:
         # `functools.wraps` may have copied the methods of another task.
         if name not in attributes or isinstance(getattr(attributes[name], "__self__", None), Enqueuer):
             attributes[name] = getattr(enqueuer, name)
     return function
+
+
+class _OwnMethods(Enqueuer[Any]):
+    """The methods that a function itself has.
+
+    A decorator that is a class may copy them to its instance with `functools.update_wrapper`. There they would hide
+    that class's own `map`, which worked before tasks had one.
+    """
+
+    @wraps(vars(Enqueuer)["map"])
+    def map(self, /, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+        return self._method("map")(*args, **kwargs)
+
+    @wraps(vars(Enqueuer)["amap"])
+    def amap(self, /, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
+        return self._method("amap")(*args, **kwargs)
+
+    def _method(self, name: str) -> Any:
+        wrapper = getattr(sys.modules.get(self._function.__module__), self._function.__name__, None)
+        if hasattr(type(wrapper), name) and getattr(getattr(wrapper, name), "__self__", None) is self:
+            delattr(wrapper, name)
+            return getattr(wrapper, name)
+        return getattr(super(), name)
 
 
 class TaskDefinition(Definition):
