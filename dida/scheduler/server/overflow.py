@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from threading import Thread
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -18,7 +18,10 @@ from dida.scheduler.ledger.ended.large_outcomes import LARGE, values_of
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.store.effects import Acknowledge
 from dida.scheduler.ledger.store.rows import Job
-from dida.scheduler.server.blobs import Sweeper
+from dida.scheduler.server.blobs import SKEW, Sweeper
+
+if TYPE_CHECKING:
+    from dida.blobs.store import FileStore
 
 DEFAULT_SIZE = 2048
 """The default for what the moved values may take, in MiB."""
@@ -68,19 +71,20 @@ class Overflow:
     def _write(self, location: str, values: Iterable[str], ledger: Ledger, jobs: list[Job]) -> None:
         from dida.blobs.store import store_at
 
-        references, problem = {}, "it has met a bug"
+        references: dict[str, str] = {}
+        shared: set[str] = set()
+        problem = "it has met a bug"
         try:
-            store = store_at(location)
-            for value in values:
-                store.save(contents_of(packed := pack(value, "a result", limit=0)))
-                references[value] = str.__str__(packed)
+            references, shared = write_values(store_at(location), values, ledger.jobs.retention.large.written)
             problem = ""
         except (DidaError, OSError) as caught:
             problem = plain(caught) if isinstance(caught, DidaError) else str(caught)
         finally:
-            self._reactor.callFromThread(self._on_written, ledger, jobs, references, problem)
+            self._reactor.callFromThread(self._on_written, ledger, jobs, references, shared, problem)
 
-    def _on_written(self, ledger: Ledger, jobs: list[Job], references: dict[str, str], problem: str) -> None:
+    def _on_written(
+        self, ledger: Ledger, jobs: list[Job], references: dict[str, str], shared: set[str], problem: str
+    ) -> None:
         self._is_writing = False
         if problem:
             self.problem = f"large results cannot move to the blob store, and are dropped instead: {problem}"
@@ -88,10 +92,27 @@ class Overflow:
             _log.warn("{problem}", problem=self.problem)
         elif self._machine.election.state.ledger is ledger:
             for job in jobs:
-                ledger.jobs.retention.on_moved(job, references)
+                ledger.jobs.retention.on_moved(job, references, shared)
             ledger.table.effects.append(Acknowledge())  # so that the batch is written now
             self._machine.election.wake()
             self.tick(self._reactor.seconds())
+
+
+def write_values(
+    store: FileStore, values: Iterable[str], written: Mapping[str, float]
+) -> tuple[dict[str, str], set[str]]:
+    """Store values, and return their references, and the blobs that others than the `written` moves have stored."""
+    from dida.blobs.store import LEASE
+
+    references, shared = {}, set()
+    for value in values:
+        contents = contents_of(packed := pack(value, "a result", limit=0))
+        for digest in (reference.digest for reference in contents):
+            if store.files.touched(digest + LEASE) > written.get(digest, 0.0) + SKEW:
+                shared.add(digest)
+        store.save(contents)
+        references[value] = str.__str__(packed)
+    return references, shared
 
 
 def _due(ledger: Ledger) -> list[Job]:

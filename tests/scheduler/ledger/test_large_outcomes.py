@@ -2,10 +2,13 @@
 
 import pytest
 
-from dida.blobs.references import pack
+from dida.blobs.references import contents_of, pack, value_reference
+from dida.blobs.store import prepare, store_at
+from dida.protocols.clock import time_of_day
 from dida.protocols.wire.live import PACKS_FORMAT
 from dida.scheduler.ledger.ended import large_outcomes, retention
 from dida.scheduler.ledger.store.rows import Format
+from dida.scheduler.server.overflow import write_values
 from tests.support.ledgers import StoredLedger
 
 SIZE = 100_000
@@ -32,7 +35,7 @@ def kept(it, runs):
 
 def move(it, run):
     job = it.jobs.all[run]
-    it.jobs.retention.on_moved(job, {job.steps[0].output: str.__str__(pack(job.steps[0].output, "it", limit=0))})
+    it.jobs.retention.on_moved(job, {job.steps[0].output: str.__str__(pack(job.steps[0].output, "it", limit=0))}, ())
     it.advance(1)
 
 
@@ -82,3 +85,31 @@ def test_nearly_full_packs_leave_their_room_to_small_outcomes(monkeypatch):
     small, large = ended(it, 10), ended(it, 10_000)
     ended(it, 10)
     assert (small in it.jobs.all, large in it.jobs.all) == (False, True)
+
+
+def test_a_blob_that_somebody_else_has_stored_is_not_erased_with_a_moved_run(it, tmp_path):
+    it.environment.overflow = lambda: 100 * SIZE
+    runs = [ended(it) for _ in range(2)]
+    jobs = [it.jobs.all[run] for run in runs]
+    values = [job.steps[0].output for job in jobs]
+    store = store_at(prepare(str(tmp_path)))
+    store.save(contents_of(pack(values[0], "an upload", limit=0)))
+
+    large = it.jobs.retention.large
+    references, shared = write_values(store, values, large.written)
+    for job in jobs:
+        it.jobs.retention.on_moved(job, references, shared)
+    it.advance(1)
+    it.fail_over()
+    large = it.jobs.retention.large
+    for run in runs:
+        large.remove(it.jobs.all[run])
+    assert set(large.unwanted) == {value_reference(references[values[1]]).digest}
+
+
+def test_an_equal_result_of_another_moved_run_does_not_make_a_blob_shared(tmp_path):
+    store, value = store_at(prepare(str(tmp_path))), "x" * SIZE
+    references, _ = write_values(store, [value], {})
+    digest = value_reference(references[value]).digest
+    assert write_values(store, [value], {digest: time_of_day()})[1] == set()
+    assert write_values(store, [value], {digest: time_of_day() - 60})[1] == {digest}

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from math import inf
 
 from attrs import evolve
@@ -32,6 +32,15 @@ def large_size(job: Job) -> int:
     return sum(size for size in map(len, values_of(job)) if size > LARGE)
 
 
+def _digests(job: Job) -> list[str]:
+    return [each.digest for each in map(value_reference, values_of(job)) if each]
+
+
+def _own_blobs(job: Job) -> dict[str, float]:
+    """Return the blobs that only moves have stored, with the time of this run's move."""
+    return {digest: job.moved for digest in _digests(job) if digest not in job.shared_blobs}
+
+
 class LargeOutcomes:
     """Both lists have the oldest run first, each with the size of its values."""
 
@@ -39,6 +48,8 @@ class LargeOutcomes:
         self.inline: OrderedDict[Job, int] = OrderedDict()
         self.unwanted: dict[str, float] = {}
         """The blobs of moved runs that are gone, each with the time at which it was written."""
+        self.written: dict[str, float] = {}
+        """The same for the moved runs that are kept."""
         self._environment = environment
         self._inline_bytes = 0
         self._moved: OrderedDict[Job, int] = OrderedDict()
@@ -53,6 +64,7 @@ class LargeOutcomes:
         if job.moved:
             self._moved[job] = size = sum(each.size for each in map(value_reference, values_of(job)) if each)
             self._moved_bytes += size
+            self.written |= _own_blobs(job)
         elif size := large_size(job):
             self.inline[job] = size
             self._inline_bytes += size
@@ -62,15 +74,20 @@ class LargeOutcomes:
         self._inline_bytes -= self.inline.pop(job, 0)
         if job in self._moved:
             self._moved_bytes -= self._moved.pop(job)
+            for digest in _own_blobs(job):
+                if self.written.get(digest) == job.moved:
+                    del self.written[digest]
             if self._environment.overflow():
-                self.unwanted |= {each.digest: job.moved for each in map(value_reference, values_of(job)) if each}
+                self.unwanted |= _own_blobs(job)
 
-    def replace_values(self, job: Job, references: Mapping[str, str]) -> None:
-        """Let a run refer to the blobs that its large values were written to."""
+    def replace_values(self, job: Job, references: Mapping[str, str], shared: Collection[str]) -> None:
+        """Let a run refer to the blobs that its large values were written to. Others have stored the `shared` ones."""
         self.remove(job)
+        uploaded = _digests(job)
         job.input = references.get(job.input, job.input)
         job.steps = tuple(evolve(step, output=references.get(step.output, step.output)) for step in job.steps)
         job.moved = self._environment.wall()
+        job.shared_blobs = tuple(each for each in _digests(job) if each in shared or each in uploaded)
         self.add(job)
 
     def over_limit(self) -> Iterator[Job]:

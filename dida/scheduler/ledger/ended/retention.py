@@ -6,7 +6,7 @@ Rows and packs have separate limits. Only successes are packed, so they leave th
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import islice
@@ -235,11 +235,11 @@ class Retention:
         """True if the rest of their room should be left to small outcomes."""
         return self._packed.runs.bytes + self._packed.calls.bytes > MAX_BYTES * 7 // 8
 
-    def on_moved(self, job: Job, references: Mapping[str, str]) -> None:
+    def on_moved(self, job: Job, references: Mapping[str, str], shared: Collection[str]) -> None:
         """Replace a run's large values with those references, unless it has been dropped or packed meanwhile."""
         if job in self.large.inline:
             size = self.size_of(job)
-            self.large.replace_values(job, references)
+            self.large.replace_values(job, references, shared)
             self._ended.resize(job, self.size_of(job) - size)
             self._table.put(job)
 
