@@ -110,7 +110,13 @@ def test_the_reference_has_exactly_the_public_names():
     documented = set(re.findall(r"^\.\. \S+:: (.+)", PYTHON.read_text(), re.MULTILINE))
     assert exported - documented == {"dida.aio", "dida.errors"}
     not_starred = {"dida.task", "dida.bulk", "dida.as_completed"}
-    of_sql = {"dida.sql.Django", "dida.sql.SQLAlchemy", "dida.sql.tables", "dida.sql.api.ApplicationDatabase"}
+    of_sql = {
+        "dida.sql.Django",
+        "dida.sql.SQLAlchemy",
+        "dida.sql.SQLAlchemy.session",
+        "dida.sql.tables",
+        "dida.sql.api.ApplicationDatabase",
+    }
     returned = {"dida.client.sync.Storage", "dida.client.results", "dida.client.sending.tasks.Enqueuer"}
     assert documented - exported == not_starred | of_sql | returned
 

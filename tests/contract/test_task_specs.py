@@ -14,6 +14,7 @@ import pytest
 from dida.machine.project.config import Project, load, resolved
 from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import Deploy, Manifest, combined
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo
 from dida.protocols.wire.specs import TaskSpec, reply_members
 from dida.scheduler.runs.catalog import Catalog
@@ -275,3 +276,44 @@ def test_a_run_stays_hidden_if_only_its_own_version_turns_out_to_be_sensitive(pr
     leader.environment.catalog.declared.on_deployed("", leader.wall)
     leader.report(is_whole=True)
     assert leader.jobs.sensitivity.covers(job)
+
+
+def test_a_run_asks_for_the_import_of_its_task_even_in_a_paused_queue(project):
+    leader = Leader(project, "directory", is_deployed=False)
+    leader.report(is_whole=False)
+    leader.answer(ChangeQueue("pause", "default"))
+    assert not leader.environment.catalog.declared.needed
+    leader.submit(operators=("directory_queue",))
+    assert leader.environment.catalog.declared.needed == {"directory_queue"}
+    leader.report(is_whole=True)
+    assert not leader.environment.catalog.declared.needed
+
+
+@pytest.mark.parametrize("option", ["priority", "sensitive"])
+def test_a_run_that_has_ended_too_early_is_hidden_until_its_task_is_known(project, option):
+    leader = Leader(project, "directory", is_deployed=False)
+    leader.report(is_whole=False)
+    run = leader.submit(operators=(f"directory_{option}",))
+    leader.jobs.cancellation.request(leader.jobs.all[run])
+    leader.advance(1)
+
+    leader.fail_over()
+    assert leader.jobs.sensitivity.covers(leader.jobs.all[run])
+    leader.report(is_whole=True)
+    assert leader.jobs.sensitivity.covers(leader.jobs.all[run]) == (option == "sensitive")
+
+
+def test_a_run_does_not_await_an_import_if_no_worker_has_its_engine(tmp_path):
+    write(tmp_path, {"jobs.py": "import dida\n@dida.task(engine='dask', cores=2)\ndef crunch(): ..."})
+    names, catalog = names_in_folder(OperatorFolder(str(tmp_path)), (), False), Catalog()
+    code = own_code_in({**reply_members(names.specs, names.operators, ()), "operators": names.operators})
+    catalog.on_list("w1", names.operators, names.classes, names.unable, code)
+    assert not catalog.is_awaited("crunch", None, "", WORKERS)
+
+
+def test_a_late_inspection_blames_only_the_broken_file(tmp_path):
+    task = "import dida\n{}\n@dida.task(on='gpu', priority=1)\ndef {}(): ..."
+    write(tmp_path, {"embed.py": task.format("", "embed"), "train.py": task.format("import missing", "train")})
+    specs = inspect_code(CodeSource(str(tmp_path), labels=("gpu",)), [], 60, is_late=True).specs
+    assert (specs["embed"].is_complete, specs["embed"].priority) == (True, 1)
+    assert specs["train"].problem.startswith("train.py line 2: ModuleNotFoundError")

@@ -52,3 +52,16 @@ def test_a_directory_brings_its_options_and_its_limits_and_runs_wait_for_a_repai
         write(tmp_path, {"operators/jobs.py": JOBS})
         assert [run.result(timeout=30).output for run in runs] == ["7"] * 6
         assert SECRET not in str(d.runs())
+
+
+def test_a_broken_file_of_a_label_holds_up_only_its_own_tasks(tmp_path):
+    task = "import dida\n{}\n@dida.task(on='gpu', priority=1)\ndef {}(): return 1"
+    (empty := tmp_path / "worker" / "operators").mkdir(parents=True)
+    files = {"embed.py": task.format("", "embed"), "train.py": task.format("import missing", "train")}
+    with System(empty.parent) as system, system.connect() as d:
+        system.worker()
+        d.deploy(write(tmp_path / "operators", files))
+        train, embed = (d.options(durable=True).submit(name) for name in ("train", "embed"))
+        system.worker("--label", "gpu")
+        assert embed.result(timeout=30).output == "1"
+        until("it says why", lambda: "No module named 'missing'" in train.status().get("waiting_for", ""))

@@ -1,4 +1,4 @@
-"""Which tasks of an operators directory a worker imports in advance, and what it then knows of them."""
+"""Which tasks of an operators directory need an import before their first run, and what a worker then knows of them."""
 
 import pytest
 
@@ -18,6 +18,9 @@ def write_task(folder, options, kind="def", more=""):
         ("isolation='process'", "def", True),
         ("engine='dask'", "def", True),
         ("loop='twisted'", "async def", True),
+        ("retry_on=transaction.Error", "def", True),
+        ("timeout=0", "def", False),
+        ("retries=-1", "def", False),
         ("**COMMON", "def", False),
         ("on=label()", "def", False),
         ("priority=1", "def", False),

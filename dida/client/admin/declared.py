@@ -114,11 +114,13 @@ class Declared:
         """Return the queues that the workers' tasks and their framework's settings name."""
         return {name for operator in client.operators() for name in operator.queues or ()}
 
-    def _create_named_queues(self, client: Client) -> list[str]:
+    def _create_named_queues(self, client: Client, is_deployment: bool) -> list[str]:
         """Create the missing queues that only a reserved worker or a schedule names, and return a line for each."""
         named = set(self._reserved)
         scheduled = {each["queue"] for each in self.schedules.values() if each.get("queue")}
-        if scheduled - self.queues.keys():  # the leader may not have created a task's queue yet
+        if is_deployment and self._has_framework:  # a leader of release 0.8 does not create Celery's queues
+            named |= self._queues_in_code(client)
+        elif scheduled - self.queues.keys():  # the leader may not have created a task's queue yet
             named |= scheduled & self._queues_in_code(client)
         if not named:
             return []
@@ -158,7 +160,7 @@ class Declared:
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
         """Create or update them all, delete the file's former schedules, and return a line for each."""
         self._check_limits(client)
-        created = self._create_named_queues(client)
+        created = self._create_named_queues(client, is_deployment)
         self._check_queues(client)
         declarer = self._declarer + DEPLOYED if is_deployment and self._declarer else self._declarer
         for name, settings in self.queues.items():

@@ -202,6 +202,8 @@ class Inspect(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.NODE
     version: CodeVersion
     url: str
+    late: bool = False
+    """True if it is deployed already. A broken file of a directory is then only the problem of its own operators."""
 
 
 class TryImport(Request, frozen=True):

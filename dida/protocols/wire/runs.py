@@ -309,4 +309,6 @@ class ListOperators(Request, frozen=True):
     """From a scheduler: the newest rules for flows that it knows. The reply has the newest that both know."""
     format: int = 0
     """From a scheduler: the newest ledger format that it understands. One before format 6 leaves it out."""
+    needed: tuple[str, ...] | None = None
+    """From a scheduler since release 0.9: the operators to import, because runs wait for their specs."""
     permission: ClassVar[Permission] = Permission.VIEWER

@@ -290,7 +290,10 @@ class Catalog:
         """
         if call is not None and call.vouches_for(operator):
             return True
-        return self.declared.is_pending(operator, code) or bool(self.import_problem(operator, code, workers))
+        if self.declared.is_pending(operator, code):
+            lacks_engine = self.of(code).missing([operator], workers) and not self.declared.spec(operator, code).label
+            return not lacks_engine
+        return bool(self.import_problem(operator, code, workers))
 
     def having(self, operator: str, workers: Places) -> Places:
         """Return the workers that have an operator in the current code, and have not failed to import it."""

@@ -56,6 +56,8 @@ class DeclaredCode:
         """When that became current, in seconds since 1970."""
         self.has_pools = self.has_labels = self.has_rates = self.has_incomplete = False
         """Each is True once any spec has had that property. Until then, runs skip all that is about it."""
+        self.needed: frozenset[str] = frozenset()
+        """The operators of the workers' own code whose incomplete specs some run has asked about."""
         self.declarations: dict[str, Declaration] = {}
         """The queues and schedules of each `dida worker`."""
         self.periodic: dict[str, Periodic] = {}
@@ -76,6 +78,7 @@ class DeclaredCode:
         listed = merged(each.specs for each in self._reports.values())
         if listed != self._listed or (code is not None and code.queues):
             self._listed = listed
+            self.needed = frozenset(name for name in self.needed if name in listed and not listed[name].is_complete)
             self._last_known = {**(self._last_known if len(self._last_known) <= MAX_NAMES else {}), **listed}
             self._on_specs(listed)
         self._collect_patterns()
@@ -138,11 +141,15 @@ class DeclaredCode:
         return specs.get(name, UNLISTED)
 
     def is_pending(self, name: str, version: str) -> bool:
-        """Return True if the code has an operator, but no worker has completed its spec."""
+        """Return True if the code has a run's operator, but no worker has completed its spec. It is then `needed`."""
         if not self.has_incomplete:
             return False
         spec = self.listed(name, version)
-        return not spec.is_complete and spec is not UNLISTED
+        if spec.is_complete or spec is UNLISTED:
+            return False
+        if not version and name not in self.needed:
+            self.needed |= {name}
+        return True
 
     def needs_ledger(self, names: Iterable[str], version: str) -> bool:
         """Return True if a run of these operators must be durable."""

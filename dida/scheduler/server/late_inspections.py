@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
@@ -52,17 +52,19 @@ class LateInspections:
             yield from code.able(name, workers)
 
     async def _inspect(self, ledger: Ledger, version: str, worker: str) -> None:
-        request, pause = Inspect(version, self._election.url, deadline=DEPLOY_TIMEOUT), REFUSAL_INTERVAL
+        request, pause = Inspect(version, self._election.url, late=True, deadline=DEPLOY_TIMEOUT), REFUSAL_INTERVAL
         try:
             reply = expect_ok(await self._workers[worker].link.ask(request, request.deadline))
             found = structure(reply.object, Manifest)
         except DidaError as problem:
             pause = REFUSAL_INTERVAL if problem.code == errors.BAD_REQUEST else RETRY_INTERVAL
             if problem.code == errors.BAD_REQUEST and self._is_current(ledger, version):
-                self._show_problem(ledger, version, worker, f"on {worker}: {' '.join(problem.words)}")
+                names = ledger.deployments.bundles[version].manifest.unread
+                self._show_problems(ledger, version, worker, dict.fromkeys(names, " ".join(problem.words)))
         else:
             if self._is_current(ledger, version):
                 self._store(ledger, version, worker, found)
+                self._show_problems(ledger, version, worker, {name: it.problem for name, it in found.specs.items()})
         finally:
             self._asking.remove(version)
             self._ask_again_at[version, worker] = self._election.environment.now() + pause
@@ -75,15 +77,19 @@ class LateInspections:
         """A worker of release 0.8 does not say what it has left unimported, so only its labels and engines count."""
         stored = ledger.deployments.bundles[version].manifest
         labels, engines = ("", *self._catalog.labels.get(worker, ())), ("", *self._catalog.engines.get(worker, ()))
-        specs = {name: spec for name, spec in found.specs.items() if spec.label in labels and spec.engine in engines}
-        others = {name: replace(spec, is_complete=False) for name, spec in found.specs.items() if name not in specs}
+        specs = {
+            name: replace(
+                spec, problem="", is_complete=spec.is_complete and spec.label in labels and spec.engine in engines
+            )
+            for name, spec in found.specs.items()
+        }
         unimported = tuple(label for label in stored.unimported if label not in labels)
-        found = replace(found, unimported=unimported).with_specs(specs | others)
+        found = replace(found, unimported=unimported).with_specs(specs)
         ledger.deployments.amend(version, combined([stored, found]))
 
-    def _show_problem(self, ledger: Ledger, version: str, worker: str, problem: str) -> None:
+    def _show_problems(self, ledger: Ledger, version: str, worker: str, problems: Mapping[str, str]) -> None:
         """Tell the runs why they wait. That is not stored, since the worker's environment may be repaired."""
         stored, code = ledger.deployments.bundles[version].manifest, self._catalog.of(version)
-        failed = [name for name in stored.unread if worker in code.able(name, self._workers.reachable)]
-        specs = {name: replace(stored.specs[name], problem=problem) for name in failed}
+        failed = [it for it in stored.unread if problems.get(it) and worker in code.able(it, self._workers.reachable)]
+        specs = {name: replace(stored.specs[name], problem=f"on {worker}: {problems[name]}") for name in failed}
         self._catalog.declared.on_bundle(version, stored.with_specs({**stored.specs, **specs}))

@@ -93,6 +93,8 @@ class Worker(LinkListener):
         """When it was last named or has last registered, on the clock that leaves out this scheduler's stalls."""
         self.operators_at = 0.0
         """The time of the next request for its operators; infinity while a request is in flight."""
+        self.needed: frozenset[str] = frozenset()
+        """The operators that the last such request has asked it to import."""
         self.silent = False
         """True if it did not reply to a ping in time."""
         self.stranger = False
@@ -375,7 +377,8 @@ class Workers:
                 continue
             if now >= worker.ping_at and (worker.silent or now >= client.heard_at + self.timing.ping_every):
                 self._ping(worker, self.timing.ping_timeout)
-            if now >= worker.operators_at - sooner:
+            needs_more = not self._catalog.declared.needed <= worker.needed and worker.operators_at < float("inf")
+            if needs_more or now >= worker.operators_at - sooner:
                 self._ask_for_operators(worker)
         return stalled
 
@@ -403,7 +406,7 @@ class Workers:
 
     def _ask_for_operators(self, worker: Worker) -> Deferred[None]:
         """Fire after `ask_timeout` at the latest. A later reply still counts, or a slow worker would get no steps."""
-        worker.operators_at = float("inf")
+        worker.operators_at, worker.needed = float("inf"), self._catalog.declared.needed
 
         def is_late() -> None:
             take(None)
@@ -436,6 +439,7 @@ class Workers:
             code=self._catalog.declared.current,
             since=self._catalog.declared.deployed,
             has_databases=bool(deployed and deployed.has_databases),
+            needed=tuple(worker.needed),
             deadline=self.timing.ask_timeout,
         )
         done: Deferred[None] = Deferred()

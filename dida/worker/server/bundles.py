@@ -274,7 +274,7 @@ class Bundles:
         try:
             runners = version.ready or await self.install(request.version, version, request.url)
             left = ends - self._reactor.seconds() + 0.1 * request.deadline  # the last tenth is for the reply
-            found = await self._inspection(version, runners.source, request.deadline, left)
+            found = await self._inspection(version, runners.source, request.deadline, left, request.late)
             runners.warm_up()  # so that the first runs need not wait for the import
             if runners.source.app and (why := await runners.try_import(max(0.0, ends - self._reactor.seconds()))):
                 raise BadRequest(why.replace(runners.source.directory + os.sep, "")[:1000])
@@ -287,13 +287,16 @@ class Bundles:
         found = _with_late_tasks(found, runners.manifest or found)
         return Ok((), to_builtins(replace(found, files=len(set(runners.source.shipped) - {APP_FILE}))))
 
-    async def _inspection(self, version: Version, source: CodeSource, deadline: float, left: float) -> Manifest:
+    async def _inspection(
+        self, version: Version, source: CodeSource, deadline: float, left: float, is_late: bool = False
+    ) -> Manifest:
         """Inspect a version in a process of its own, within the seconds that are `left` of a request's `deadline`.
 
         Without `import-timeout`, an import that is making progress goes on after that, for the next request.
         """
+        engines = list(self._settings.engines)
         seconds = min(import_timeout_on_worker(source.app, self._settings.timeout + 5), 0.8 * deadline)
-        inspect = partial(_inspected, source, version.environment, list(self._settings.engines), seconds, self.project)
+        inspect = partial(_inspected, source, version.environment, engines, seconds, self.project, is_late)
         if import_timeout(source.app, 0):
             return await self._in_thread(partial(inspect, left), deadline)
 
@@ -397,9 +400,15 @@ def _with_late_tasks(inspected: Manifest, running: Manifest) -> Manifest:
 
 
 def _inspected(
-    source: CodeSource, environment: Environment | None, engines: list[str], seconds: float, project: str, limit: float
+    source: CodeSource,
+    environment: Environment | None,
+    engines: list[str],
+    seconds: float,
+    project: str,
+    is_late: bool,
+    limit: float,
 ) -> Manifest:
-    found = inspect_code(source, engines, seconds, project, limit)
+    found = inspect_code(source, engines, seconds, project, limit, is_late)
     if environment is None:
         return found
     return replace(found, warnings=(*found.warnings, *environment.warnings()), installer=environment.installer())

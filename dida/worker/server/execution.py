@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -153,9 +153,9 @@ class Operators:
         self.threads.stop()
         self.loader.threads.stop()
 
-    async def names(self, detail: bool = False) -> OperatorNames:
+    async def names(self, detail: bool = False, needed: Collection[str] | None = None) -> OperatorNames:
         """Return the names of the operators in the worker's own folder."""
-        found = await self._listing.names(self.engine_names, self.labels, detail)
+        found = await self._listing.names(self.engine_names, self.labels, detail, needed)
         self.local.resources.look()
         return found
 

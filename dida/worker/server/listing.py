@@ -48,6 +48,8 @@ class OperatorNames:
     """The patterns of `[app]`."""
     queues: Sequence[str] = ()
     """Those that the code names."""
+    imported_ahead: Collection[str] = ()
+    """The operators of a folder that are imported before any run needs them."""
 
     def without_rated(self) -> OperatorNames:
         """Return the list for a scheduler that would ignore the operators' rates."""
@@ -61,7 +63,7 @@ class OperatorNames:
 
 
 class FolderListing:
-    """Lists a worker's own folder, and imports the operators whose text does not show their whole spec.
+    """Lists a worker's own folder, and imports the operators whose whole spec a scheduler needs.
 
     `run` calls a function in the thread for imports.
     """
@@ -73,25 +75,41 @@ class FolderListing:
         self._meanwhile: OperatorNames | None = None
         """The list for as long as that thread is busy with those imports."""
 
-    async def names(self, engines: Collection[str], labels: Collection[str], detail: bool) -> OperatorNames:
-        """Return the list for a worker with these engines and labels. Raises DidaError."""
-        if self._meanwhile is not None and not detail:
-            return self._meanwhile
+    async def names(
+        self, engines: Collection[str], labels: Collection[str], detail: bool, needed: Collection[str] | None
+    ) -> OperatorNames:
+        """Return the list for a worker with these engines and labels. Raises DidaError.
+
+        Whoever does not say what is `needed` knows no incomplete specs, and so has to wait for the imports.
+        """
         listing = partial(names_in_folder, self._folder, engines, detail, labels)
+
+        def complete() -> OperatorNames:
+            before = listing()
+            wanted = self._to_import(before, needed or ())
+            self._folder.complete(wanted)
+            return listing() if wanted else before
+
+        if needed is None:
+            return await self._read(complete)
+        found = self._meanwhile or await self._read(listing)
+        wanted = self._to_import(found, needed)
+        if wanted and self._meanwhile is None:
+            self._meanwhile = found
+            completed = await within(self._deadlines, self._run(complete).addBoth(self._on_imported), IMPORT_WAIT)
+            if isinstance(completed, OperatorNames):
+                return completed
+        return evolve(found, loading=not all(found.specs[name].problem for name in wanted))
+
+    def _to_import(self, found: OperatorNames, needed: Collection[str]) -> list[str]:
+        incomplete = [name for name in found.operators if not found.specs[name].is_complete]
+        return [name for name in incomplete if name in needed or name in found.imported_ahead]
+
+    async def _read(self, listing: Callable[[], OperatorNames]) -> OperatorNames:
         found: OperatorNames | TimedOut = await self._run(listing)
         if isinstance(found, TimedOut):
             raise TooSlow("reading the operators folder takes too long")
-        incomplete = [name for name in found.operators if not found.specs[name].is_complete]
-        if not incomplete or self._meanwhile is not None:
-            return found
-
-        def complete() -> OperatorNames:
-            self._folder.complete(incomplete)
-            return listing()
-
-        self._meanwhile = meanwhile = evolve(found, loading=not all(found.specs[name].problem for name in incomplete))
-        completed = await within(self._deadlines, self._run(complete).addBoth(self._on_imported), IMPORT_WAIT)
-        return completed if isinstance(completed, OperatorNames) else meanwhile
+        return found
 
     def _on_imported(self, result: object) -> object:
         self._meanwhile = None
@@ -109,7 +127,10 @@ def names_in_folder(
     able = {name: file for name, file in operators.items() if name not in unable}
     details = folder.details(able) if detail else {}
     queues = sorted({spec.queue for spec in specs.values() if spec.queue})
-    return OperatorNames(able, others, folder.broken() | unable, folder.hints(), details, specs, queues=queues)
+    ahead = {name for name, file in able.items() if folder.files[file].is_imported_ahead}
+    return OperatorNames(
+        able, others, folder.broken() | unable, folder.hints(), details, specs, queues=queues, imported_ahead=ahead
+    )
 
 
 def names_in_manifest(

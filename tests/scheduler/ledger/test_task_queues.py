@@ -3,7 +3,7 @@
 import pytest
 
 from dida.protocols.wire.deployments import Manifest
-from dida.protocols.wire.durable import ChangeQueue
+from dida.protocols.wire.durable import ChangeQueue, Retry
 from dida.protocols.wire.runs import Cancel
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
@@ -55,6 +55,8 @@ def test_runs_that_came_before_any_worker_move_to_their_queue_after_a_failover(i
     it.room = 10
     assert sorted(it.advance()) == sorted([due, own])
     assert it.advance(60) == [delayed]
+    it.answer(Retry(cancelled))
+    assert place(it, cancelled) == ("mail", 5)
 
 
 @pytest.mark.parametrize(("first", "kept"), [((), ("default", 0)), (("mail", 5), ("mail", 5))])

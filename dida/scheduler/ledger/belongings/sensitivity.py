@@ -27,7 +27,9 @@ class Sensitivity:
 
     def covers(self, job: Job) -> bool:
         """Return True if a run must be hidden now: it is sensitive, or its task may yet turn out to be."""
-        return self._is_sensitive(job) or (self._declared.has_incomplete and self._may_be_sensitive(job))
+        return self._is_sensitive(job) or (
+            (job.may_be_sensitive or self._declared.has_incomplete) and self._may_be_sensitive(job)
+        )
 
     def _is_sensitive(self, job: Job) -> bool:
         if self._declared.is_sensitive(job.operators, job.call):
@@ -40,7 +42,10 @@ class Sensitivity:
 
     def _may_be_sensitive(self, job: Job) -> bool:
         version = self._declared.current if job.code is None else job.code
-        return any(self._declared.is_pending(name, version) for name in job.operators[len(job.steps) :])
+        names = job.operators[len(job.steps) :]
+        if any(self._declared.is_pending(name, version) for name in names):
+            return True
+        return job.may_be_sensitive and not all(self._declared.listed(name, version).is_complete for name in names)
 
     def covers_call(self, flow: Job, name: str, run: str) -> bool:
         """Do the same for an entry of a flow's history, whose run may be gone. `name` may be a chain."""
@@ -76,11 +81,13 @@ class Sensitivity:
     def mark(self, job: Job) -> bool:
         """Give a sensitive run its mark. Return True if that changes it.
 
-        A run that ends before its spec is complete gets the mark too, since the history cannot hide it later.
+        A run that ends before its spec is complete must stay hidden even if no worker lists its task any more.
         """
         if job.call is not None and job.call.sensitive:
             return False
-        if not (self.covers(job) if job.ended else self._is_sensitive(job)):
-            return False
-        job.call = as_sensitive(job.call)
-        return True
+        if self._is_sensitive(job):
+            job.call = as_sensitive(job.call)
+            return True
+        if job.ended and (job.may_be_sensitive or self._declared.has_incomplete):
+            job.may_be_sensitive = self._may_be_sensitive(job)
+        return False

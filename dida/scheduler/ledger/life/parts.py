@@ -211,8 +211,8 @@ class JobParts(ABC):
 
     def deactivate(self, job: Job) -> None:
         """Stop counting a run that has ended. A `Changed` with its last phase must follow."""
-        if job.unset:
-            self.task_queues.keep(job)
+        if job.unset:  # it stays so, for a retry
+            self.task_queues.undecided.pop(job, None)
         self.unique.remove(job)
         self.tasks.remove(job)
         self.open -= 1

@@ -119,6 +119,7 @@ class Retries:
         self._revive(job)
         job.failure, job.code, job.began, job.ended = None, None, 0.0, 0.0
         job.build = job.tried_builds = None
+        self._jobs.task_queues.apply(job)
         self._jobs.backlogs[job.queue].retried_at[job] = self._jobs.environment.wall()
         job.defaults, job.attempts = "" if fresh else job.defaults, (0, 0)
         self._jobs.enter(job, QUEUED)

@@ -46,7 +46,7 @@ class TaskQueues:
         job.unset = ()
 
     def keep(self, job: Job) -> None:
-        """Let a run keep what it has, because it starts or ends although its task is still unknown."""
+        """Let a run keep what it has, because it starts although its task is still unknown."""
         job.unset = ()
         self.undecided.pop(job, None)
 
@@ -82,8 +82,16 @@ class TaskQueues:
         self.keep(job)
 
     def _declared_for(self, job: Job) -> TaskSpec | None:
-        spec = self._jobs.environment.catalog.declared.listed(job.operators[0], self._jobs.labels.code_for(job))
-        return spec if spec.is_complete else None
+        declared, name, code = (
+            self._jobs.environment.catalog.declared,
+            job.operators[0],
+            self._jobs.labels.code_for(job),
+        )
+        spec = declared.listed(name, code)
+        if spec.is_complete:
+            return spec
+        declared.is_pending(name, code)  # so that a worker imports it, even if this run's queue is paused
+        return None
 
     def provide(self, queue: str) -> str:
         """Create a missing queue with the limits that came with the code. Return why that failed, if it did."""

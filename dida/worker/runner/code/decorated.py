@@ -26,7 +26,7 @@ def constants_in(body: Iterable[ast.stmt]) -> dict[str, ast.expr]:
 
 
 _LOCAL_OPTIONS = {"name", "atomic", "inline", "timeout", "retries", "retry_on", "expected", "backoff", "max_backoff"}
-"""The options that only a task's own worker needs. Any other one makes a worker import the file in advance."""
+"""The options that only a task's own worker needs. With any other one, a run waits for the import."""
 _UNREAD = "?"
 
 
@@ -35,15 +35,24 @@ def options_of(
 ) -> dict[str, str] | None:
     """Return the decorator's name, as "@", and its options that are constant strings; None without a decorator."""
     for decorator in function.decorator_list:
-        head, _, rest = ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator).partition(".")
+        head, _, rest = _name_of(decorator).partition(".")
         _, module, name = imported.get(head, (0, head, ""))
         if (full := ".".join(filter(None, (module, name, rest)))) in DECORATORS:
             given = ((k.arg, constants.get(ast.unparse(k.value), k.value)) for k in getattr(decorator, "keywords", ()))
             texts = {key: v.value for key, v in given if isinstance(v, ast.Constant) and isinstance(v.value, str)}
-            unread = {k.arg for k in getattr(decorator, "keywords", ())} - _LOCAL_OPTIONS - _readable(function, texts)
-            is_sql_step = any("transaction" in ast.unparse(each) for each in function.decorator_list)
+            unread = _unread(getattr(decorator, "keywords", ())) - _readable(function, texts)
+            is_sql_step = any(_name_of(each).endswith("transaction") for each in function.decorator_list)
             return texts | {"@": full} | ({_UNREAD: "yes"} if unread or is_sql_step else {})
     return None
+
+
+def _name_of(decorator: ast.expr) -> str:
+    return ast.unparse(decorator.func if isinstance(decorator, ast.Call) else decorator)
+
+
+def _unread(keywords: Iterable[ast.keyword]) -> set[str | None]:
+    """Return the options that are not local, or whose number may be invalid."""
+    return {k.arg for k in keywords if k.arg not in _LOCAL_OPTIONS or re.fullmatch(r"0|0\.0|-.*", ast.unparse(k.value))}
 
 
 def _readable(function: Function, texts: Mapping[str, str]) -> set[str]:

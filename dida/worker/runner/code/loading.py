@@ -118,6 +118,8 @@ class OperatorFolder:
     _found: dict[str, tuple[Target, Loader]] = field(factory=dict, init=False)
     _problems: dict[str, str] = field(factory=dict, init=False)
     """Why `complete` could not import each operator."""
+    _importing: set[str] = field(factory=set, init=False)
+    """The files that `complete` is importing. Anybody else finds one here only if its thread was given up."""
 
     def __attrs_post_init__(self) -> None:
         self._root = os.path.abspath(self.path)
@@ -277,18 +279,24 @@ class OperatorFolder:
                 specs[name] = spec_of(self._found[name][0])
                 continue
             spec = replace(self._files[file].classes[name].spec, engine=names.engine_of(name, self._files[file]))
-            is_broken = not spec.is_complete and name in self._problems
-            specs[name] = with_problem(spec, self._problems[name]) if is_broken else spec
+            problem = f"{file} takes too long to import" if file in self._importing else self._problems.get(name)
+            specs[name] = with_problem(spec, problem) if problem and not spec.is_complete else spec
         return specs
 
     def complete(self, names: Iterable[str]) -> None:
         """Import operators, as the last scan found them, so that their specs are complete or say why not."""
         problems = {}
         for name in names:
+            files = {file.name for file in self.holders(name)}
+            if files & self._importing:
+                continue
+            self._importing |= files
             try:
                 self.find(name, rescan=False)
             except LoadingError as problem:
                 problems[name] = str(problem)
+            finally:
+                self._importing -= files
         self._problems = problems
 
     def sources(self, name: str) -> dict[str, bytes]:

@@ -202,8 +202,16 @@ class Outline:
     @cached_property
     def failure_hooks(self) -> set[str]:
         """The source text of each `on_failure` that the decorators of its operators have."""
+        return self._given_as("on_failure")
+
+    @cached_property
+    def is_imported_ahead(self) -> bool:
+        """True if its text names an option that matters before any run, or to schedulers that ask for no import."""
+        return bool(self._given_as("queue", "priority", "rate", "on_failure", "sensitive"))
+
+    def _given_as(self, *options: str) -> set[str]:
         calls = (each for node in self.decorated for each in node.decorator_list if isinstance(each, ast.Call))
-        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg == "on_failure"}
+        return {ast.unparse(each.value) for call in calls for each in call.keywords if each.arg in options}
 
     @cached_property
     def bindings(self) -> dict[str, list[ast.ClassDef | Function | ast.expr]]:

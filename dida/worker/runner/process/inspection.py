@@ -65,6 +65,7 @@ class _Question(msgspec.Struct, frozen=True):
     engines: list[str] | None = None
     """Operators that need another engine are not imported; None: all are."""
     check: Check | None = None
+    is_late: bool = False
 
 
 class _Refused(Exception):
@@ -72,14 +73,19 @@ class _Refused(Exception):
 
 
 def inspect_code(
-    source: CodeSource, engines: list[str], seconds: float, project: str = os.curdir, within: float = inf
+    source: CodeSource,
+    engines: list[str],
+    seconds: float,
+    project: str = os.curdir,
+    within: float = inf,
+    is_late: bool = False,
 ) -> Manifest:
     """Return what a deployment has, for a worker with these engines. Blocks; raises BadRequest and OSError.
 
     `project` is the directory with the `env-file`. The import usually gets `seconds` (see `import_deadline`). The whole
-    process gets `within`, which includes the time that Python takes to start.
+    process gets `within`, which includes the time that Python takes to start. `Inspect.late` explains `is_late`.
     """
-    found = _ask(_Question(source, 0, seconds, engines), os.curdir, project, within)
+    found = _ask(_Question(source, 0, seconds, engines, is_late=is_late), os.curdir, project, within)
     if isinstance(found, str):
         raise BadRequest(found.replace(source.directory + os.sep, "").replace(source.directory, "the bundle")[:1000])
     return found
@@ -178,6 +184,24 @@ def _inspect(
         has_databases=bool(declared_databases()),
         details=details,
         warnings=(*warnings, *database_library_warnings()),
+    )
+
+
+def _inspect_late(folder: OperatorFolder, engines: list[str] | None, labels: Collection[str] | None) -> Manifest:
+    """Complete the specs that a worker with these engines and labels can, and give the others their problems."""
+    operators = folder.operators()
+    mine = [
+        name for name, spec in folder.specs(operators).items() if not spec.is_complete and _suits(spec, engines, labels)
+    ]
+    folder.complete(mine)
+    specs = folder.specs(operators)
+    details = folder.details({name: operators[name] for name in mine if specs[name].is_complete})
+    for name in mine:
+        specs[name] = msgspec.structs.replace(
+            specs[name], problem=specs[name].problem.replace(folder.path + os.sep, "")
+        )
+    return Manifest(
+        operators=operators, **tables_of(specs, operators), has_databases=bool(declared_databases()), details=details
     )
 
 
@@ -316,6 +340,8 @@ def main() -> None:
                 code = question.source.open()
                 if isinstance(code, AppCode):
                     found = _inspect_app(code, question.check)
+                elif question.is_late:
+                    found = _inspect_late(code, question.engines, question.source.labels)
                 else:
                     found = _inspect(code, question.engines, question.check, question.source.labels)
             if question.check and not question.check.only_import:
