@@ -204,13 +204,17 @@ def test_a_map_sends_what_it_has_read_while_its_input_blocks(leader):
     is_stored = threading.Event()
     leader.after = lambda request: len(leader.runs) == 3 and is_stored.set()
 
-    def inputs():
-        yield from range(3)
-        assert is_stored.wait(10)
-        raise KeyboardInterrupt
+    class Dataset:
+        def __len__(self):
+            return 4
+
+        def __iter__(self):
+            yield from range(3)
+            assert is_stored.wait(10)
+            raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        list(send.map(inputs()))
+        list(send.map(Dataset()))
     assert leader.numbers == [0, 1, 2]
 
 

@@ -290,11 +290,13 @@ def test_a_run_asks_for_the_import_of_its_task_even_in_a_paused_queue(project):
 
 
 @pytest.mark.parametrize("option", ["priority", "sensitive"])
-def test_a_run_that_has_ended_too_early_is_hidden_until_its_task_is_known(project, option):
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_an_early_run_is_hidden_until_its_task_is_known_even_after_a_failover(project, option, has_ended):
     leader = Leader(project, "directory", is_deployed=False)
     leader.report(is_whole=False)
     run = leader.submit(operators=(f"directory_{option}",))
-    leader.jobs.cancellation.request(leader.jobs.all[run])
+    if has_ended:
+        leader.jobs.cancellation.request(leader.jobs.all[run])
     leader.advance(1)
 
     leader.fail_over()

@@ -1,11 +1,13 @@
 """A worker imports no more of its operators directory than a scheduler needs to know."""
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from time import sleep
 
 import pytest
 import pytest_twisted
 
+from dida.protocols.wire.runs import ListOperators
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.loader import Loader
 from dida.worker.server import listing
@@ -32,8 +34,8 @@ class Folder:
     def add(self, name, options, more=""):
         (self.path / f"{name}.py").write_text(FILE.format(name=name, options=options, more=more))
 
-    async def names(self, needed):
-        return await self._listing.names((), (), False, needed)
+    async def names(self, needed, suspect=()):
+        return await self._listing.names((), (), ListOperators(needed=needed, suspect=suspect))
 
     @property
     def imports(self):
@@ -88,3 +90,13 @@ def test_an_import_that_hangs_is_not_repeated_and_holds_up_no_other(folder):
     assert specs["other"].is_complete
     assert "hanging.py takes too long to import" in specs["hanging"].problem
     assert folder.folder.specs(operators)["hanging"].is_complete
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_suspect_file_is_tried_in_another_process_first(folder):
+    folder.add("crashing", "**COMMON", f"import os; os.getpid() == {os.getpid()} or os._exit(3)")
+    folder.add("innocent", "**COMMON")
+    both = ("crashing", "innocent")
+    specs = (await folder.names(both, suspect=both)).specs
+    assert (specs["innocent"].is_complete, specs["crashing"].is_complete) == (True, False)
+    assert "ended its process" in specs["crashing"].problem

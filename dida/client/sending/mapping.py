@@ -45,8 +45,8 @@ class _Map(ABC):
         check_map_options(members := enqueuing.members_of(options))
         self._window = MapWindow(function, members, concurrency or DEFAULT_CONCURRENCY, return_exceptions)
         self._iterables = iterables
-        self._has_length = all(isinstance(each, Sized) for each in iterables)
-        self._meanwhile = _Meanwhile(self._window, may_block=not self._has_length and test_client() is None)
+        is_in_memory = all(type(each) in (list, tuple, range, set, dict) for each in iterables)
+        self._meanwhile = _Meanwhile(self._window, may_block=not is_in_memory and test_client() is None)
         self._is_interrupted = False
         self._prepare()
         caller = sys._getframe(2)
@@ -68,7 +68,7 @@ class _Map(ABC):
 
     def __len__(self) -> int:
         """Return the number of all items. Raises TypeError unless every input has a length."""
-        if not self._has_length:
+        if not all(isinstance(each, Sized) for each in self._iterables):
             raise TypeError(f"{self._name} has no length, because one of its inputs has none")
         return min(map(len, self._iterables))
 

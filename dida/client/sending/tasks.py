@@ -47,7 +47,9 @@ class Enqueuer(Generic[F_co]):
         ``queue``, ``priority`` and ``delay`` say where and when a run starts, and ``queue_key`` groups runs within
         their queue. Repeating a ``key`` returns the same run. ``unique`` joins an open run, and ``debounce`` and
         ``max_wait`` put its start off. ``deadline`` limits the whole run, and ``tags`` and ``application`` label it.
-        They add to those of `dida.task_options`. Raises `BadRequest` for an invalid value.
+        ``durable=False`` makes it a plain run, which is not stored. They override those of `dida.task_options`.
+
+        Raises `BadRequest` for an invalid value.
         """
         to_members(options, RunOptions)  # a mistake is reported where it is written
         return Enqueuer(self._function, (*self._options, options))
@@ -228,19 +230,19 @@ def task(function: Any = None, /, **options: Any) -> Any:
         print(run.value())
 
     The function gets the methods ``enqueue``, ``find``, ``map`` and ``options``, and ``aenqueue``, ``afind`` and
-    ``amap`` for coroutines. Its runs are durable unless you give ``durable=False``. A first parameter ``ctx`` gets a
-    `Context`. A duration is a number of seconds, a timedelta, or a text such as ``"5m"``.
+    ``amap`` for coroutines. Its runs are durable, except through ``options(durable=False)``. A first parameter ``ctx``
+    gets a `Context`. A duration is a number of seconds, a timedelta, or a text such as ``"5m"``.
 
     :param name: the task's name; by default the function's. It may contain dots.
-    :param queue: the queue of its durable runs, unless a run names another. Loading the application creates it.
+    :param queue: the queue of its durable runs, unless a run names another. It is created if it is new.
     :param priority: the priority of its durable runs, unless a run has its own.
     :param atomic: run it as one transaction over ``ctx.state``. The body may run several times.
     :param timeout: a duration for one attempt, or ``math.inf``; by default there is no limit.
-    :param retries: how often a failed attempt is repeated.
+    :param retries: how often a failed attempt is repeated; by default never.
     :param retry_on: the exceptions that are retried; by default all but ``dida.NonRetryable``.
     :param expected: the exceptions that are refusals, and not faults. They fail the run, but are not retried unless
         ``retry_on`` names them, and ``dida failures``, bulk retries and the alert leave them out.
-    :param backoff: the pause before the first retry. It doubles each time, with jitter, up to ``max_backoff``.
+    :param backoff: the pause before the first retry, usually a second. It doubles, with jitter, up to ``max_backoff``.
     :param on_failure: a function that is queued with a `Failure` when the task has failed for good.
     :param rate: the most starts across the cluster, retries included: a number per second, or a text such as
         ``"100/m"``.

@@ -311,4 +311,6 @@ class ListOperators(Request, frozen=True):
     """From a scheduler: the newest ledger format that it understands. One before format 6 leaves it out."""
     needed: tuple[str, ...] | None = None
     """From a scheduler since release 0.9: the operators to import, because runs wait for their specs."""
+    suspect: tuple[str, ...] = ()
+    """Those of them that a worker was importing when it died. They are tried in another process first."""
     permission: ClassVar[Permission] = Permission.VIEWER

@@ -157,6 +157,8 @@ class Admission:
             await self._ask_for_operators(request, ends)
             if self._workers.reachable or request.durable:  # or else the last one has left while it was asked
                 break
+        if not request.durable and self._known(request) is None and self._awaits_specs(request.operator):
+            request = replace(request, durable=True)  # only a queued run can wait for its options
         answer = self._start(request)
         return await answer if isinstance(answer, Deferred) else answer
 
@@ -205,7 +207,7 @@ class Admission:
             catalog = self._runs.catalog
             if self._awaits_specs(self._needed_now(request)):
                 if self._now() + IMPORT_POLL + self._workers.timing.ask_timeout >= ends:
-                    break  # it waits for the import on its worker instead
+                    break
                 await deferLater(self._reactor, IMPORT_POLL)
                 continue
             is_loading = not catalog.declared.current and not catalog.loading.isdisjoint(self._workers.reachable)

@@ -8,7 +8,7 @@ The module is a little long because the state of a link and what the scheduler m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol, TypeVar, cast
 
 from attrs import frozen
@@ -36,6 +36,7 @@ from dida.scheduler.runs.awake import AwakeClock
 from dida.scheduler.runs.catalog import NO_BUILD, Catalog
 from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.runs.fleet import Fleet
+from dida.scheduler.runs.needed_imports import NeededImports
 from dida.scheduler.runs.roll_call import REPORT_TIMEOUT, RollCall
 from dida.scheduler.runs.scheduling import LeastActive, Load
 
@@ -93,8 +94,6 @@ class Worker(LinkListener):
         """When it was last named or has last registered, on the clock that leaves out this scheduler's stalls."""
         self.operators_at = 0.0
         """The time of the next request for its operators; infinity while a request is in flight."""
-        self.needed: frozenset[str] = frozenset()
-        """The operators that the last such request has asked it to import."""
         self.silent = False
         """True if it did not reply to a ping in time."""
         self.stranger = False
@@ -214,6 +213,7 @@ class Workers:
         """The number of workers that the last leader had, if it has left steps."""
         self._policy = policy
         self._catalog = catalog
+        self._imports = NeededImports(catalog.declared)
         self._asking: list[Deferred[bool]] = []
         """Those that wait for the workers that are asked for their operators now."""
         self._to_ask: list[Deferred[bool]] = []
@@ -377,10 +377,19 @@ class Workers:
                 continue
             if now >= worker.ping_at and (worker.silent or now >= client.heard_at + self.timing.ping_every):
                 self._ping(worker, self.timing.ping_timeout)
-            needs_more = not self._catalog.declared.needed <= worker.needed and worker.operators_at < float("inf")
-            if needs_more or now >= worker.operators_at - sooner:
+            if now >= worker.operators_at - sooner or self._should_import(worker):
                 self._ask_for_operators(worker)
         return stalled
+
+    def _should_import(self, worker: Worker) -> bool:
+        if not self._catalog.declared.needed or worker.operators_at == float("inf"):
+            return False
+        return self._imports.has_more_for(worker.id, self._importable(worker) or ())
+
+    def _importable(self, worker: Worker) -> Collection[str] | None:
+        """Return a worker's operators, or None if it cannot begin an import now."""
+        is_ready = worker.reachable and worker.id not in self._catalog.loading
+        return worker.listing["operators"] if worker.listing and is_ready else None
 
     def ask_for_operators(self) -> Deferred[bool]:
         """Ask all workers for their operators; fires with True when all have replied or timed out since this call."""
@@ -406,7 +415,8 @@ class Workers:
 
     def _ask_for_operators(self, worker: Worker) -> Deferred[None]:
         """Fire after `ask_timeout` at the latest. A later reply still counts, or a slow worker would get no steps."""
-        worker.operators_at, worker.needed = float("inf"), self._catalog.declared.needed
+        worker.operators_at = float("inf")
+        needed, suspect = self._imports.assign(worker.id, self._importable(worker))
 
         def is_late() -> None:
             take(None)
@@ -439,7 +449,8 @@ class Workers:
             code=self._catalog.declared.current,
             since=self._catalog.declared.deployed,
             has_databases=bool(deployed and deployed.has_databases),
-            needed=tuple(worker.needed),
+            needed=needed,
+            suspect=suspect,
             deadline=self.timing.ask_timeout,
         )
         done: Deferred[None] = Deferred()
@@ -526,6 +537,7 @@ class Workers:
         worker.link.stop()
         del self._all[worker.id]
         self.roll_call.excuse(worker.id)
+        self._imports.on_lost(worker.id)
         self._on_catalog_change(worker)
         self._forget_release(worker)
         self._catalog.on_pool(worker.id, 0)
@@ -594,6 +606,7 @@ class Workers:
 
     def on_down(self, worker: Worker) -> None:
         """Give no operators to a worker that is not connected."""
+        self._imports.on_lost(worker.id)
         if worker.id in self.reachable or worker.silent or worker.leaving:
             worker.lost = self._now()
             worker.left = worker.leaving
@@ -625,6 +638,7 @@ class Workers:
                     hint = 'if a task holds the GIL, give it isolation = "process"'
                     _log.warn("{id} does not reply: it gets no operators until it does; " + hint, id=worker.id)
                     worker.lost_before, worker.lost = worker.lost, self._now()
+                    self._imports.on_lost(worker.id)
             elif worker.silent:  # on the same connection, so it still has its steps
                 worker.lost = worker.lost_before
             if worker.silent != isinstance(result, Failure):

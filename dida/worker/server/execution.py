@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -21,6 +21,7 @@ from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.live import NEEDS_FORMAT
 from dida.protocols.wire.messages import DRAIN
+from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.specs import NO_OPTIONS
 from dida.worker.core.attempts import SETTLE_SECONDS
 from dida.worker.core.budget import Budget
@@ -153,9 +154,9 @@ class Operators:
         self.threads.stop()
         self.loader.threads.stop()
 
-    async def names(self, detail: bool = False, needed: Collection[str] | None = None) -> OperatorNames:
+    async def names(self, request: ListOperators) -> OperatorNames:
         """Return the names of the operators in the worker's own folder."""
-        found = await self._listing.names(self.engine_names, self.labels, detail, needed)
+        found = await self._listing.names(self.engine_names, self.labels, request)
         self.local.resources.look()
         return found
 

@@ -14,13 +14,18 @@ from dida.interfaces import ENGINES
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.live import NEEDS_UPGRADE
+from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.specs import Specs
 from dida.worker.runner.code.loading import OperatorFolder
+from dida.worker.runner.code.source import CodeSource, search_path
 from dida.worker.runner.policy import engine_option, no_engine
+from dida.worker.runner.process.inspection import crash_of
 from dida.worker.runner.threads import TimedOut, within
 
 IMPORT_WAIT = 0.5
 """The seconds for which a list waits for the imports that complete its specs. A scheduler waits for a second."""
+TRIAL_TIMEOUT = 20.0
+"""The seconds for which a suspect import may make no progress."""
 
 
 @frozen
@@ -75,19 +80,18 @@ class FolderListing:
         self._meanwhile: OperatorNames | None = None
         """The list for as long as that thread is busy with those imports."""
 
-    async def names(
-        self, engines: Collection[str], labels: Collection[str], detail: bool, needed: Collection[str] | None
-    ) -> OperatorNames:
+    async def names(self, engines: Collection[str], labels: Collection[str], request: ListOperators) -> OperatorNames:
         """Return the list for a worker with these engines and labels. Raises DidaError.
 
         Whoever does not say what is `needed` knows no incomplete specs, and so has to wait for the imports.
         """
-        listing = partial(names_in_folder, self._folder, engines, detail, labels)
+        needed = request.needed
+        listing = partial(names_in_folder, self._folder, engines, request.detail, labels)
 
         def complete() -> OperatorNames:
             before = listing()
             wanted = self._to_import(before, needed or ())
-            self._folder.complete(wanted)
+            self._folder.complete(wanted, self._crashes([name for name in wanted if name in request.suspect]))
             return listing() if wanted else before
 
         if needed is None:
@@ -104,6 +108,11 @@ class FolderListing:
     def _to_import(self, found: OperatorNames, needed: Collection[str]) -> list[str]:
         incomplete = [name for name in found.operators if not found.specs[name].is_complete]
         return [name for name in incomplete if name in needed or name in found.imported_ahead]
+
+    def _crashes(self, names: Sequence[str]) -> dict[str, str]:
+        """Return how the import of each operator ends a process of its own, if it does. It blocks."""
+        source = CodeSource(self._folder.path, search_path=search_path(None))
+        return {name: crash for name in names if (crash := crash_of(source, name, TRIAL_TIMEOUT))}
 
     async def _read(self, listing: Callable[[], OperatorNames]) -> OperatorNames:
         found: OperatorNames | TimedOut = await self._run(listing)

@@ -158,7 +158,7 @@ class Versions:
     async def names(self, request: ListOperators) -> OperatorNames:
         """Return the worker's own operators."""
         if self.app is None:
-            return await self._operators.names(request.detail, request.needed)
+            return await self._operators.names(request)
         return await self.app.names(request.detail, bool(request.code), bool(request.since))
 
     @property

@@ -92,3 +92,15 @@ async def test_a_plain_run_waits_again_if_the_only_worker_leaves_while_it_is_ask
     await workers.ask_for_operators()
     workers.add("w1", next(iter(workers)).address)
     assert isinstance(await reply, Ok)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_plain_run_becomes_durable_if_its_options_are_still_unknown(system):
+    """It may have an `on_failure`, or be sensitive."""
+    worker = Listing()
+    worker.listing["more_specs"] = {"move": {"is_complete": False}}
+    scheduler = system.start(0, (system.node("w1", worker),))
+    await until(lambda: "move" in scheduler.runs.catalog.ever)
+    await system.ask("run 1 misspelt")
+    admission = Admission(reactor, Deadlines(reactor), scheduler.machine, scheduler.workers, 2**20, lambda run: run)
+    assert (await admission.admit(Run("1", ("move",), deadline=0.5))).durable

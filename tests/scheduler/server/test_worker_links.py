@@ -98,3 +98,33 @@ def test_a_worker_that_stays_away_does_not_keep_placement_starting_over(workers,
     shares = catalog.pool_shares(workers.reachable)
     workers.tick()
     assert catalog.pool_shares(workers.reachable) is shares
+
+
+@pytest.fixture
+def unread(workers, catalog):
+    """Both workers list an operator whose spec a run needs. Return what each was last asked to import."""
+    for worker in workers:
+        worker.link.listing |= {"more_specs": {"a": {"is_complete": False}}}
+    workers.ask_for_operators()
+    assert catalog.declared.is_pending("a", "")
+    workers.tick()
+
+    def asked():
+        last = ([each for each in worker.link.sent if isinstance(each, ListOperators)][-1] for worker in workers)
+        return [(request.needed, request.suspect) for request in last]
+
+    return asked
+
+
+def test_one_worker_is_asked_at_once_for_an_import_and_the_others_if_that_fails(workers, unread):
+    assert unread() == [(("a",), ()), ((), ())]
+    workers["w1"].link.listing |= {"more_specs": {"a": {"is_complete": False, "problem": "no module"}}}
+    workers.ask_for_operators()
+    assert unread() == [(("a",), ()), (("a",), ())]
+
+
+def test_an_import_during_which_a_worker_has_died_is_suspect(workers, unread):
+    workers["w1"].link.client = None
+    workers.on_down(workers["w1"])
+    workers.tick()
+    assert unread()[1] == (("a",), ("a",))

@@ -81,13 +81,13 @@ class Sensitivity:
     def mark(self, job: Job) -> bool:
         """Give a sensitive run its mark. Return True if that changes it.
 
-        A run that ends before its spec is complete must stay hidden even if no worker lists its task any more.
+        A run whose spec is incomplete must stay hidden even while no worker lists its task, as after a failover.
         """
         if job.call is not None and job.call.sensitive:
             return False
         if self._is_sensitive(job):
             job.call = as_sensitive(job.call)
             return True
-        if job.ended and (job.may_be_sensitive or self._declared.has_incomplete):
+        if job.may_be_sensitive or self._declared.has_incomplete:
             job.may_be_sensitive = self._may_be_sensitive(job)
         return False

@@ -173,7 +173,7 @@ class Job(Row, eq=False):
     undo_unset: tuple[str, ...] = ()
     """The options that its call has left to the task of its `undo`. Releases up to 0.7 ignore these two."""
     may_be_sensitive: bool = False
-    """True if it has ended before its spec was complete. Releases up to 0.8 ignore it."""
+    """True if its spec was incomplete when it arrived or ended. Releases up to 0.8 ignore it."""
     moved: float = 0.0
     """When its large values went to the blob store, to make room for other outcomes. Releases up to 0.8 ignore it."""
     shared_blobs: tuple[str, ...] = ()

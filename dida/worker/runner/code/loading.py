@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from itertools import islice
-from types import FunctionType
+from types import FunctionType, MappingProxyType
 from typing import Any
 
 from attrs import define, field
@@ -283,12 +283,15 @@ class OperatorFolder:
             specs[name] = with_problem(spec, problem) if problem and not spec.is_complete else spec
         return specs
 
-    def complete(self, names: Iterable[str]) -> None:
-        """Import operators, as the last scan found them, so that their specs are complete or say why not."""
-        problems = {}
+    def complete(self, names: Iterable[str], crashes: Mapping[str, str] = MappingProxyType({})) -> None:
+        """Import operators, as the last scan found them, so that their specs are complete or say why not.
+
+        Those with `crashes` only get that as their problem.
+        """
+        problems = dict(crashes)
         for name in names:
             files = {file.name for file in self.holders(name)}
-            if files & self._importing:
+            if name in crashes or files & self._importing:
                 continue
             self._importing |= files
             try:

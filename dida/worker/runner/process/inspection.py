@@ -66,6 +66,8 @@ class _Question(msgspec.Struct, frozen=True):
     """Operators that need another engine are not imported; None: all are."""
     check: Check | None = None
     is_late: bool = False
+    only: str = ""
+    """The one operator that a late inspection imports."""
 
 
 class _Refused(Exception):
@@ -89,6 +91,12 @@ def inspect_code(
     if isinstance(found, str):
         raise BadRequest(found.replace(source.directory + os.sep, "").replace(source.directory, "the bundle")[:1000])
     return found
+
+
+def crash_of(source: CodeSource, name: str, seconds: float) -> str:
+    """Import an operator of a folder, and say how that has crashed or hung, if it has. Blocks, and raises OSError."""
+    found = _ask(_Question(source, 0, seconds, is_late=True, only=name), os.curdir, os.curdir)
+    return found if isinstance(found, str) else ""
 
 
 def check_code(source: CodeSource, check: Check, seconds: float, directory: str, within: float = inf) -> Manifest | str:
@@ -187,12 +195,12 @@ def _inspect(
     )
 
 
-def _inspect_late(folder: OperatorFolder, engines: list[str] | None, labels: Collection[str] | None) -> Manifest:
-    """Complete the specs that a worker with these engines and labels can, and give the others their problems."""
+def _inspect_late(folder: OperatorFolder, question: _Question) -> Manifest:
+    """Complete the specs that the worker has the engines and labels for, or give them their problems."""
     operators = folder.operators()
-    mine = [
-        name for name, spec in folder.specs(operators).items() if not spec.is_complete and _suits(spec, engines, labels)
-    ]
+    incomplete = {name: spec for name, spec in folder.specs(operators).items() if not spec.is_complete}
+    suitable = [name for name, spec in incomplete.items() if _suits(spec, question.engines, question.source.labels)]
+    mine = [name for name in suitable if question.only in ("", name)]
     folder.complete(mine)
     specs = folder.specs(operators)
     details = folder.details({name: operators[name] for name in mine if specs[name].is_complete})
@@ -341,7 +349,7 @@ def main() -> None:
                 if isinstance(code, AppCode):
                     found = _inspect_app(code, question.check)
                 elif question.is_late:
-                    found = _inspect_late(code, question.engines, question.source.labels)
+                    found = _inspect_late(code, question)
                 else:
                     found = _inspect(code, question.engines, question.check, question.source.labels)
             if question.check and not question.check.only_import:
