@@ -4,7 +4,7 @@ import pytest
 
 import dida
 from dida.client.admin.declared import Declared
-from dida.errors import BadRequest
+from dida.errors import BadRequest, TimedOut, UnknownOutcome
 from dida.machine.project.config import Project
 
 
@@ -43,3 +43,10 @@ def test_a_sender_hears_once_that_plain_runs_ignore_the_queue(dida_client, caplo
     assert not caplog.text
     assert [each.output for each in dida_client.map([1, 2, 3], [send])] == ["1", "2", "3"]
     assert caplog.text.count("a plain run of send ignores its queue mail") == 1
+
+
+@pytest.mark.parametrize("problem", [TimedOut, UnknownOutcome])
+def test_a_deployment_that_may_have_succeeded_keeps_the_limits_of_its_queues(dida_client, problem):
+    with pytest.raises(problem), Declared(Project(queues={"new": {"concurrency": 1}})).ahead_of_code(dida_client):
+        raise problem("the leader has not answered")
+    assert limits(dida_client) == {"new": 1}

@@ -18,6 +18,7 @@ from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.runs import CallInfo
 from dida.protocols.wire.specs import TaskSpec, reply_members
 from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.server.workers import own_code_in
 from dida.testing import local_client
 from dida.worker.runner.code.loading import OperatorFolder
@@ -319,3 +320,11 @@ def test_a_late_inspection_blames_only_the_broken_file(tmp_path):
     specs = inspect_code(CodeSource(str(tmp_path), labels=("gpu",)), [], 60, is_late=True).specs
     assert (specs["embed"].is_complete, specs["embed"].priority) == (True, 1)
     assert specs["train"].problem.startswith("train.py line 2: ModuleNotFoundError")
+
+
+def test_a_chain_is_hidden_while_the_spec_of_a_later_step_is_incomplete():
+    leader = StoredLedger(room=0)
+    specs = {"a": TaskSpec(), "b": TaskSpec(is_complete=False)}
+    leader.environment.catalog.on_list("w1", ["a", "b"], code=OwnCode(specs))
+    alone, chain = (leader.jobs.all[leader.submit(operators=names)] for names in (("a",), ("a", "b")))
+    assert (leader.jobs.sensitivity.covers(alone), leader.jobs.sensitivity.covers(chain)) == (False, True)

@@ -100,3 +100,17 @@ async def test_a_suspect_file_is_tried_in_another_process_first(folder):
     specs = (await folder.names(both, suspect=both)).specs
     assert (specs["innocent"].is_complete, specs["crashing"].is_complete) == (True, False)
     assert "ended its process" in specs["crashing"].problem
+
+
+@pytest_twisted.ensureDeferred
+async def test_an_import_that_has_outlasted_one_list_shows_in_the_next(folder, monkeypatch):
+    monkeypatch.setattr(listing, "IMPORT_WAIT", 0)
+    gate = folder.path / "gate"
+    folder.add("slow", "**COMMON", f"while not pathlib.Path({str(gate)!r}).exists(): time.sleep(0.01)")
+    try:
+        assert (await folder.names(needed=("slow",))).loading
+    finally:
+        gate.touch()
+    await folder.names(None)  # it waits for the import
+    names = await folder.names(needed=("slow",))
+    assert (names.loading, names.specs["slow"].priority) == (False, 1)

@@ -2,9 +2,10 @@
 
 import pytest
 
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.runs import placement, recovery, reported
 from dida.scheduler.runs.catalog import MAX_NAMES, Catalog, meant
-from dida.scheduler.runs.declared_code import UNLISTED
+from dida.scheduler.runs.declared_code import UNLISTED, OwnCode
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
 from tests.support.specs import list_code
@@ -122,3 +123,21 @@ def test_answers_follow_the_lists():
 def test_a_hint_names_the_users_tasks_before_those_of_celery():
     names = {"shop.mail", "dida.celery.record_ending", *(f"celery.task{n}" for n in range(10))}
     assert meant("Zzz", names).startswith("the workers have shop.mail, celery.task0,")
+
+
+@pytest.mark.parametrize("order", [("w1", "w2"), ("w2", "w1")])
+def test_a_worker_that_has_not_imported_a_task_leaves_its_complete_spec_alone(order):
+    lists, specs = Catalog(), {"w1": TaskSpec(queue="mail", rate=2.0), "w2": TaskSpec(is_complete=False)}
+    for worker in order:
+        lists.on_list(worker, ["A"], code=OwnCode({"A": specs[worker]}))
+    assert lists.declared.listed("A", "") == specs["w1"]
+
+
+def test_a_task_stays_sensitive_until_a_worker_has_imported_it_without_that_option():
+    lists = Catalog()
+    list_code(lists, "w1", ["A"], sensitive=["A"])
+    lists.forget_code("w1")
+    lists.on_list("w1", ["A"], code=OwnCode({"A": TaskSpec(is_complete=False)}))
+    assert lists.declared.is_sensitive(["A"])
+    list_code(lists, "w1", ["A"])
+    assert not lists.declared.is_sensitive(["A"])

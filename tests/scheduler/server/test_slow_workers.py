@@ -11,7 +11,9 @@ from dida.errors import TIMED_OUT, DidaError
 from dida.protocols.wire.chains import ReportTo
 from dida.protocols.wire.messages import Ok, Ping
 from dida.protocols.wire.runs import ListOperators
+from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.runs.catalog import Catalog
+from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server import workers as module
 
@@ -147,3 +149,16 @@ def test_a_late_list_of_operators_counts_and_holds_up_nobody(scheduler):
     assert asked.called
     scheduler.wait(15)
     assert scheduler.catalog.all_found(["a"], scheduler.workers.reachable)
+
+
+def test_a_worker_is_asked_at_once_for_a_spec_that_a_run_needs_and_only_once(scheduler, worker):
+    scheduler.workers.ask_for_operators()
+    scheduler.wait(0.25)
+    worker.link.ask = ask = Mock(wraps=worker.link.ask)
+    worker.link.delays[ListOperators] = 0.75
+    scheduler.catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(is_complete=False)}))
+    assert scheduler.catalog.declared.is_pending("a", "")
+
+    scheduler.wait(2)
+    requests = [call.args[0] for call in ask.call_args_list]
+    assert [each.needed for each in requests if isinstance(each, ListOperators)] == [("a",)]

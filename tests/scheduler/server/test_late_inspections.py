@@ -1,0 +1,67 @@
+"""The leader has a deployment's specs completed once a worker has the label or the engine that they need."""
+
+from unittest.mock import MagicMock, Mock
+
+import pytest
+from twisted.internet.defer import succeed
+
+from dida.protocols.wire.bundles import version_of
+from dida.protocols.wire.deployments import Deploy, Manifest
+from dida.protocols.wire.grammar import unstructure
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.specs import TaskSpec
+from dida.scheduler.server.late_inspections import LateInspections
+from tests.support.ledgers import StoredLedger
+
+WORKERS = {"w1": ("127.0.0.1", 1)}
+UNREAD = TaskSpec(is_complete=False, label="gpu")
+IMPORTED = TaskSpec(label="gpu", priority=5)
+
+
+def manifest(**specs):
+    return Manifest(dict.fromkeys(specs, "jobs.py")).with_specs(specs)
+
+
+class Leader(StoredLedger):
+    """Its only worker has the label gpu and no engine."""
+
+    def __init__(self):
+        super().__init__(labelled_threads=lambda label: 100, workers=lambda: WORKERS)
+        self.catalog = catalog = self.environment.catalog
+        catalog.threads["w1"], catalog.labels["w1"], catalog.engines["w1"] = 100, ["gpu"], ()
+
+    def deploy(self, code, **specs):
+        self.ledger.deployments.upload(version := version_of(code), 0, code)
+        self.ledger.deployments.change(Deploy("set", version), manifest(**specs))
+        self.advance()
+        self.catalog.declared.on_deployed(version, self.wall)
+        return version
+
+    def inspect(self, **specs):
+        """Let the worker find these specs in each version that it is asked about."""
+        workers = MagicMock(reachable=WORKERS)
+        workers["w1"].link.ask = lambda request, timeout: succeed(Ok((), unstructure(manifest(**specs))))
+        election = Mock(environment=self.environment, url="sc1:1", state=Mock(ledger=self.ledger))
+        LateInspections(election, workers).tick(self.ledger, self.now)
+
+
+def test_a_run_of_an_earlier_version_does_not_wait_forever():
+    leader = Leader()
+    earlier = leader.deploy(b"earlier", a=UNREAD)
+    job = leader.jobs.all[leader.submit()]
+    job.code = earlier  # as a workflow's call has it
+    leader.deploy(b"current", a=IMPORTED)
+    assert leader.advance(1) == []
+
+    leader.inspect(a=IMPORTED)
+    assert leader.advance(1) == [job.id]
+
+
+@pytest.mark.parametrize("need", [{"label": "tpu"}, {"engine": "dask"}])
+def test_an_older_worker_does_not_complete_a_spec_that_it_cannot_have_imported(need):
+    """Release 0.8 lists such a task as if it had no other options."""
+    leader = Leader()
+    version = leader.deploy(b"code", a=UNREAD, b=TaskSpec(is_complete=False, **need))
+    leader.inspect(a=IMPORTED, b=TaskSpec(**need))
+    assert leader.catalog.declared.listed("a", version) == IMPORTED
+    assert leader.catalog.declared.is_pending("b", version)
