@@ -4,19 +4,20 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from functools import partial
+from math import inf
 from random import Random
 
 import pytest
 
 import dida
-from dida.client.sending import bulk, enqueuing
-from dida.errors import BadRequest, Unavailable, UnknownOutcome
+from dida.client.sending import bulk, enqueuing, shared
+from dida.errors import BadRequest, Forbidden, Unavailable, UnknownOutcome
 from dida.functions.origin import open_bulk
 from dida.protocols.wire.batches import StartRuns
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import Result, Run
-from tests.client.test_restarts import PCS
+from tests.client.test_restarts import PCS, SCHEDULER
 from tests.client.test_restarts import machine as machine
 
 
@@ -258,3 +259,51 @@ def test_the_end_of_the_block_raises_the_error_of_the_senders_framework(leader):
     with pytest.raises(OperationalError, match="send 1 of the bulk has failed") as caught:
         send_all()
     assert caught.value.__cause__.object["stored"] == 0
+
+
+def test_sends_to_different_addresses_share_no_request(leader):
+    def send_to(url, number):
+        destination = shared.Destination((url,), 5.0, "", "", "broker_url")
+        connect = partial(shared.shared_client, destination, inf, "send")
+        with connect() as client:
+            open_bulk.get().add(client, Run(str(number), ("send",), id=url), connect, enqueuing.start_alone)
+
+    with dida.bulk():
+        leader.is_open.clear()
+        for number, url in enumerate([PCS] * 3 + [SCHEDULER] * 3 + [PCS]):
+            send_to(url, number)
+        leader.is_open.set()
+    assert leader.numbers == list(range(7))
+    assert {len({run.id for run in each.runs}) for each in leader.requests if isinstance(each, StartRuns)} == {1}
+
+
+def test_the_rest_of_a_batch_whose_reply_was_lost_stays_in_doubt(leader):
+    def refuse(request):
+        return Error("forbidden", ("the token is revoked",))
+
+    def refuse_from_now_on(request):
+        leader.before = refuse
+
+    def lose_a_batch(request):
+        if isinstance(request, StartRuns):
+            leader.after = refuse_from_now_on
+            raise Unavailable("lost the connection")
+
+    leader.after = lose_a_batch
+    with pytest.raises(Forbidden) as caught, dida.bulk():
+        send_held(leader, 10)
+    account = caught.value.object
+    assert account["unconfirmed"] == len(leader.runs) - account["stored"] > 0
+
+
+def test_stored_sends_give_their_room_back(leader, monkeypatch):
+    def wait_for_room(self, count):
+        pytest.fail("it waits for room although nothing is pending")
+
+    monkeypatch.setattr(bulk, "MAX_PENDING_SIZE", 1)
+    with dida.bulk():
+        send.enqueue(0).value()
+        with monkeypatch.context() as patch:
+            patch.setattr(bulk.Bulk, "_await_stored", wait_for_room)
+            send.enqueue(1)
+    assert leader.numbers == [0, 1]

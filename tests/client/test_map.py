@@ -308,3 +308,12 @@ def test_results_do_not_wait_behind_a_slow_input(monkeypatch):
     results = square.map(inputs())
     assert [next(results) for _ in range(6)] == [0, 1, 4, 9, 16, 25]
     assert len(read) == 6
+
+
+def test_a_result_in_the_blob_store_is_fetched():
+    @dida.task
+    def text(size: int) -> str:
+        return "x" * size
+
+    sizes = [1, 2 * 2**20]
+    assert [len(each) for each in text.map(sizes)] == sizes

@@ -1,6 +1,10 @@
 """What becomes of large outcomes when their room is full."""
 
+from functools import partial
+from unittest.mock import Mock
+
 import pytest
+from twisted.internet.task import Clock
 
 from dida.blobs.references import contents_of, pack, value_reference
 from dida.blobs.store import prepare, store_at
@@ -8,6 +12,7 @@ from dida.protocols.clock import time_of_day
 from dida.protocols.wire.live import PACKS_FORMAT
 from dida.scheduler.ledger.ended import large_outcomes, retention
 from dida.scheduler.ledger.store.rows import Format
+from dida.scheduler.server import overflow
 from dida.scheduler.server.overflow import write_values
 from tests.support.ledgers import StoredLedger
 
@@ -113,3 +118,42 @@ def test_an_equal_result_of_another_moved_run_does_not_make_a_blob_shared(tmp_pa
     digest = value_reference(references[value]).digest
     assert write_values(store, [value], {digest: time_of_day()})[1] == set()
     assert write_values(store, [value], {digest: time_of_day() - 60})[1] == {digest}
+
+
+def test_an_uploaded_input_is_not_erased_with_its_moved_run(it):
+    it.environment.overflow = lambda: 100 * SIZE
+    run = it.submit(str.__str__(pack("i" * SIZE, "the input", limit=0)))
+    it.advance()
+    it.finish(run, "x" * SIZE)
+    it.advance(1)
+    move(it, run)
+
+    job, large = it.jobs.all[run], it.jobs.retention.large
+    large.remove(job)
+    assert set(large.unwanted) == {value_reference(job.steps[0].output).digest}
+
+
+def test_values_move_again_after_an_outage_of_the_blob_store(it, tmp_path, monkeypatch):
+    monkeypatch.setattr(overflow, "Thread", lambda target, args, daemon: Mock(start=partial(target, *args)))
+    (place := tmp_path / "blobs").mkdir()
+    it.environment.catalog.blobs = prepare(str(place))
+    machine = Mock(election=Mock(environment=it.environment), runs=Mock(catalog=it.environment.catalog))
+    machine.election.state.ledger = it.ledger
+    clock = Clock()
+    clock.callFromThread = partial(clock.callLater, 0)
+    mover = overflow.Overflow(clock, machine, Mock(), 100 * SIZE)
+    jobs = [it.jobs.all[ended(it)] for _ in range(6)]
+    it.jobs.unsaved.clear()  # their ends are committed
+
+    def tick(seconds):
+        clock.advance(seconds)
+        mover.tick(clock.seconds())
+        clock.advance(0)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(overflow, "write_values", Mock(side_effect=OSError("the disk is full")))
+        tick(0)
+    assert "the disk is full" in mover.problem
+    tick(overflow.RETRY_AFTER)
+    assert not mover.problem
+    assert all(job.moved for job in jobs)
