@@ -183,7 +183,6 @@ def test_live_and_archived_runs_are_one_list(tmp_path, stack):
     assert ids(d, tags={"customer": "7"}) == [waiting]
     assert ids(d, tags={"last": "one"}) == [last]
     assert not [each for each in d.runs(operator="pay").runs if "parent" in each]
-    until("the new leader has settled the runs that it found", lambda: ids(d, state="running") == [waiting])
     assert d.delete_runs(all=True) == 41
     assert ids(d) == [waiting]
 

@@ -184,11 +184,14 @@ class History:
                 if run is not None and matches(run, request):
                     found[at] = listed(run, request)
         await archiver.flush()
+        if adopted := [id for _, id in found if self._ended.is_adopted(id)]:
+            ended = await self._ended_earlier(archiver, adopted)
+            found = {at: run for at, run in found.items() if at[1] not in ended}
         entries = await archiver.read(archiver.archive.find, search, limit + 1, request.record is not None)
         unseen += [(entry.place, entry.id) for entry in entries[limit:]]
         kept = await self._kept(entries[:limit])
         for entry in entries[:limit]:
-            if not self._ended.is_open(entry.id):  # else it is being retried
+            if not self._ended.is_reopened(entry.id, entry.place):
                 gone = {} if entry.id in kept else {"archived": True}
                 found[entry.place, entry.id] = archived.listed(entry, request.record) | gone
         order = sorted(found, reverse=True)
@@ -197,6 +200,11 @@ class History:
             self._runs.note_cursor(following[1], archived.start_of(following))
         page = [found[at] for at in order if following is None or at > following]
         return {"runs": page, "dropped": self._runs.dropped} | ({"next": following[1]} if following else {})
+
+    async def _ended_earlier(self, archiver: Archiver, adopted: Sequence[str]) -> set[str]:
+        """Return the adopted runs that only look open, because their workers report them before their outcomes."""
+        entries = await archiver.read(lambda: [archiver.archive.get(id, False) for id in adopted])
+        return {entry.id for entry in entries if entry and not self._ended.is_reopened(entry.id, entry.place)}
 
     async def _kept(self, entries: Sequence[Entry]) -> set[str]:
         """Return the ids of the entries whose runs are still in memory."""
@@ -241,7 +249,7 @@ class History:
         uses = await self.archiver.read(self.archiver.archive.blobs, [*places, *calls]) if self.archiver else {}
         if self._machine.election.active:
             self._machine.election.ledger()
-        if any(map(self._ended.is_open, places)):
+        if any(self._ended.is_reopened(id, place) for id, place in places.items()):
             return await self.delete(request)  # one was retried meanwhile, and needs its calls
         calls = {id: place for id, place in calls.items() if not self._ended.is_open(id)}
         erased = places | calls | self._ended.descendants(places, orphans and self.archiver is None)

@@ -17,13 +17,15 @@ from dida.protocols.wire.backups import BackupHistory
 from dida.protocols.wire.grammar import structure, unstructure
 from dida.protocols.wire.history import DELETED, DeleteRuns, Entry, OperatorTimes, StoredEntry
 from dida.protocols.wire.messages import Ok
-from dida.protocols.wire.runs import ListRuns, Result
+from dida.protocols.wire.records import Assignment
+from dida.protocols.wire.runs import GOING_ON, ListRuns, Result
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.core import ended, figures
 from dida.scheduler.core.effects import RunEnded
 from dida.scheduler.core.ended import Ended, mark_of
 from dida.scheduler.ledger.store import packs
 from dida.scheduler.ledger.store.slices import finish
+from dida.scheduler.runs.run_record import RunRecord
 from dida.scheduler.server import archiving, backups, history
 
 
@@ -293,6 +295,35 @@ def test_a_deleted_run_is_marked_as_such_for_clients(it):
     Deferred.fromCoroutine(server.delete(DeleteRuns(runs=(run,))))
     Deferred.fromCoroutine(server.answer(run, Result(run))).addErrback(replies.append)
     assert replies[0].value.object == {"deleted": True}
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+def test_an_archived_run_stays_ended_while_its_worker_reports_it_again(it, by_id):
+    archiver, machine = it.tick(it.archiver()), it.scheduler.machine
+    driver = Mock(run=AsyncMock(side_effect=lambda work: it.scheduler.answer(lambda: work)))
+    server = history.History(machine, driver, it.ended, archiver, lambda id: None, AsyncMock(), AsyncMock())
+
+    def answer(coroutine):
+        return Deferred.fromCoroutine(coroutine).result
+
+    def listed(**filters):
+        return [(run["run"], run["state"]) for run in answer(server.listing(ListRuns(**filters)))["runs"]]
+
+    def adopt(id, start):
+        chain = [Assignment("double", 0, "w1", "localhost", 1)]
+        run = RunRecord(id, "1", chain, 0.0, 60.0, {}, {}, start=start, adopted=True)
+        machine.runs.add(run)
+        return run
+
+    ended, restarted = adopt("r1-Xk3fQa", 100.0), adopt("r2-Xk3fQa", 200.0)
+    earlier = [replace(ended, state="done"), replace(restarted, state="done", start=150.0)]
+    archiver.archive.put([it.ended.entry(run) for run in earlier])
+    assert listed() == [(restarted.id, GOING_ON), (ended.id, "done")]
+    assert listed(state=GOING_ON) == [(restarted.id, GOING_ON)]
+
+    request = DeleteRuns(runs=(ended.id,)) if by_id else DeleteRuns(all=True)
+    assert answer(server.delete(request)).object == {"deleted": 1}
+    assert listed() == [(restarted.id, GOING_ON)]
 
 
 def test_a_tombstone_erases_the_run_from_a_pack_that_is_not_read(it, monkeypatch):
