@@ -45,6 +45,9 @@ class Deadlocks:
         self._loans = loans
         self._runs = waits.runs
         self._searched_at = -inf
+        self._confirmed_at = -inf
+        """The time of the last search before which the ledger could make loans, as it cannot during a commit."""
+        self._ledger_ticks = 0
         self._stuck_since: dict[RunRecord, float] = {}
 
     def tick(self, now: float) -> None:
@@ -54,16 +57,22 @@ class Deadlocks:
         self._searched_at = now
         self._stuck_since = {run: self._stuck_since.get(run, now) for run in self._stuck_waiters()}
         self._loans.active.clear()
+        jobs = self._waits.jobs
+        if jobs is None or jobs.ticks != self._ledger_ticks:
+            self._confirmed_at = now
+        self._ledger_ticks = jobs.ticks if jobs is not None else 0
 
     def has(self, waiter: RunRecord) -> bool:
         """Return True if the last search has found a step stuck."""
         return waiter in self._stuck_since
 
-    def problems(self, now: float) -> list[str]:
+    def problems(self) -> list[str]:
         """Return the line for the status, if there is a deadlock."""
         stuck = []
         for run, since in self._stuck_since.items():
-            if run.wait and now >= since + (REPORT_BOUNDED_AFTER if run.wait.is_bounded else REPORT_AFTER):
+            if run.wait and self._confirmed_at >= since + (
+                REPORT_BOUNDED_AFTER if run.wait.is_bounded else REPORT_AFTER
+            ):
                 stuck.append((run, run.wait.runs))
         if not stuck:
             return []

@@ -166,6 +166,21 @@ def test_a_deadlock_is_reported_until_it_ends(leader, limits):
     assert leader.idle(2) == []
 
 
+def test_waiters_whose_loans_wait_for_a_slow_commit_are_not_deadlocked(leader):
+    parents = leader.fill()
+    children = [leader.submit("b") for _ in parents]
+    leader.delay()
+    leader.set_queue(name="other")
+    leader.tick(1)
+    for parent, child in zip(parents, children, strict=True):
+        leader.hold(parent, child)
+    assert not [line for line in leader.idle(5) if "deadlocked" in line]
+    assert {child.phase for child in children} == {"queued"}
+    leader.release()
+    assert leader.machine.status().get("problems", []) == []
+    assert {child.phase for child in children} == {"running"}
+
+
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_waiters_that_fill_the_pool_are_reported(leader, is_sent):
     for worker in leader.workers.reachable:
