@@ -84,6 +84,8 @@ def prepare(setup: str, shard: int, shards: int) -> Path:
         text = re.sub(r"timeout=TIMEOUT(\) == (1000|499500)\n)", r"timeout=4 * TIMEOUT\1", text)
         # Of 42 errbacks only the first is awaited. Await each, but keep the pause after it as short as it was.
         text = text.replace("check_max = int(timeout / ", "check_max = int((timeout or TIMEOUT) / ")
+        # Celery's Redis backend ignores a member of a reapplied chord that ends before the last one is sent.
+        text = re.sub(r"(add\.s\(1, 2\))(, add\.s\(3, 4\)\),\s+redis_count)", r"\1.set(countdown=3)\2", text)
         if file.name == "conftest.py":
             text += ONE_SHARD.format(shard, shards)
         if setup == "dida" and file.stem in ("test_canvas", "test_group_chains"):  # they mostly need only a server
