@@ -36,11 +36,12 @@ def endless() -> None:
     sum(range(10**15))
 """
 LOSE_ONE_TASK = """
-import os, sys
+import os, sys, traceback
 if "default_worker" in " ".join(sys.orig_argv):
     def audit(event, details):
-        if event == "socket.connect" and sys._getframe(2).f_globals["__name__"] == "dida.client.connections.sockets":
-            if os.path.exists("FOLDER/lose"):
+        if event == "socket.connect" and os.path.exists("FOLDER/lose"):
+            callers = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe())]
+            if any(name.startswith("dida.") for name in callers):
                 os.remove("FOLDER/lose")
                 os._exit(1)
     sys.addaudithook(audit)
@@ -115,6 +116,17 @@ def test_a_worker_finds_ray_again_after_a_restart(start):
     until("it is missed", lambda: state(d) != "connected", CONNECTED)
     until("it is reached again", lambda: state(d) == "connected", CONNECTED)
     assert d.submit("pid").value(60)
+
+
+@pytest.mark.long
+def test_a_worker_connects_again_when_its_ray_driver_has_crashed(start, tmp_path):
+    """Ray aborts that process if a task is cancelled just as it returns. Ray's client learns of it after 30 s."""
+    cluster, d = start("ray")
+    until("it is reached", lambda: state(d) == "connected", CONNECTED)
+    assert d.submit("pid").value(60)
+    cluster.kill_drivers()
+    (tmp_path / "gate").touch()
+    assert d.submit("hold", str(tmp_path / "gate")).value(CONNECTED) == "released"
 
 
 @pytest.mark.release

@@ -106,7 +106,8 @@ class RayCluster:
             node = subprocess.Popen(
                 [sys.executable, "-m", "ray.scripts.scripts", "start", *options.split(), *self._options.split()],
                 cwd=self._folder,
-                env=environment(self.variables),
+                # With gRPC's fork handlers, the client server often fails to start a driver, which costs 40 s.
+                env=environment({"GRPC_ENABLE_FORK_SUPPORT": "0", **self.variables}),
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
@@ -131,6 +132,13 @@ class RayCluster:
             if re.match(r"ray::\w*-r\d", name):
                 os.kill(pid, signal.SIGKILL)
                 return
+
+    def kill_drivers(self) -> None:
+        """Kill the process that Ray's client server has started for each client. The server itself stays."""
+        drivers = [pid for pid, command in self._processes() if "--mode=specific-server" in command]
+        assert drivers, "no client is connected"
+        for pid in drivers:
+            os.kill(pid, signal.SIGKILL)
 
     def restart(self) -> None:
         """Kill the node, and start another at the same address."""
