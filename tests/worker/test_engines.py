@@ -23,6 +23,7 @@ from dida.protocols.wire.messages import Error
 from dida.protocols.wire.records import StepMeta
 from dida.protocols.wire.runs import ListOperators
 from dida.worker.core.timing import Timing
+from dida.worker.engines.engine import EngineAway
 from dida.worker.runner import messages as m
 from dida.worker.runner.code import unpacked
 from dida.worker.runner.code.loading import OperatorFolder
@@ -177,6 +178,25 @@ async def test_a_task_that_is_lost_before_it_begins_is_sent_again_on_the_same_co
     engine.submit = lose
     assert isinstance(await stage.outcome(stage.request("Op@w1")), Ended)
     assert connections == []
+
+
+@pytest.mark.system
+@pytest_twisted.ensureDeferred
+async def test_an_engine_that_is_lost_at_a_submission_no_longer_counts_as_connected(stage, engine, monkeypatch):
+    put(stage, "return 'out'")
+    engines = stage.workers["w1"].operators.engines
+    await until(lambda: engines.states == {"dask": "connected"})
+    while_connecting = []
+
+    def fail(key, task, on_over, needs):
+        del engine.submit
+        raise EngineAway("the driver has died")
+
+    monkeypatch.setattr(engine, "connect", lambda look: while_connecting.append(engines.states))
+    engine.submit = fail
+    assert isinstance(await stage.outcome(stage.request("Op@w1")), Ended)
+    assert while_connecting == [{"dask": "the driver has died"}]
+    assert engines.states == {"dask": "connected"}
 
 
 @pytest.mark.release

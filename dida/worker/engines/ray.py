@@ -97,7 +97,7 @@ class Ray:
     def abandon(self, key: str, begun: bool) -> None:
         """Cancel a task that has not begun. One that has is killed by a later survey, unless it has returned by then.
 
-        Most are just returning, and to cancel one at that moment can block the client for ever.
+        Most are just returning, and to cancel one at that moment can crash the client's driver on the head node.
         """
         if key not in self._results:
             return

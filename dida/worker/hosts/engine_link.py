@@ -158,10 +158,11 @@ class EngineLink:
             self._reconnect()
 
     def _away(self, failure: Failure) -> None:
-        if failure.check(EngineAway):
-            self._reconnect()
-        else:
+        if not failure.check(EngineAway):
             _logged(failure)
+        elif not self._connecting:
+            self._note(failure.getErrorMessage(), False)
+            self._reconnect()
 
     def _over(self, key: str, problem: str) -> None:
         """The engine expects nothing more of a task: it has failed to begin it, or has lost it before."""
