@@ -3,37 +3,62 @@
 It has asyncio's usual size, since programs rely on that to bound their connections. While it is full, a task that has
 no call at work may still make one, so the runs of one task cannot stop all others. A call that waits for another run is
 not at work, since that run may need a thread too.
+
+The calls at work may also be waiting for a lock or a connection that another run of their task took in an earlier call.
+So if none of them ends, the oldest such run gets a spare thread. They may as well be slow, which looks the same, so
+each thread beyond the usual size makes the wait for the next one four times as long.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from itertools import count
-from threading import Lock, local
+from threading import Lock, Thread, local
 from typing import Any, NamedTuple, TypeVar
 
+from attrs import define, field
+
 from dida.functions.origin import current_run
+from dida.protocols.clock import monotonic
 
 T = TypeVar("T")
 
 MAX_SPARE = 1000
 """The most threads beyond the usual size. They start on demand."""
+STALL_SECONDS = 0.5
+"""If none of a task's calls starts or ends for this long, one of its runs may get a spare thread."""
+WATCH_SECONDS = 0.1
+"""The pause between two checks for a stall."""
 
-calling_task: ContextVar[str] = ContextVar("calling_task", default="")
-"""The name of the task whose step runs in this context."""
+
+@define(eq=False)
+class Caller:
+    """An attempt that makes calls."""
+
+    task: str = ""
+    began: float = field(factory=monotonic)
+    has_called: bool = False
+    """True once one of its calls has started, which may have taken a lock."""
+    running: int = 0
+    spare_call: Future[Any] | None = None
+    """Its latest call in the spare thread that a stall has given it. It may use that thread until it ends."""
+
+
+current_caller: ContextVar[Caller] = ContextVar("current_caller")
 _this_thread = local()
 
 
 class _Call(NamedTuple):
     number: int
-    task: str
+    caller: Caller
     work: Callable[[], Any]
     future: Future[Any]
     context: Context
@@ -56,14 +81,24 @@ class SharedExecutor(ThreadPoolExecutor):
         """Of the usual threads."""
         self._at_work: Counter[str] = Counter()
         self._waiting: dict[str, deque[_Call]] = {}
+        self._admitted: deque[_Call] = deque()
+        """The calls that start even if the executor is full."""
+        self._last_progress: dict[str, float] = {}
+        """When a call of each task last started or ended."""
+        self._is_watching = False
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        call = _Call(next(self._numbers), calling_task.get(), partial(fn, *args, **kwargs), Future(), copy_context())
+        caller = current_caller.get(None) or Caller()
+        call = _Call(next(self._numbers), caller, partial(fn, *args, **kwargs), Future(), copy_context())
         self.calls[call.future] = current_run.get()
         call.future.add_done_callback(self.calls.pop)
         with self._lock:
-            self._waiting.setdefault(call.task, deque()).append(call)
+            if caller.spare_call is not None and caller.spare_call.done():
+                self._admit(call)
+            else:
+                self._waiting.setdefault(caller.task, deque()).append(call)
         self._start_calls()
+        self._start_watching()
         return call.future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -90,23 +125,68 @@ class SharedExecutor(ThreadPoolExecutor):
 
     def _next_call(self) -> _Call | None:
         """Take the oldest call that may start. A task that has none at work goes first."""
+        if self._admitted:
+            return self._admitted.popleft()
+
         has_room = self._running < self._size
         allowed = [calls[0] for task, calls in self._waiting.items() if has_room or not self._at_work[task]]
         if not allowed:
             return None
-        call = min(allowed, key=lambda each: (self._at_work[each.task] > 0, each.number))
-        self._waiting[call.task].popleft()
-        if not self._waiting[call.task]:
-            del self._waiting[call.task]
+        call = min(allowed, key=lambda each: (self._at_work[each.caller.task] > 0, each.number))
+        self._dequeue(call)
         return call
+
+    def _dequeue(self, call: _Call) -> None:
+        task = call.caller.task
+        self._waiting[task].remove(call)
+        if not self._waiting[task]:
+            del self._waiting[task]
+
+    def _admit(self, call: _Call) -> None:
+        call.caller.spare_call = call.future
+        self._admitted.append(call)
+
+    def _start_watching(self) -> None:
+        with self._lock, suppress(RuntimeError):  # if no thread can start, neither can a spare one
+            if self._waiting and not self._is_watching:
+                # In an empty context, the thread belongs to no attempt.
+                Context().run(Thread, target=self._watch, name="executor-stalls", daemon=True).start()
+                self._is_watching = True
+
+    def _watch(self) -> None:
+        """Look for stalls as long as any call is waiting."""
+        while True:
+            time.sleep(WATCH_SECONDS)
+            self.relieve_stalls(monotonic())
+            with self._lock:
+                if not self._waiting:
+                    self._is_watching = False
+                    return
+
+    def relieve_stalls(self, now: float) -> None:
+        """Give a spare thread to one run of each task whose calls have stood still for too long."""
+        with self._lock:
+            for task, calls in list(self._waiting.items()):
+                excess = max(0, self._at_work[task] - self._size)
+                if (now - self._last_progress.get(task, now)) / STALL_SECONDS < 4**excess:
+                    continue
+                candidates = [call for call in calls if call.caller.has_called and not call.caller.running]
+                if candidates:
+                    oldest = min(candidates, key=lambda call: call.caller.began)
+                    self._dequeue(oldest)
+                    self._admit(oldest)
+        self._start_calls()
 
     def _count(self, call: _Call, is_usual: bool, change: int) -> None:
         self._running += change
         self._free -= change * is_usual
-        self._at_work[call.task] += change
+        self._at_work[call.caller.task] += change
+        self._last_progress[call.caller.task] = monotonic()
+        call.caller.running += change
+        call.caller.has_called = True
 
     def _work(self, call: _Call, is_usual: bool) -> None:
-        _this_thread.on_wait = partial(self._on_wait, call.task)
+        _this_thread.on_wait = partial(self._on_wait, call.caller.task)
         _complete(call.future, call.work)
         del _this_thread.on_wait
         with self._lock:

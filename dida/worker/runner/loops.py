@@ -29,7 +29,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner import programs
 from dida.worker.runner.attempt import Attempt
 from dida.worker.runner.awaited_tasks import StepTask, cancel_awaited, cancel_step, forget_waits, watch_gather
-from dida.worker.runner.executor import SharedExecutor, calling_task
+from dida.worker.runner.executor import Caller, SharedExecutor, current_caller
 from dida.worker.runner.failures import lacking
 from dida.worker.runner.policy import Operator
 from dida.worker.runner.storage import StorageCalls
@@ -134,7 +134,7 @@ class Loop:
         async def main() -> None:
             task.remove_done_callback(never_ran)
             _in_step.set(True)
-            calling_task.set(attempt.start.name)
+            current_caller.set(Caller(attempt.start.name))
             done = await run_in_this_task(attempt, operator)
             if isinstance(done.outcome, m.Failed):
                 cancel_awaited(task)

@@ -19,7 +19,7 @@ from dida.worker.runner import holdups, loops
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.source import CodeSource
-from dida.worker.runner.executor import SharedExecutor, calling_task
+from dida.worker.runner.executor import Caller, SharedExecutor, current_caller
 from dida.worker.server.execution import Operators
 from tests.support.fakes import until
 
@@ -120,7 +120,7 @@ async def test_the_single_thread_of_asgiref(loop, released):
 
 def in_task(task, run, call, *arguments):
     context = Context()
-    context.run(calling_task.set, task)
+    context.run(current_caller.set, Caller(task))
     context.run(current_run.set, run)
     return context.run(call, *arguments)
 

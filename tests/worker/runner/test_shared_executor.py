@@ -2,14 +2,15 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
-from threading import Event, get_ident
+from threading import Event, Lock, get_ident
 
 import pytest
 import pytest_twisted
 
 from dida.protocols.wire.chains import Ended
 from dida.worker.runner import loops
-from dida.worker.runner.executor import SharedExecutor, not_at_work
+from dida.worker.runner.executor import STALL_SECONDS, Caller, SharedExecutor, current_caller, not_at_work
+from tests.support.fakes import until
 from tests.worker.test_loops import put
 from tests.worker.test_node import stage as stage
 
@@ -43,6 +44,72 @@ async def test_a_task_gets_a_thread_while_another_has_filled_the_executor(stage,
     )
     assert isinstance(await stage.outcome(stage.request("Fills@w1", "Asks@w1")), Ended)
     assert released.wait(30)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_run_gets_a_thread_while_those_that_wait_for_its_lock_have_filled_the_executor(stage, monkeypatch):
+    executor, lock = SharedExecutor(size=1), Lock()
+    monkeypatch.setattr(loops, "SharedExecutor", lambda: executor)
+    monkeypatch.setattr("sys.lock", lock, raising=False)
+    monkeypatch.setattr("sys.may_go_on", False, raising=False)
+    body = """import sys
+        assert await asyncio.to_thread(sys.lock.acquire, timeout=20)
+        while not sys.may_go_on:
+            await asyncio.sleep(0.01)
+        await asyncio.to_thread(sys.lock.release)
+        return ''"""
+    put(stage, Locks=body)
+    await stage.send(stage.request("Locks@w1"))
+    await until(lambda: lock.locked() and not executor.calls)
+    await stage.send(stage.request("Locks@w1"))
+    await until(lambda: executor.calls)
+
+    monkeypatch.setattr("sys.may_go_on", True)
+    await until(lambda: len(stage.told.ended) == 2)
+    assert not lock.locked()
+
+
+@pytest.fixture
+def frozen_executor(monkeypatch):
+    """An executor with one thread, whose clock stays at zero."""
+    monkeypatch.setattr("dida.worker.runner.executor.monotonic", lambda: 0.0)
+    return SharedExecutor(size=1)
+
+
+def submit_for(caller, executor, function):
+    context = copy_context()
+    context.run(current_caller.set, caller)
+    return context.run(executor.submit, function)
+
+
+def test_slow_calls_get_spare_threads_ever_more_rarely_and_the_oldest_run_first(frozen_executor, released):
+    callers = [Caller("slow", began, has_called=True) for began in (0, 3, 2, 1)]
+    for caller in callers * 2:
+        submit_for(caller, frozen_executor, released.wait)
+
+    for stalls, running in [(0.9, [1, 0, 0, 0]), (1, [1, 0, 0, 1]), (3.9, [1, 0, 0, 1]), (4, [1, 0, 1, 1])]:
+        frozen_executor.relieve_stalls(stalls * STALL_SECONDS)
+        assert [caller.running for caller in callers] == running
+
+
+def test_the_first_call_of_a_run_waits_however_slow_the_others_are(frozen_executor, released):
+    callers = [Caller("slow"), Caller("slow")]
+    for caller in callers:
+        submit_for(caller, frozen_executor, released.wait)
+    frozen_executor.relieve_stalls(3600)
+    assert [caller.running for caller in callers] == [1, 0]
+
+
+def test_a_run_keeps_its_spare_thread_for_one_call_at_a_time(frozen_executor, released):
+    holder = Caller("locks", has_called=True)
+    submit_for(Caller("locks"), frozen_executor, released.wait)
+    first = submit_for(holder, frozen_executor, int)
+    frozen_executor.relieve_stalls(STALL_SECONDS)
+    assert first.result(30) == 0
+    assert submit_for(holder, frozen_executor, int).result(30) == 0
+
+    calls = [submit_for(holder, frozen_executor, released.wait) for _ in range(2)]
+    assert holder.spare_call is calls[0]
 
 
 def test_a_call_that_waits_for_a_run_leaves_room_for_that_runs_call():
