@@ -2,6 +2,9 @@
 
 A step runs while the thread that has started it holds the lock. The step's event loop is in another thread, and may
 call the client too. So the threads that have the step's context take turns with a lock of the step instead.
+
+A thread that the step has merely started joins them only once the step waits. Otherwise it would run other tasks, and
+skip time, in the middle of a step that does not need it.
 """
 
 from __future__ import annotations
@@ -10,16 +13,48 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
-from threading import RLock
+from threading import RLock, Thread, get_ident
+from traceback import walk_stack
 
 from dida.base.step_variables import StepVariable
+from dida.protocols.clock import monotonic
 from dida.testing.lendable_loop import LendableLoop
+from dida.worker.runner.stacks import current_frames
 
 RECHECK_SECONDS = 0.01
 """How often a waiting thread checks that it still waits for the right lock."""
+ADMIT_AFTER_SECONDS = 2.0
+"""How long a step's thread waits for the step to end, if its stack shows no wait. It may be polling that thread."""
+_WAITS = frozenset({"Condition.wait", "Thread.join"})
+_NOT_WAITS = frozenset({"Thread.start", "InTest._run_on_asyncio"})
+"""These functions block the step's thread although the step's code does not wait for anything."""
 
 _step_locks: StepVariable[tuple[RLock, ...]] = StepVariable("step_locks", ())
 """The locks of the steps that this context is inside, outermost first."""
+
+
+class _Step:
+    """Decides when the threads that the current step starts may use its lock."""
+
+    def __init__(self) -> None:
+        self._thread = get_ident()
+        self._admit_at: float | None = None
+        self._is_open = False
+
+    def admits_threads(self) -> bool:
+        """Once this is true, it stays so."""
+        if self._admit_at is None:
+            self._admit_at = monotonic() + ADMIT_AFTER_SECONDS
+        if not self._is_open and (monotonic() >= self._admit_at or self._is_waiting()):
+            self._is_open = True
+        return self._is_open
+
+    def _is_waiting(self) -> bool:
+        innermost = current_frames().get(self._thread)
+        if innermost is None or innermost.f_globals.get("__name__") != Thread.__module__:
+            return False
+        calls = {frame.f_code.co_qualname for frame, _ in walk_stack(innermost)}
+        return bool(calls & _WAITS) and calls.isdisjoint(_NOT_WAITS)
 
 
 class SystemLock:
@@ -27,7 +62,7 @@ class SystemLock:
 
     def __init__(self) -> None:
         self._own = RLock()
-        self._lent: set[RLock] = set()
+        self._lent: dict[RLock, _Step] = {}
 
     def held(self) -> AbstractContextManager[None]:
         """Wait for the caller's turn."""
@@ -37,19 +72,23 @@ class SystemLock:
     def lent(self) -> Iterator[None]:
         """Admit the threads that get a copy of the current context. All others keep waiting."""
         lock = RLock()
-        self._lent.add(lock)
+        self._lent[lock] = _Step()
         token = _step_locks.set((*_step_locks.get(), lock))
         try:
             yield
         finally:
             _step_locks.reset(token)
             with lock:
-                self._lent.remove(lock)
+                del self._lent[lock]
 
     def _for_caller(self) -> RLock:
-        for lock in (lock_of_loop(), *reversed(_step_locks.get())):
+        for lock in (lock_of_loop(), *reversed(_step_locks.get_own())):
             if lock is not None and lock in self._lent:
                 return lock
+
+        for inherited in reversed(_step_locks.get()):
+            if step := self._lent.get(inherited):
+                return inherited if step.admits_threads() else self._own
         return self._own
 
 

@@ -1,5 +1,7 @@
 """The threads of a task follow its rules while the attempt lasts, and get nothing of the application's context."""
 
+import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from multiprocessing.pool import ThreadPool
@@ -169,3 +171,42 @@ def test_run_is_an_ordinary_method_until_its_thread_starts(client):
         return Job().run(answer=42)
 
     assert client.call(calls_directly) == 42
+
+
+@pytest.mark.parametrize("delay", [0, 3600])
+def test_in_a_test_a_background_thread_sends_once_its_task_has_ended(client, shared_pool, monkeypatch, delay):
+    monkeypatch.setattr("dida.testing.lock.ADMIT_AFTER_SECONDS", 600)
+    sends = []
+
+    @dida.task
+    def order() -> bool:
+        sends.append(shared_pool.submit(lambda: price.options(delay=delay).enqueue(7).value()))
+        time.sleep(0.3)  # the thread would send meanwhile
+        return sends[0].done()
+
+    assert order.enqueue().value() is False
+    assert sends[0].result(30) == 7
+
+
+def test_in_a_test_the_background_thread_of_a_coroutine_waits_too(client, shared_pool, monkeypatch):
+    monkeypatch.setattr("dida.testing.lock.ADMIT_AFTER_SECONDS", 600)
+    sends = []
+
+    @dida.task
+    async def order() -> bool:
+        sends.append(shared_pool.submit(price.enqueue, 7))
+        await asyncio.sleep(0.3)  # the thread would send meanwhile
+        return sends[0].done()
+
+    assert order.enqueue().value() is False
+    assert sends[0].result(30).value() == 7
+
+
+def test_in_a_test_a_thread_sends_at_once_if_its_task_waits_for_it(client, monkeypatch):
+    monkeypatch.setattr("dida.testing.lock.ADMIT_AFTER_SECONDS", 600)
+
+    @dida.task
+    def order() -> int:
+        return in_executor(lambda: price.enqueue(7).value())
+
+    assert order.enqueue().value() == 7
