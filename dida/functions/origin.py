@@ -51,7 +51,7 @@ class OpenBulk(Protocol):
 
 
 open_bulk: ContextVar[OpenBulk | None] = ContextVar("open_bulk", default=None)
-"""That of the `dida.bulk` block around the caller."""
+"""Collects the sends of the `dida.bulk` block around the caller."""
 
 
 def bulk_for_send() -> OpenBulk | None:

@@ -77,7 +77,7 @@ class NewRun(Struct, forbid_unknown_fields=True, kw_only=True):
     deadline: Annotated[float, Meta(gt=0, le=86_400)] = 10.0
     """Seconds for the run to be accepted."""
     input_form: InputForm | None = None
-    """That of the run whose `input` this is. Without it, the unset fields of Pydantic models arrive as set."""
+    """The form of an `input` that was copied from a run. Without it, unset fields of Pydantic models arrive as set."""
     run_deadline: Deadline | None = None
     add_fields(vars(), RunOptions, _in_new_run)
 

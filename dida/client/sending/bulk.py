@@ -114,7 +114,7 @@ class Bulk:
                 raise self._problem
 
     def finish(self) -> None:
-        """Do the same at the end of the block, where an interrupt drops the other sends."""
+        """Flush at the end of the block. An interrupt gets a note that says how many sends are stored."""
         try:
             self.flush()
         except KeyboardInterrupt as interrupt:

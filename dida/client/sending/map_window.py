@@ -35,7 +35,7 @@ MAX_KEY = 190
 READING_TIME = 0.05
 """The seconds for which it reads a slow input before it sends what it has, and looks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
-"""Those that concern only their own item."""
+"""The errors that concern only their own item."""
 
 
 class _Item:

@@ -106,7 +106,7 @@ class Results(_Map, Generic[R]):
 
 
 class AsyncResults(_Map, Generic[R]):
-    """The same for `task.amap` and `async for`."""
+    """The values of `task.amap`, in the order of its inputs. It sends the items while `async for` reads it."""
 
     _method = "amap"
 

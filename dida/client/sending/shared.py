@@ -125,7 +125,7 @@ class _TimedDriver(Driver):
     """Returns where the system is now. It is set if that may change, because `dida up` has chosen its ports."""
     restart_seen_at: float | None = None
     url: tuple[str, ...] = ()
-    """That of its `Destination`."""
+    """The URLs of its `Destination`."""
 
     async def _reply(self, step: Ask) -> Reply:
         call = _call.get(None)

@@ -18,7 +18,7 @@ MAX_RUNS = 1000
 MAX_OUTPUT = 4096
 """The most characters of an output that the reply to `await-runs` has."""
 MAX_OUTPUTS = 128 * 1024
-"""The same for all its outputs together."""
+"""The most characters of all outputs together in the reply to `await-runs`."""
 
 
 class StartRuns(Request, frozen=True):

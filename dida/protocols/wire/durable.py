@@ -112,7 +112,7 @@ class ChangeSchedule(Request, frozen=True):
     declared_by: Annotated[str, Meta(max_length=5000)] = ""
     """That file, as HOST:PATH."""
     shape: Annotated[str, Meta(max_length=MAX_SHAPE)] = ""
-    """That of the input, as in `CallInfo`. Releases up to 0.8 ignore it."""
+    """The shape of the input, as in `CallInfo`. Releases up to 0.8 ignore it."""
 
 
 class ChangeScheduleIf(ChangeSchedule, frozen=True):

@@ -312,5 +312,5 @@ class ListOperators(Request, frozen=True):
     needed: tuple[str, ...] | None = None
     """From a scheduler since release 0.9: the operators to import, because runs wait for their specs."""
     suspect: tuple[str, ...] = ()
-    """Those of them that a worker was importing when it died. They are tried in another process first."""
+    """The needed operators that a worker was importing when it died. They are tried in another process first."""
     permission: ClassVar[Permission] = Permission.VIEWER

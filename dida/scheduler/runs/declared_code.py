@@ -31,7 +31,7 @@ class OwnCode(NamedTuple):
     """The names and patterns of the operators whose arguments and results must not be shown."""
     aliases: Mapping[str, str] = {}
     queues: tuple[ChangeQueue, ...] = ()
-    """Those that it names, each with the limits that it gets if it is new."""
+    """The queues that the code names, each with the limits that it gets if it is new."""
     is_outdated: bool = False
     """True for a worker that is too old to report what is sensitive."""
 
@@ -45,7 +45,7 @@ class DeclaredCode:
         """By worker, in the order of their last changes."""
         self._listed: Specs = {}
         self._last_known: dict[str, TaskSpec] = {}
-        """The same, and the specs of workers that have gone, until another one lists those names."""
+        """The listed specs, and those of workers that have gone, until another one lists those names."""
         self._own_patterns: frozenset[str] = frozenset()
         self.sensitive = Patterns()
         """The patterns of the workers' own code and of the current deployment."""

@@ -52,7 +52,7 @@ class OperatorNames:
     sensitive: Sequence[str] = ()
     """The patterns of `[app]`."""
     queues: Sequence[str] = ()
-    """Those that the code names."""
+    """The queues that the code names."""
     imported_ahead: Collection[str] = ()
     """The operators of a folder that are imported before any run needs them."""
 

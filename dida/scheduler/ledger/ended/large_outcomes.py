@@ -49,7 +49,7 @@ class LargeOutcomes:
         self.unwanted: dict[str, float] = {}
         """The blobs of moved runs that are gone, each with the time at which it was written."""
         self.written: dict[str, float] = {}
-        """The same for the moved runs that are kept."""
+        """The blobs of moved runs that are kept, each with the time at which it was written."""
         self._environment = environment
         self._inline_bytes = 0
         self._moved: OrderedDict[Job, int] = OrderedDict()

@@ -177,7 +177,7 @@ class Job(Row, eq=False):
     moved: float = 0.0
     """When its large values went to the blob store, to make room for other outcomes. Releases up to 0.8 ignore it."""
     shared_blobs: tuple[str, ...] = ()
-    """Those of its blobs that somebody else had stored before that. They keep their grace period."""
+    """The blobs that somebody else had already stored when its values moved. They keep their grace period."""
 
     def option(self, name: str) -> Any:
         """Return the value of a run option."""
