@@ -19,6 +19,8 @@ class Lifetime(Protocol):
     """Tells whether an attempt has ended."""
 
     is_closed: bool
+    is_interrupted: bool
+    """True once its outcome no longer counts, although its thread may go on."""
 
 
 current_attempt: ContextVar[Lifetime | None] = ContextVar("current_attempt", default=None)

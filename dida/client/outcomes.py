@@ -90,6 +90,8 @@ class Started(Struct, eq=False, weakref=True):
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
     is_stored: bool = False
     """True if a scheduler has acknowledged it as durable. If that knows nothing of it later, it has ended."""
+    is_overdue: bool = False
+    """True once a wait for many runs has given up on its outbox row, so reading its result need not wait again."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

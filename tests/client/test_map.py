@@ -6,10 +6,21 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from twisted.internet.task import Clock
 
 import dida
+from dida.client.effects import Ask
+from dida.client.outcomes import Started
+from dida.client.requests.batches import Awaiter
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.run_calls import RELAY_TIMEOUT
 from dida.client.sending import map_window
-from dida.errors import BadRequest, IdInUse, TimedOut, Unavailable
+from dida.errors import NO_SUCH_RUN, BadRequest, IdInUse, NoSuchRun, TimedOut, Unavailable
+from dida.protocols.lines import ok
+from dida.protocols.wire.batches import AwaitRuns
+from dida.protocols.wire.messages import Error
+from dida.worker.runner import messages as m
+from dida.worker.runner.attempt import Attempt
 
 pytestmark = pytest.mark.usefixtures("dida_client")
 executed = []
@@ -317,3 +328,62 @@ def test_a_result_in_the_blob_store_is_fetched():
 
     sizes = [1, 2 * 2**20]
     assert [len(each) for each in text.map(sizes)] == sizes
+
+
+@pytest.mark.parametrize(("message", "sent"), [(m.End(0, "cancelled"), 3), (m.StopSoon(0), 10)])
+def test_the_map_of_a_task_stops_when_its_attempt_no_longer_counts(monkeypatch, message, sent):
+    """A thread cannot be stopped, and the task has no loop of its own in which to check `ctx.cancelled`."""
+    attempts, run = [], Attempt.run
+
+    def keep(attempt, operator):
+        attempts.append(attempt)
+        return run(attempt, operator)
+
+    def numbers():
+        yield from range(3)
+        attempts[0].receive(message)
+        yield from range(3, 10)
+
+    @dida.task
+    def total() -> int:
+        return sum(square.map(numbers(), concurrency=1))
+
+    monkeypatch.setattr(Attempt, "run", keep)
+    outcome = total.enqueue()
+    if sent < 10:
+        with pytest.raises(dida.RunFailed, match="its map sends no more"):
+            outcome.value()
+    assert executed == list(range(sent))
+
+
+def test_rolled_back_runs_of_an_outbox_share_one_wait():
+    clock = Clock()
+    talk = Conversation(["localhost:1"], "session", clock.seconds)
+    talk.nodes.schedulers = list(talk.nodes.urls)
+    runs = [Started(f"r0-{number:014}sql") for number in range(3)]
+
+    def reply_to(step):
+        if not isinstance(step, Ask):
+            return clock.advance(step.seconds)
+        if isinstance(step.request, AwaitRuns):
+            return ok(unknown=[run.id for run in runs])
+        return Error(NO_SUCH_RUN, (step.request.run,))
+
+    def drive(call):
+        reply = None
+        try:
+            while True:
+                reply = reply_to(call.send(reply))
+        except StopIteration as stop:
+            return stop.value
+
+    awaiter = Awaiter(talk)
+    assert not drive(awaiter.some_ended(runs))
+    clock.advance(RELAY_TIMEOUT)
+    assert list(drive(awaiter.some_ended(runs))) == runs
+
+    given_up_at = clock.seconds()
+    for run in runs:
+        with pytest.raises(NoSuchRun, match="outbox"):
+            drive(talk.ended(run, None))
+    assert clock.seconds() == given_up_at

@@ -90,5 +90,6 @@ class Awaiter:
         except DidaError as problem:
             if self._talk.executes_senders_code or not isinstance(problem, Unavailable | TimedOut):
                 raise  # in a test, no more time can end it
-            return "unsent" in problem.object and self._talk.now() > self._gives_up_on_outbox
+            run.is_overdue = "unsent" in problem.object and self._talk.now() > self._gives_up_on_outbox
+            return run.is_overdue
         return True

@@ -56,6 +56,7 @@ RELAY_TIMEOUT = 120.0
 """The seconds for which a wait without a timeout expects an outbox row's run, which may have been rolled back."""
 UNSENT = "its transaction has not committed, or its outbox row has not been sent: see dida outbox"
 HELD = "its outbox row is part of this open transaction: wait for the run after the commit"
+MISSING_WORKER = "a run is waiting for {}: unless workers are restarting, see dida tasks, and the modules under [app]"
 INTERACTIVE = (
     "{} is defined in this notebook or shell, but the workers run their own code of that name, if they have any:"
     " put it in a module of your application, and import it"
@@ -291,7 +292,7 @@ class RunCalls(BlobCalls):
                 )
             except DidaError as problem:
                 if left and (worker := _missing_worker(problem)):
-                    self.warn_once(f"a run is waiting for {worker}: see dida tasks, and the modules under [app]")
+                    self.warn_once(MISSING_WORKER.format(worker))
                 if problem.code == errors.NO_SUCH_RUN and run.request is not None and left:
                     if dropped and "deleted" in problem.object:
                         raise
@@ -304,7 +305,7 @@ class RunCalls(BlobCalls):
                     run.id = problem.object["joined"]
                 elif _may_be_unsent(run.id, problem):
                     if relayed_by is None:
-                        relayed_by = self._now() + RELAY_TIMEOUT
+                        relayed_by = self._now() + (0.0 if run.is_overdue else RELAY_TIMEOUT)
                     yield from self._await_relay(run.id, relayed_by, timeout)
                 elif problem.code == errors.NO_SUCH_RUN and run.is_stored and len(problem.words) == 1:
                     text = f"it has ended, but {OUTCOME_DROPPED}, unless it was deleted or lost with the storage"

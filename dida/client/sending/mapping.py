@@ -11,12 +11,13 @@ from threading import Lock, Timer, current_thread
 from typing import Any, Generic, Self, TypeVar
 from weakref import finalize
 
+from dida.base.step_variables import current_attempt
 from dida.client.requests.streams import check_map_options
 from dida.client.sending import enqueuing
 from dida.client.sending.enqueuing import Function
 from dida.client.sending.map_window import READING_TIME, MapWindow
 from dida.client.sending.shared import test_client
-from dida.errors import BadRequest
+from dida.errors import BadRequest, Unavailable
 from dida.functions.warnings import advise
 
 R = TypeVar("R")
@@ -183,12 +184,20 @@ def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[
                 is_reading = meanwhile.take(next(inputs, None))
             except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
                 is_reading = meanwhile.take(None, problem)
+        _check_attempt()
         if window.should_send:
             window.send()
         if window.has_result:
             yield from window.take_at_once() or [window.drive(window.take())]
         else:
             window.drive(window.wait())
+
+
+def _check_attempt() -> None:
+    """Raise Unavailable in a task that has been given up. Unlike a coroutine, its thread cannot be cancelled."""
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.is_interrupted and not attempt.is_closed:
+        raise Unavailable("the task was cancelled or has timed out, so its map sends no more")
 
 
 async def _awaited_values(

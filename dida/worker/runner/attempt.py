@@ -328,6 +328,7 @@ class Attempt:
     def _end(self, end: m.End) -> None:
         self._link.ended = True
         self._link.is_interrupted = True
+        self._sends.is_interrupted = True
         self._link.aborted = end.aborted
         if self._interruption is None:
             self._interruption = end.why

@@ -29,6 +29,7 @@ class Sends:
         self.waited = 0.0
         """The seconds for which the sends that have ended have waited."""
         self.is_closed = False
+        self.is_interrupted = False
         self._id = id
         self._channel = channel
         self._pid = pid
