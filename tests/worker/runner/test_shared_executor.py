@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
-from threading import Event, Lock, get_ident
+from threading import Event, Lock, Thread, get_ident
 
 import pytest
 import pytest_twisted
@@ -110,6 +110,50 @@ def test_a_run_keeps_its_spare_thread_for_one_call_at_a_time(frozen_executor, re
 
     calls = [submit_for(holder, frozen_executor, released.wait) for _ in range(2)]
     assert holder.spare_call is calls[0]
+
+
+def test_a_stall_counts_from_the_latest_call_of_the_task(monkeypatch, released):
+    now = 0.0
+    monkeypatch.setattr("dida.worker.runner.executor.monotonic", lambda: now)
+    executor, waiter = SharedExecutor(size=1), Caller("busy", has_called=True)
+    submit_for(Caller("busy"), executor, int).result(30)
+
+    now = 3600.0
+    started = Event()
+    submit_for(Caller("busy"), executor, lambda: started.set() or released.wait())
+    assert started.wait(30)
+    submit_for(waiter, executor, released.wait)
+    for stalls, running in [(0.9, 0), (1.1, 1)]:
+        executor.relieve_stalls(now + stalls * STALL_SECONDS)
+        assert waiter.running == running
+
+
+def test_a_task_that_has_only_some_of_the_threads_gets_a_spare_one_no_sooner(monkeypatch, released):
+    monkeypatch.setattr("dida.worker.runner.executor.monotonic", lambda: 0.0)
+    executor, waiter = SharedExecutor(size=2), Caller("slow", has_called=True)
+    for caller in (Caller("other"), Caller("slow"), waiter):
+        submit_for(caller, executor, released.wait)
+    for stalls, running in [(0.9, 0), (1, 1)]:
+        executor.relieve_stalls(stalls * STALL_SECONDS)
+        assert waiter.running == running
+
+
+def test_a_stall_after_a_quiet_period_is_noticed_too(monkeypatch, released):
+    watchers = []
+
+    def watcher(**options):
+        watchers.append(Thread(**options))
+        return watchers[-1]
+
+    monkeypatch.setattr("dida.worker.runner.executor.Thread", watcher)
+    monkeypatch.setattr("dida.worker.runner.executor.STALL_SECONDS", 0.01)
+    executor = SharedExecutor(size=1)
+    submit_for(Caller("locks"), executor, released.wait)
+    for _ in range(2):
+        call = submit_for(Caller("locks", has_called=True), executor, int)
+        watchers[-1].join(30)
+        assert not watchers[-1].is_alive()
+        assert call.result(20) == 0
 
 
 def test_a_call_that_waits_for_a_run_leaves_room_for_that_runs_call():
