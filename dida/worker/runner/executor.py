@@ -175,15 +175,17 @@ class SharedExecutor(ThreadPoolExecutor):
                     oldest = min(candidates, key=lambda call: call.caller.began)
                     self._dequeue(oldest)
                     self._admit(oldest)
+                    self._last_progress[task] = now
         self._start_calls()
 
     def _count(self, call: _Call, is_usual: bool, change: int) -> None:
         self._running += change
         self._free -= change * is_usual
         self._at_work[call.caller.task] += change
-        self._last_progress[call.caller.task] = monotonic()
         call.caller.running += change
         call.caller.has_called = True
+        if call.caller.spare_call is None:  # a run with a thread of its own says nothing about the others
+            self._last_progress[call.caller.task] = monotonic()
 
     def _work(self, call: _Call, is_usual: bool) -> None:
         _this_thread.on_wait = partial(self._on_wait, call.caller.task)

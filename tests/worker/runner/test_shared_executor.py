@@ -87,7 +87,7 @@ def test_slow_calls_get_spare_threads_ever_more_rarely_and_the_oldest_run_first(
     for caller in callers * 2:
         submit_for(caller, frozen_executor, released.wait)
 
-    for stalls, running in [(0.9, [1, 0, 0, 0]), (1, [1, 0, 0, 1]), (3.9, [1, 0, 0, 1]), (4, [1, 0, 1, 1])]:
+    for stalls, running in [(0.9, [1, 0, 0, 0]), (1, [1, 0, 0, 1]), (4.9, [1, 0, 0, 1]), (5, [1, 0, 1, 1])]:
         frozen_executor.relieve_stalls(stalls * STALL_SECONDS)
         assert [caller.running for caller in callers] == running
 
@@ -154,6 +154,22 @@ def test_a_stall_after_a_quiet_period_is_noticed_too(monkeypatch, released):
         watchers[-1].join(30)
         assert not watchers[-1].is_alive()
         assert call.result(20) == 0
+
+
+def test_a_run_that_polls_in_its_spare_thread_hides_no_stall(frozen_executor, released, monkeypatch):
+    poller, holder = (Caller("locks", began, has_called=True) for began in (0, 1))
+    submit_for(Caller("locks"), frozen_executor, released.wait)
+    poll = submit_for(poller, frozen_executor, int)
+    submit_for(holder, frozen_executor, released.wait)
+    frozen_executor.relieve_stalls(STALL_SECONDS)
+    poll.result(30)
+    frozen_executor.relieve_stalls(STALL_SECONDS)
+    assert not holder.running
+
+    monkeypatch.setattr("dida.worker.runner.executor.monotonic", lambda: 60.0)
+    submit_for(poller, frozen_executor, int).result(30)
+    frozen_executor.relieve_stalls(60.0)
+    assert holder.running
 
 
 def test_a_call_that_waits_for_a_run_leaves_room_for_that_runs_call():
