@@ -12,7 +12,6 @@ each thread beyond the usual size makes the wait for the next one four times as 
 from __future__ import annotations
 
 import os
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -27,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 from attrs import define, field
 
 from dida.functions.origin import current_run
-from dida.protocols.clock import monotonic
+from dida.protocols.clock import monotonic, sleep
 
 T = TypeVar("T")
 
@@ -156,7 +155,7 @@ class SharedExecutor(ThreadPoolExecutor):
     def _watch(self) -> None:
         """Look for stalls as long as any call is waiting."""
         while True:
-            time.sleep(WATCH_SECONDS)
+            sleep(WATCH_SECONDS)
             self.relieve_stalls(monotonic())
             with self._lock:
                 if not self._waiting:
