@@ -42,6 +42,8 @@ WORKERS, PROCESSES = 8, 25
 TASKS = 200
 """Whole packs, so that each measurement has the same share of their cost."""
 SATURATED, ONE_AT_A_TIME = stand_ins.BACKLOG, 1
+START_TIME = 1_800_000_000.0
+"""The time of day at which every replay begins, in seconds since 1970."""
 
 
 class Cost(NamedTuple):
@@ -140,6 +142,7 @@ class Replay:
             patch.multiple(f"{disk_log.__name__}._Writer", start=lambda *arguments: None, write=write_log),
             patch.multiple(archiving, deferToThreadPool=lambda reactor, pool, *call: execute(*call)),
             patch("twisted.python.threadpool.ThreadPool.start"),
+            patch("time.time", lambda: START_TIME + self.leader.reactor.seconds()),
         ):
             stack.enter_context(each)
 

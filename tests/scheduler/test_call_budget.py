@@ -3,6 +3,7 @@
 import sys
 
 from benchmarks.replay import ONE_AT_A_TIME, SATURATED, Cost, replaying
+from dida.protocols.clock import time_of_day
 
 BUDGETS = {
     SATURATED: Cost(leader=698, storage=119, commits=0.03),
@@ -20,3 +21,11 @@ def test_the_leader_and_the_storage_keep_to_their_budgets():
             for name in CHECKED:
                 most = getattr(budget, name)
                 assert 0.7 * most < getattr(cost, name) <= most, (cost, budget)
+
+
+def test_the_time_of_day_is_virtual_too():
+    """Otherwise a busy machine would count more of the leader's periodic work."""
+    with replaying() as replay:
+        before = time_of_day()
+        replay.leader.turn(2.0)
+        assert round(time_of_day() - before, 3) == 2.0
