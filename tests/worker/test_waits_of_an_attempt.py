@@ -3,8 +3,10 @@
 from functools import partial
 from unittest.mock import Mock
 
+import pytest
 import pytest_twisted
 from msgspec.structs import replace
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from dida.base.conflicts import OUTDATED
@@ -15,11 +17,13 @@ from dida.protocols.wire.messages import Write
 from dida.testing.memory import MemoryClient, MemoryStorage
 from dida.worker.core.budget import Budget
 from dida.worker.core.state import WorkerState
+from dida.worker.hosts.connection import Connection
 from dida.worker.runner import finding
+from dida.worker.runner.messages import AwaitingRun
 from dida.worker.runner.policy import Hooks
 from dida.worker.server import holding
 from dida.worker.server.run_storage import RunStorage
-from tests.worker.test_waiting_for_dida import durable, outlast, put, request_of, stage  # noqa: F401
+from tests.worker.test_waiting_for_dida import durable, outlast, put, reactor, request_of, stage  # noqa: F401
 
 
 def test_the_scheduler_hears_of_a_wait_while_it_lasts():
@@ -42,6 +46,31 @@ def test_a_wait_that_an_attempt_leaves_behind_does_not_stop_the_clock_of_the_nex
     budget.begin_wait("left behind", "an import", storage.now())
     storage.close("its process has died")
     assert budget.oldest_wait is None
+
+
+@pytest.mark.parametrize("is_assumed", [False, True])
+@pytest_twisted.ensureDeferred
+async def test_a_wait_for_a_run_ends_with_its_attempt(stage, monkeypatch, is_assumed):  # noqa: F811
+    """A runner that dies never reports the end of a wait. The step would then lend its slot while it is working."""
+    execute, waits = Connection.execute, []
+
+    async def leave_a_wait_open(connection, host, history):
+        async def waiting_host(connection):
+            work = Deferred.fromCoroutine(host(connection))
+            connection._on_awaiting_run(AwaitingRun(connection._id, False, 0, ("child",), is_assumed=is_assumed))
+            waits.append(connection.budget.run_wait(reactor.seconds()))
+            return await work
+
+        outcome = await execute(connection, waiting_host, history)
+        waits.append(connection.budget.run_wait(reactor.seconds()))
+        return outcome
+
+    monkeypatch.setattr(Connection, "execute", leave_a_wait_open)
+    put(stage)
+    await stage.outcome(durable(stage, left=30.0))
+    during, after = waits
+    assert list(during.runs) == ["child"]
+    assert after is None
 
 
 @pytest_twisted.ensureDeferred

@@ -219,5 +219,7 @@ async def test_what_earlier_commands_write_counts(scene, status, monkeypatch):
 @pytest_twisted.ensureDeferred
 async def test_the_flag_fresh_empties_a_node_only_at_its_first_start(scene):
     scene.player = scene.another_player([scene.pcs.address], fresh=True)
-    await scene.play(storage(1) + "restart s1\ncrash s1\n" + storage(1) + "restart s1 --fresh\nrestart s1")
-    assert [start.fresh for start in scene.table.started] == [True, False, False, True, False]
+    await scene.play(storage(1) + "crash s1\n" + storage(1))
+    assert [start.fresh for start in scene.table.started] == [True, False]
+    await scene.play("restart s1\nrestart s1 --fresh\ncrash s1\n" + storage(1) + "restart s1 --fresh\nrestart s1")
+    assert [start.fresh for start in scene.table.started[2:]] == [False, True, False, True, False]

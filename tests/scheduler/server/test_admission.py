@@ -1,7 +1,9 @@
 """Chains with operators that workers have, lack, or do not say."""
 
 from collections.abc import Mapping
+from math import inf
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest_twisted
 from attrs import evolve
@@ -106,18 +108,29 @@ async def test_workers_with_different_operators(system: System, tmp_path: Path) 
 
 
 @pytest_twisted.ensureDeferred
-async def test_nobody_is_asked_about_what_is_known(system: System) -> None:
+async def test_nobody_is_asked_about_what_is_known(system: System, monkeypatch) -> None:
     """A run of operators that some worker is known to have costs no question; a refusal asks all, once for many."""
+    monkeypatch.setattr("dida.scheduler.server.workers.ASK_EVERY", inf)
     one, two = Telling("A", "B"), Telling("B", "C")
-    scheduler = system.start(0, (system.node("w1", one), system.node("w2", two)))
+    workers = (system.node("w1", one), system.node("w2", two))
+    scheduler = system.start(0, workers, timing=evolve(TIMING, ask_timeout=60.0))
     await until(lambda: scheduler.runs.catalog.all_found(["A", "C"], scheduler.workers.reachable))
     for _ in range(5):
         assert isinstance(await system.ask("run 13 A B C"), Ok)
     assert (one.asked, two.asked) == (1, 1)
-    before = scheduler.reads
-    for reply in [system.ask("run 13 A D") for _ in range(50)]:
+
+    # One worker holds its answer back until all requests are there. Those after the first need a newer answer.
+    operators, one.operators = one.operators, None
+    asking = Mock(wraps=scheduler.workers.ask_for_operators)
+    monkeypatch.setattr(scheduler.workers, "ask_for_operators", asking)
+    replies = [system.ask('run 13 A D {"deadline": 60}') for _ in range(50)]
+    await until(lambda: asking.call_count == 50 and one.waiting)
+    one.operators = operators
+    for question in one.waiting:
+        question.callback(ok(operators=operators))
+    for reply in replies:
         refused(await reply, "D")
-    assert one.asked == two.asked <= 2 + scheduler.reads - before < 40, "those that are read at once share a question"
+    assert (one.asked, two.asked) == (3, 3)
 
 
 @pytest_twisted.ensureDeferred
