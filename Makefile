@@ -27,7 +27,7 @@ DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
-.PHONY: mutants release-check test-release test-docs
+.PHONY: mutants release-check test-release test-docs ruff check-docs
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -47,7 +47,7 @@ help:
 	$(say) "  demo" "kill a worker and a storage node in the middle of an order; KEEP=1 leaves the dashboard running"
 	$(say) "  docs" "build the documentation: build/site/index.html"
 	@echo "Develop"
-	$(say) "  test" "run the linters and the quick tests; TESTS='tests/protocols/wire -k words' runs only those tests"
+	$(say) "  test" "run ruff and the quick tests; TESTS='tests/protocols/wire -k words' runs only those tests"
 	$(say) "  test-all" "run the checks and all tests except the long ones"
 	$(say) "  unit" "run only the tests that start no processes"
 	$(say) "  check" "check formatting, lint, types, imports and the documentation"
@@ -66,27 +66,16 @@ help:
 demo: $(INSTALLED)
 	@$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
-QUICK := (essential or not (system or slow))
-# The linters run beside the tests, and their output follows that of the tests.
 test: $(READY)
 ifdef TESTS
 	@$(pytest) -m "not long" $(TESTS)
 else
-	@mkdir -p build; $(MAKE) -k -j3 quick-tests logged-check; status=$$?; cat build/check.log; exit $$status
+	@$(MAKE) ruff
+	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(pytest) -q --tier quick
 endif
 
-.PHONY: quick-tests logged-check check-docs
-# Every worker would otherwise import these files, although none of their tests is quick.
-NOT_QUICK = $(shell grep -L essential $(addsuffix /test_*.py,tests/system tests/models tests/testing/simulator))
-quick-tests:
-	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(pytest) -m "not long and not release and $(QUICK)" \
-	    $(addprefix --ignore=,$(NOT_QUICK))
-
-logged-check:
-	@$(MAKE) lint > build/check.log 2>&1
-
 test-rest: $(READY)
-	@$(pytest) -m "(smoke or (not long and not $(QUICK))) and not release" $(TESTS)
+	@$(pytest) --tier rest $(TESTS)
 
 test-release: $(READY)
 	@$(pytest) -m "release and (smoke or not long)" $(TESTS)
@@ -235,11 +224,13 @@ runs: $(READY) ## check that memory stays bounded over 10,000 runs
 check: $(READY)
 	@$(MAKE) -j2 lint check-docs
 
-lint: $(READY)
+ruff: $(READY)
 	@$(BIN)/ruff format --quiet --diff $(SOURCES)
 	$(say) "format" "ok"
 	@$(BIN)/ruff check --quiet $(SOURCES)
 	$(say) "lint" "ok"
+
+lint: ruff
 	@$(BIN)/mypy --no-error-summary
 	$(say) "types" "ok"
 	@found=$$($(BIN)/lint-imports 2>&1) || { echo "$$found"; exit 1; }
@@ -352,7 +343,7 @@ newest-libraries: $(READY)
 	@$(BIN)/uv pip freeze -q --python build/$@ | grep -E '^(celery|kombu|django|django-tasks|sqlalchemy|psycopg)==' | xargs
 	@build/$@/bin/pytest -q -n $(JOBS) --fail-on-skip -m "smoke or not long" $(or $(TESTS),$(LIBRARY_TESTS))
 
-# The libraries have their locked versions, except NumPy, whose locked version would have to be compiled. The slow tests run too.
+# The libraries have their locked versions, except NumPy, whose locked version would have to be compiled.
 NEWEST := 3.15
 installed_newest = $(call first,python3.17 python3.16 python$(NEWEST))
 newest-python: $(READY)
@@ -360,7 +351,8 @@ newest-python: $(READY)
 	@mkdir -p build && grep -hoE '^[^ #]+==[^ ]+' requirements/dev.lock requirements/dask.lock | grep -v ^numpy= > build/$@.txt
 	$(call environment,$(or $(installed_newest),build/python$(NEWEST)/bin/python),-c build/$@.txt -e '.[$(EXTRAS)]' -e '.[test]' pip)
 	@build/$@/bin/python --version
-	@$(MAKE) quick-tests BIN=build/$@/bin STRICT=1 QUICK='(essential or not system)' NOT_QUICK=
+	@MAKEFLAGS= HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} build/$@/bin/pytest -n $(JOBS) --fail-on-skip \
+	    -m "not long and not release and (essential or not system)"
 	@build/$@/bin/python -m tools.demo
 
 build/python$(NEWEST)/bin/python:

@@ -28,11 +28,10 @@ from tests.support.schedulers import System
 from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
-pytest_plugins = [f"tests.support.{name}" for name in ("collecting", "examples", "skips", "watchdog")]
+pytest_plugins = [f"tests.support.{name}" for name in ("collecting", "examples", "skips", "tiers", "watchdog")]
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}
-SLOW_DIRECTORIES = {ROOT / "tests" / "models", ROOT / "tests" / "testing" / "simulator"}
 GARBAGE_BUDGET = 0.01
 """CPU seconds of searches for garbage after which what the tests have left is no longer searched."""
 _searches: list[float] = []
@@ -80,8 +79,6 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         if item.path.parent in SYSTEM_DIRECTORIES or "start_node" in item.fixturenames:
             item.add_marker("system")
-        if item.path.parent in SLOW_DIRECTORIES:
-            item.add_marker("slow")
         if item.get_closest_marker("smoke"):
             item.add_marker("long")
     slow = {item.path for item in items if item.get_closest_marker("system") or item.get_closest_marker("smoke")}

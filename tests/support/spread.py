@@ -1,4 +1,4 @@
-"""A product of parameters, of which `make test` tries only a part."""
+"""A product of parameters, of which the quick profile tries only a part."""
 
 from itertools import product
 
