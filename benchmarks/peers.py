@@ -162,6 +162,7 @@ def _postgres(folder: str, port: int) -> Iterator[str]:
 
 @contextmanager
 def _temporal(folder: str, port: int) -> Iterator[str]:
+    """Run Temporal's development server on one SQLite file, which is not its production setup."""
     options = ("--headless", "--db-filename", "data", "--ip", "127.0.0.1", "--port", str(port))
     with _process(find_program("temporal"), "server", "start-dev", *options, cwd=folder):
         until("Temporal listens", lambda: listens(port))

@@ -510,10 +510,24 @@ def test_the_stock_script(place):
 
 
 @pytest.mark.system
+def test_the_daemon_of_the_readme(place):
+    (block,) = blocks(README, "### Daemons and the puppetmaster")
+    play, start, _, *typed, end = (line.removeprefix("$ ") for line in block.text.splitlines())
+    assert play in blocks(SCRIPTS, "## Play a script")[0].text
+    place.shell(start)
+    try:
+        with Netcat(place.ports["5001"]) as netcat:
+            assert [netcat.ask(line).split()[:2] for line in typed] == [["ok", "1.1"], ["ok", "hello"], ["ok"]]
+    finally:
+        place.shell(end)
+
+
+@pytest.mark.system
 def test_getting_started(place):
     """The README works as printed, and so do the examples of the client in its project."""
     gateway = free_port()
-    place = evolve(place, forking=False)  # one system starts exactly as a user's does
+    # One system starts exactly as a user's does.
+    place = evolve(place, forking=False, variables={"HOME": str(place.folder)})
     inside = evolve(place, folder=place.folder / "hello")
     commands, down = blocks(README, "### A new project")[0].text.rstrip().rsplit("\n", 1)
     try:
@@ -684,6 +698,9 @@ def test_the_tour_of_telnet_md(place: Place) -> None:
         for heading in headings:
             for block in blocks(TELNET, heading):
                 place.run(block)
+            if heading == "## Mistakes":
+                for block in blocks(DOCS / "reference" / "daemons.md", "## Telnet"):
+                    place.run(block)
     finally:
         place.end()
 

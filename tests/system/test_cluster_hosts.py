@@ -1,4 +1,4 @@
-"""The README's cluster in five network namespaces, under load while its machines fail and its certificates expire.
+"""The guide's cluster in five network namespaces, under load while its machines fail and its certificates expire.
 
 With DIDA_LONG, nodes go on restarting for ten minutes.
 """
@@ -80,7 +80,7 @@ def cluster(tmp_path_factory):
         pytest.skip(f"network namespaces can't be made here: {problem}")
     machines = machines_on(hosts, NAMES, tmp_path_factory.mktemp("hosts"))
     try:
-        follow_the_readme(machines)
+        follow_the_guide(machines)
         yield SimpleNamespace(**machines, hosts=hosts, servers=[machines[name] for name in NAMES[:3]])
     finally:
         for machine in machines.values():
@@ -88,9 +88,10 @@ def cluster(tmp_path_factory):
         hosts.end()
 
 
-def follow_the_readme(machines):
-    part = (ROOT / "README.md").read_text().partition("## Several machines")[2]
-    config, commands = re.findall(r"```\w+\n(.*?)```", part, re.DOTALL)[:2]
+def follow_the_guide(machines):
+    part = (ROOT / "docs" / "guide" / "clusters.md").read_text().partition("## Run in containers")[0]
+    config, *blocks = re.findall(r"```\w+\n(.*?)```", part, re.DOTALL)
+    commands = "".join(blocks) + "laptop$ dida status --check"
     (machines["host1"].folder / "dida.toml").write_text(
         f"worker-nodes = 1\n{config}certificate-lifetime = {LIFETIME}\n"
     )
@@ -98,6 +99,8 @@ def follow_the_readme(machines):
     (machines["laptop"].folder / "dida.toml").write_text(f'[app]\nmodules = ["shop"]\n{config}')
     token = ""
     for name, line in re.findall(r"^(\w+)\$ +(.*)", commands, re.MULTILINE):
+        if name == "web1":
+            continue  # it would join as the laptop does
         text = machines[name](shlex.join(shlex.split(line, comments=True)).replace("TOKEN", token))
         if "invite" in line:
             token = re.fullmatch(r"dida join host1:10000 (\S+)", text)[1]

@@ -134,11 +134,6 @@ def test_the_flow_in_the_readme_is_that_of_the_tutorial():
     assert blocks(README, "# DIDA")[1].text in TUTORIAL.read_text()
 
 
-@pytest.mark.parametrize("way", ["Django", "Celery"])
-def test_the_settings_in_the_readme_are_those_of_the_guides(way):
-    assert blocks(README, f"### {way}")[0].text in (GUIDE / f"{way.lower()}.md").read_text()
-
-
 def test_the_examples_of_workflows():
     """The manual has an example of every call of a flow, and those of the reference work."""
     found = blocks(DOCS / "reference" / "workflows.md", "## More examples")
