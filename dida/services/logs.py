@@ -105,6 +105,7 @@ class NodeLog:
         """Open the file by its name again, as it may have been renamed or removed."""
         if is_stream(self.path):  # in a daemon, /dev/stdout has become the null device
             return
+        is_new = not os.path.exists(self.path)  # otherwise logrotate has made it, with the mode that it was told
         try:
             new = private_log(self.path, FLAGS)
         except OSError as problem:
@@ -112,8 +113,8 @@ class NodeLog:
             return
         try:
             old = os.fstat(self._descriptor)
-            if stat.S_ISREG(old.st_mode) and stat.S_ISREG(os.fstat(new).st_mode):
-                with suppress(PermissionError):  # logrotate has created it for another owner
+            if is_new and stat.S_ISREG(old.st_mode) and stat.S_ISREG(os.fstat(new).st_mode):
+                with suppress(PermissionError):  # logrotate has just created it for another owner
                     os.fchmod(new, stat.S_IMODE(old.st_mode))
             moved = [stream for stream in STREAMS if is_open_at(stream, old)]
             for descriptor in (self._descriptor, *moved):

@@ -249,10 +249,21 @@ class Options(usage.Options):
         if parent is None:
             return
         name = (self.get("id") or self.command).replace(os.sep, "_")
+        if is_twist(parent) and self.get("wait") is not None:
+            self._own_files_under_twist(parent, name)
         if parent.get("pidfile") == "twistd.pid":
             parent["pidfile"] = f"{name}.pid" if self.in_background else ""
         if self.in_background and not (parent.get("syslog") or parent.get("logger")):
             parent["logfile"] = parent.get("logfile") or f"{name}.log"
+
+    def _own_files_under_twist(self, twist: usage.Options, name: str) -> None:
+        """With `--wait` the node outlives its command, so it gets a daemon's files, for which twist has no options."""
+        if not os.access(os.curdir, os.W_OK):
+            self.warn("the current directory is not writable, so the node has no pid file, and logs where twist does")
+            return
+        twist["pidfile"] = f"{name}.pid"
+        if twist["logFile"] is sys.stdout:
+            twist["logfile"] = f"{name}.log"
 
 
 class NodeOptions(Options):
@@ -333,6 +344,8 @@ class Port(Service):
 
     def startService(self) -> None:
         super().startService()
+        if self._process is not None:
+            self._process.outlive_twist(self._reactor)
         factory = secured(self._reactor, self.factory)
         self._port = self._reactor.adoptStreamPort(self._socket.fileno(), self._socket.family, factory)
         bound_accepts(self._port)

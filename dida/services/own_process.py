@@ -8,12 +8,13 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import stat
 import sys
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from typing import Any
 
 from twisted.internet.task import LoopingCall
-from twisted.logger import ILogObserver
+from twisted.logger import ILogObserver, LogPublisher
 
 from dida.base.file_modes import is_stream, open_missing_streams
 from dida.protocols.clock import steady
@@ -75,6 +76,8 @@ class OwnProcess:
         self._to_console = not (file and file != "-") and not twistd.get("logger") and not twistd.get("syslog")
         if is_twist(twistd) and (log_format == "json" or twistd["logFormat"] == "text"):
             twistd["fileLogObserverFactory"] = lambda file: observer(file, name, log_format)
+        self._twist = twistd if is_twist(twistd) and wait is not None else None
+        """The options of twist, if its command returns while the node goes on."""
         if self._in_background and twistd.get("umask") is None:
             twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
         self.connections: Callable[[], Iterable[int]] = tuple
@@ -126,6 +129,30 @@ class OwnProcess:
         if self.pid_file is not None:
             self.pid_file.write()
 
+    def outlive_twist(self, reactor: Any) -> None:
+        """Under `twist ... --wait`, do what twistd does for a daemon. Call this before any child process is started.
+
+        A script that captures the command's output would otherwise wait for the end of the node. Output that goes to
+        a file or to systemd's journal holds nobody up, so the log is still copied there.
+        """
+        twist, self._twist = self._twist, None
+        if twist is None or self.pid_file is None:
+            return
+        self.write_pid(reactor)
+
+        released = [stream for stream in (0, *STREAMS) if _holds_command(stream)]
+        if self._log is not None:
+            observers = [observer(self._log, self.name, self.log_format)]
+            if sys.stdout.fileno() not in released:
+                observers.append(twist["fileLogObserverFactory"](sys.stdout))
+            twist["fileLogObserverFactory"] = lambda file: LogPublisher(*observers)
+        elif twist["logFile"] is sys.stderr:
+            released = [stream for stream in released if stream != sys.stderr.fileno()]  # --log-file + asks for it
+
+        with open(os.devnull, "r+b") as nowhere:
+            for stream in released:
+                os.dup2(nowhere.fileno(), stream)
+
     def say_ready(self) -> None:
         """Tell who waits for it that the node is ready."""
         waiter, self._waiter = self._waiter, None
@@ -162,6 +189,11 @@ class OwnProcess:
     def _in_child(self) -> None:
         if self._log is not None:
             self._log.disown()
+
+
+def _holds_command(stream: int) -> bool:
+    """Return True for a pipe or a terminal, whose other end expects the node to let go of it."""
+    return os.isatty(stream) or stat.S_ISFIFO(os.fstat(stream).st_mode)
 
 
 def _replace_closed_streams() -> None:

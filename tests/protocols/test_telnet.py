@@ -158,3 +158,11 @@ def test_an_unfinished_line_is_logged_without_its_text():
     assert list(map(formatEvent, events)) == [
         "dropped a line from 192.168.1.1: the connection ended before its newline"
     ]
+
+
+@pytest.mark.parametrize("cut", [lambda data: [data], bytewise], ids=["whole", "bytewise"])
+def test_crlf_lines_that_are_piped_into_telnet_get_one_reply_each(cut):
+    """The client sends their CR as CR NUL, and their LF as CR LF. An empty line is still an error."""
+    assert output_for(*cut(b"ping\r\0\r\n" * 2)) == OK * 2
+    assert output_for(*cut(b"ping\r\0\r\n\r\0\r\n")).count(b"no verb") == 1
+    assert output_for(*cut(b"ping\r\0\r\0")).count(b"no verb") == 1

@@ -65,6 +65,17 @@ def test_a_renamed_log_is_begun_anew(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o640
 
 
+def test_a_reopened_log_keeps_the_mode_that_logrotate_gave_it(tmp_path):
+    path = tmp_path / "w1.log"
+    log = NodeLog(str(path))
+    path.rename(tmp_path / "old")
+    path.touch()
+    path.chmod(0o644)
+    log.reopen()
+    log.write("new\n")
+    assert (path.read_text(), path.stat().st_mode & 0o777) == ("new\n", 0o644)
+
+
 def test_a_log_that_can_t_be_reopened(tmp_path: Path, logged_errors: list[object]) -> None:
     """The old file goes on, and the error is logged."""
     folder = tmp_path / "logs"

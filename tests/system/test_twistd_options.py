@@ -202,6 +202,22 @@ def test_twist_returns_with_wait_and_leaves_the_node_running():
     with temporary_plugin("dida-storage") as plugin:
         assert plugin.launch("", TWIST, ["--wait", "60"]).wait(60) == 0
         assert plugin.is_up()
+        until("it still logs to the file behind its output", lambda: "view 1: n" in plugin.read("output"))
+
+
+@pytest.mark.parametrize("name", ["dida-storage", "dida-worker", "dida-pcs"])
+def test_twist_with_wait_has_a_pid_file_and_a_log_and_lets_go_of_a_pipe(name):
+    with temporary_plugin(name) as plugin:
+        own = OWN_OPTIONS[name].format(port=plugin.port).split()
+        command = [*TWIST, name, *own, "--wait", "60"]
+        done = subprocess.run(command, cwd=plugin.folder, env=environment(), input=b"", capture_output=True, timeout=90)
+        assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+        assert plugin.is_up()
+
+        os.kill(int(plugin.read("n.pid")), SIGTERM)
+        until("nothing is left", lambda: not plugin.processes())
+        assert "Received SIGTERM" in plugin.read("n.log")
+        assert not (plugin.folder / "n.pid").exists()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")

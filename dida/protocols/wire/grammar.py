@@ -41,6 +41,7 @@ MAX_TAG = 64
 MAX_WORDS = 2000
 """The most words of a line, with the verb: no verb takes as many."""
 _MANY_WORDS = f"more than {MAX_WORDS} words: no verb takes as many"
+_QUOTE_JSON = "if the JSON is a value, quote it: put it in double quotes, with a backslash before each quote inside"
 MAX_UNCOUNTED = 2**16
 """Bytes of a line whose object is parsed whatever its parts."""
 MAX_PARTS = 40_000
@@ -321,7 +322,10 @@ def decode(
     form = form_of(kind)
     given = len(words) - 1
     if given < form.required or (given > len(form.words) and not form.rest):
-        raise BadRequest(f"expected: {form.usage}; got {given} word{'' if given == 1 else 's'} after {words[0]}")
+        text = f"expected: {form.usage}; got {given} word{'' if given == 1 else 's'} after {words[0]}"
+        if given < form.required and line.rstrip().endswith(b"}"):
+            text += f"; {_QUOTE_JSON}"
+        raise BadRequest(text)
     if not members.keys() <= form.names:
         unknown = [name for name in members if name not in form.names and name not in form.words[given:]]
         if unknown and kind.strict and kind.permission is not Permission.NODE:

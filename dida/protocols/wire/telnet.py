@@ -38,6 +38,7 @@ class TelnetReader:
         self._buffer = buffer
         self._incomplete_command = b""
         self._line_is_damaged = False
+        self._follows_cr_nul = False
 
     def take(self, data: bytes) -> tuple[list[bytes], bytes]:
         """Return the lines that `data` completes, and the answers to its commands, which must be sent first."""
@@ -60,10 +61,21 @@ class TelnetReader:
         return lines, bytes(answers)
 
     def _take_text(self, text: bytes) -> list[bytes]:
-        # In character mode, the Enter key sends CR NUL.
+        """CR NUL ends a line too, since the Enter key sends it in character mode."""
+        lines: list[bytes] = []
         if text.startswith(b"\0") and self._buffer.unfinished.endswith(b"\r"):
-            text = b"\n" + text[1:]
-        lines = self._buffer.take(text.replace(b"\r\0", b"\r\n"))
+            del self._buffer.unfinished[-1]
+            text = b"\r" + text
+        for number, piece in enumerate(text.split(b"\r\0")):
+            if number:
+                lines += self._buffer.take(b"\r\n")
+                self._follows_cr_nul = True
+            ended = self._buffer.take(piece)
+            if ended and self._follows_cr_nul:
+                self._follows_cr_nul = False
+                if not ended[0]:  # a client that is given CRLF sends CR NUL CR LF, which is one line end
+                    del ended[0]
+            lines += ended
         if lines:
             self._line_is_damaged = False
         return lines

@@ -236,6 +236,10 @@ MALFORMED = {
     b"read": "expected: read KEY [VERSION]; got 0 words after read",
     b"read k 1.1 x": "expected: read KEY [VERSION]; got 3 words after read",
     b"write k": "expected: write KEY VALUE; got 1 word after write",
+    b'write k {"a":1}': (
+        "expected: write KEY VALUE; got 1 word after write; if the JSON is a value, quote it:"
+        " put it in double quotes, with a backslash before each quote inside"
+    ),
     b"read k 1": "VERSION: invalid version '1': write number.replica, as in 4.1; expected: read KEY [VERSION]",
     b"read k 9007199254740992.1": ("VERSION: version 9007199254740992.1 is out of range; expected: read KEY [VERSION]"),
     b"read \xff": "not UTF-8 at byte 6: send text as UTF-8",
