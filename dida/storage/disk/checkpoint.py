@@ -15,7 +15,8 @@ import sqlite3
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 from zlib import crc32
@@ -27,7 +28,7 @@ from dida.errors import BadRequest, UserError
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Timestamp
 from dida.storage.disk.folder import sync_folder
-from dida.storage.disk.log import Found, Rot, path_of, read, segments
+from dida.storage.disk.log import Found, Rot, path_of, read, segments, survey
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import (
     Began,
@@ -244,12 +245,12 @@ class Checkpoint:
     # --- writing --------------------------------------------------------------------------------
 
     def advance(self, upto: int) -> bool:
-        """Take in the log up to the segment `upto`, which the node writes to; return False if it is too early: a copy
-        of the whole state is coming in."""
+        """Take in the log up to the segment `upto`. Return False if a copy of the whole state goes on beyond it."""
         if self._ends_in_copy(upto):
             return False
         found = read(self._folder, self.position, upto)
         entries = list(entries_of(found.content + found.beyond, self._folder))
+        del found
         keys, names = self._touched(entries)
         self._load_records(f"{RECORDS} WHERE key = ? ORDER BY number DESC, replica", keys)
         for name in names:
@@ -390,36 +391,53 @@ def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Check
 
 
 def recover(folder: Path, config: Config, me: Member, now: float) -> tuple[Recovered, Found]:
-    """Return the former life of the node that has written into a folder, and its log.
+    """Return the former life of the node that has written into a folder, and how its log ends.
 
     Raises Rot if something is damaged that was synced; OSError or sqlite3.Error if the system does not let it be read.
     """
     with loaded(folder / FILE, config, me, now) as checkpoint:
-        found = read(folder, checkpoint.position)
-        for part in (found.content, found.beyond):
+        log = survey(folder, checkpoint.position)
+        found = Found(beyond=log.beyond(), mark=log.mark, end=log.end)
+        for part in chain(log.synced(), [found.beyond]):
             for entry in entries_of(part, folder):
                 checkpoint.recovery.take(entry)
     return checkpoint.recovery.end(), found
 
 
+def take_in(folder: Path, upto: int) -> None:
+    """Move the segments before `upto` into the checkpoint, one at a time, which bounds the memory. Raises Rot."""
+    with closing(_open_for_changes(folder)) as checkpoint:
+        position = checkpoint.position
+        log = survey(folder, position, upto)
+
+    # A segment of which nothing counts is no place to stop, since a later one replaces the end of those before it.
+    stops = [start for start, end in log.ends.items() if position < start < end]
+    for end in [*stops, upto]:
+        with closing(_open_for_changes(folder)) as checkpoint:
+            # The process of the node's former life may have taken another step.
+            if checkpoint.position <= end and checkpoint.advance(end):
+                sync_folder(folder)  # the file's journal is gone for good
+                for start in segments(folder):
+                    if start < end:
+                        path_of(folder, start).unlink()
+        del checkpoint
+        gc.collect()  # a replica's state has cycles, and the next segment would otherwise be read beside it
+
+
+def _open_for_changes(folder: Path) -> Checkpoint:
+    return Checkpoint(folder, Config(), Member("", 0, "", ""), 0.0)
+
+
 def main(words: Sequence[str]) -> int:
     """Take in the segments of a folder before that of a position, and remove them; end with the node, whose pipe is
     the standard input."""
-    folder, upto = Path(words[0]), int(words[1])
     os.nice(10)
     threading.Thread(target=_end_with_node, daemon=True).start()
     try:
-        checkpoint = Checkpoint(folder, Config(), Member("", 0, "", ""), 0.0)
-        advanced = checkpoint.advance(upto)
+        take_in(Path(words[0]), int(words[1]))
     except Rot as problem:
         sys.stderr.write(f"{problem}\n")
         return os.EX_DATAERR
-    if advanced:
-        sync_folder(folder)  # the file's journal is gone for good
-        for start in segments(folder):
-            if start < upto:
-                path_of(folder, start).unlink()
-    checkpoint.close()
     return 0
 
 

@@ -61,7 +61,7 @@ class Found(NamedTuple):
     """What a log has after a stop, or a crash."""
 
     content: bytes = b""
-    """All that was synced for certain."""
+    """All that was synced for certain, unless that has been replayed already."""
     beyond: bytes = b""
     """What follows. It may not be on the disk."""
     mark: int = 0
@@ -124,13 +124,47 @@ def _newest(folder: Path) -> int:
     return int(name[len(PREFIX) :], 16) if SEGMENT_NAME.fullmatch(name) else -1
 
 
-def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
-    """Return what the log in a folder has from the segment `since` on; what is before that is known to be synced.
+def backlog(folder: Path) -> int:
+    """Return the bytes of the full segments, which wait for a checkpoint to take them in."""
+    starts = segments(folder)
+    return starts[-1] - starts[0] if starts else 0
 
-    `upto` is the segment that a running node writes to: return all before it. Raises Rot if something is missing that
-    was synced.
+
+class Survey(NamedTuple):
+    """Which frames of a log count. It reads one segment at a time, however long the log is."""
+
+    folder: Path
+    ends: dict[int, int]
+    """For the start of each segment, the position behind its last frame that counts."""
+    mark: int
+    """Up to there the log was synced for certain."""
+    end: int
+    """The position behind all segments."""
+
+    def content(self, start: int, since: int = 0, upto: int | None = None) -> bytes:
+        """Return the contents of a segment's frames that count, or only of those between two positions."""
+        upto = self.ends[start] if upto is None else min(upto, self.ends[start])
+        if max(start, since) >= upto:
+            return b""
+        found = frames(path_of(self.folder, start).read_bytes(), start, start)
+        return b"".join(frame.content for frame in found if since <= frame.position < upto)
+
+    def synced(self) -> Iterator[bytes]:
+        """Yield what each segment has below the mark."""
+        return (self.content(start, upto=self.mark) for start in self.ends)
+
+    def beyond(self) -> bytes:
+        """Return what follows the mark. That is at most a segment's worth, since a full one is synced."""
+        return b"".join(self.content(start, since=self.mark) for start in self.ends)
+
+
+def survey(folder: Path, since: int = 0, upto: int | None = None) -> Survey:
+    """Check the log in a folder from the segment `since` on; what is before that is known to be synced.
+
+    `upto` is the segment that a running node writes to: only those before it count. Raises Rot if something is missing
+    that was synced.
     """
-    good: list[Frame] = []
+    ends: dict[int, int] = {}
     mark, end = since, 0
     bad: list[tuple[int, str]] = []
     """Where segments can't be read any further, and how to say that."""
@@ -152,20 +186,24 @@ def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
         position = start
         for frame in frames(data, start, start):
             if position == start:
-                good = [each for each in good if each.position < frame.mark]
+                ends = {earlier: min(its_end, frame.mark) for earlier, its_end in ends.items()}
                 bad = [each for each in bad if each[0] < frame.mark]
-            good.append(frame)
             mark, position = max(mark, frame.mark), frame.end
+        if start != upto:
+            ends[start] = position
         bad.append((position, f"{path} from byte {position - start} on"))
         mark = max(mark, later_mark(data, start, position))
         end = start + max(len(data) + -len(data) % ALIGNMENT, ALIGNMENT)
     for position, where in bad:
         if position < mark:
             raise Rot(f"{where} can't be read")
-    good = [frame for frame in good if upto is None or frame.position < upto]
-    split = next((number for number, frame in enumerate(good) if frame.position >= mark), len(good))
-    synced, beyond = (b"".join(frame.content for frame in some) for some in (good[:split], good[split:]))
-    return Found(synced, beyond, mark, end)
+    return Survey(folder, ends, mark, end)
+
+
+def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
+    """Return all that `survey` finds at once. Raises Rot."""
+    found = survey(folder, since, upto)
+    return Found(b"".join(found.synced()), found.beyond(), found.mark, found.end)
 
 
 class Log:

@@ -69,10 +69,13 @@ def _write(folder: Path, mark: int, end: int) -> None:
         _say("done")
         if word := reserve.look():
             _say(word)
-        if note := checkpoints.look(log.start, content):
+        if note := checkpoints.look(log.start, is_trial=not content):
             _say(note)
         if log.unmarked and not batches.poll(IDLE):
             log.write(b"")
+        while checkpoints.is_running and not batches.poll(IDLE):  # an idle node must not keep a backlog for good
+            if note := checkpoints.look(log.start, is_trial=False):
+                _say(note)
     if log is not None and log.unmarked:
         log.write(b"")
 
@@ -146,11 +149,16 @@ class _Checkpoints:
         self._seen = -1
         self._process: subprocess.Popen[bytes] | None = None
 
-    def look(self, start: int, content: bytes) -> str:
+    @property
+    def is_running(self) -> bool:
+        """True until `look` has seen the last process end."""
+        return self._process is not None
+
+    def look(self, start: int, is_trial: bool) -> str:
         """The node writes to the segment that begins at `start`. Return a note for its log, or an empty string.
 
-        What has failed is tried again with the next segment, and with a batch without `content`: the node sends these
-        as long as the disk is full.
+        What has failed is tried again with the next segment, and with a trial, which is an empty batch: the node
+        sends these as long as the disk is full.
         """
         note = ""
         if self._process is not None:
@@ -162,7 +170,7 @@ class _Checkpoints:
                 note = f"rot {lines[-1]}"
             elif self._process.returncode:
                 note = f"note the log could not be shortened: {lines[-1] if lines else self._process.returncode}"
-                self._seen = self._seen if content else -1
+                self._seen = -1 if is_trial else self._seen
             self._process = None
         if start != self._seen:
             self._seen = start

@@ -4,6 +4,7 @@ import os
 import sqlite3
 import subprocess
 import sys
+import tracemalloc
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
@@ -13,6 +14,7 @@ from zlib import crc32
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import LedgerCommit
@@ -97,16 +99,66 @@ def test_segments_go_when_the_checkpoint_has_them(tmp_path: Path, monkeypatch: p
     def unlink(path: Path) -> None:
         there = Checkpoint(tmp_path, Config(), ME, 0.0, changes=False)
         deleted.append(there.position)
+        assert path.name < path_of(tmp_path, there.position).name
         there.close()
         path.rename(path.with_suffix(".deleted"))
 
     monkeypatch.setattr(Path, "unlink", unlink)
     monkeypatch.setattr(checkpoint, "_end_with_node", lambda: None)
     monkeypatch.setattr(os, "nice", lambda by: None)
-    upto = segments(tmp_path)[-1]
-    assert checkpoint.main([str(tmp_path), str(upto)]) == 0
-    assert len(deleted) > 1
-    assert set(deleted) == {upto}
+    _, *later = segments(tmp_path)
+    assert checkpoint.main([str(tmp_path), str(later[-1])]) == 0
+    assert len(deleted) == len(later) > 1
+    assert deleted[-1] == later[-1]
+
+
+def _write_backlog(folder, count):
+    """Overwrite one key in segments of about 100 kB, of which there will be so many."""
+    log = Log(folder, Found(), segment=100_000)
+    view = View(1, ME.component, (ME,))
+    log.write(grammar.encode_lines([Began(ME.component, 2), Entered(ME.component, view, {}, (), "", False)]))
+    for number in range(1, 5 * count):
+        record = Record(ME.component, number, {}, "key", number, 1, str(number).ljust(20_000))
+        log.write(grammar.encode_lines([Logged((record,)), Truncated({ME.component: number})]))
+        log.sync()
+    log.close()
+
+
+@pytest.mark.parametrize("reader", ["checkpoint", "start"])
+def test_the_memory_for_a_backlog_does_not_grow_with_it(tmp_path, reader):
+    def peak(count):
+        (folder := tmp_path / str(count)).mkdir()
+        _write_backlog(folder, count)
+        tracemalloc.start()
+        try:
+            if reader == "checkpoint":
+                checkpoint.take_in(folder, segments(folder)[-1])
+            state = recover(folder, Config(), ME, 0.0)[0].state
+            assert state.store.newest("key").number == 5 * count - 1
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak(30) < peak(5) + 500_000
+
+
+def test_a_checkpoint_does_not_stop_at_a_segment_that_a_crash_has_torn(tmp_path):
+    """The next segment repeats the end of the one before it, which would then be replayed twice."""
+    _write_backlog(tmp_path, 1)
+    last = Record(ME.component, 5, {}, "key", 5, 1, "last")
+    view = View(2, ME.component, (ME,))
+    write(tmp_path, [Logged((last,))])
+    log = Log(tmp_path, read(tmp_path))
+    ending = [Entered(ME.component, view, {ME.component: 5}, (), "", False), Logged((replace(last, seq=6, number=6),))]
+    log.write(grammar.encode_lines(ending))
+    log.close()
+    write(tmp_path, [])
+    path_of(tmp_path, segments(tmp_path)[-1]).write_bytes(b"torn" * 8)
+    write(tmp_path, [Forgotten(())])
+    write(tmp_path, [])
+    expected = all_of(recover(tmp_path, Config(), ME, 0.0)[0])
+    checkpoint.take_in(tmp_path, segments(tmp_path)[-1])
+    assert all_of(recover(tmp_path, Config(), ME, 0.0)[0]) == expected
 
 
 DIES_WHILE_IT_SAVES = """

@@ -7,13 +7,14 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from dida.storage.disk import writer
-from dida.storage.disk.log import Found, Log, read
+from dida.storage.disk.log import Found, Log, read, segments
 from tools.harness.nodes import until
 
 
@@ -72,3 +73,26 @@ def test_the_last_batch_is_marked_as_synced(then: str, tmp_path: Path, monkeypat
     with suppress(Killed):
         writer.main([str(tmp_path), "0", "0"])
     assert read(tmp_path).content == b"one\n"
+
+
+def test_an_idle_node_works_off_the_backlog_that_came_during_a_checkpoint(tmp_path, monkeypatch):
+    batches = [writer.HEADER.pack(4, True), b"one\n", writer.HEADER.pack(4, True), b"two\n", b""]
+    started, polls = [], iter([None, 0, 0])  # the first process is still running when the second batch comes
+
+    def start(command, **pipes):
+        started.append(int(command[-1]))
+        return Mock(poll=lambda: next(polls), returncode=0, stderr=Mock(read=bytes))
+
+    def poll(timeout=None):
+        """Return whether a batch has come. The second one does at once, and then the node is idle."""
+        return timeout is None or len(batches) > 1
+
+    monkeypatch.setattr(select, "poll", lambda: Mock(poll=poll))
+    monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
+    monkeypatch.setattr(subprocess, "Popen", start)
+    monkeypatch.setattr(writer, "Log", partial(Log, segment=8))
+    for name, value in {"SEGMENT": 8, "RESERVED": 1024, "_say": print}.items():
+        monkeypatch.setattr(writer, name, value)
+    writer._write(tmp_path, 0, 0)
+    assert len(started) == 2
+    assert started[-1] == segments(tmp_path)[-1]
