@@ -146,13 +146,18 @@ def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
 
 def backup_state(state: ReplicaState, owner: dict[str, Any], file: Path, now: float) -> None:
     """Save the in-memory state of a running node, which stays unchanged. Raises UserError."""
+    save(copy_of(state, now), owner, file)
+
+
+def copy_of(state: ReplicaState, now: float) -> Recovered:
+    """Return a copy of a running node's state for `save`, which changes what it is given."""
     snapshot = Snapshot.for_state(state)
     for part in parts_of(state, now):
         snapshot.take(part, part.get("held", ()), 0.0)
     recovered = Recovery(Config(), NOBODY, 0.0).recovered
     snapshot.install(recovered.state, 0.0)
     recovered.state.set_prepared(state.prepared.values())
-    save(recovered, owner, file)
+    return recovered
 
 
 def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool = False) -> None:
@@ -166,10 +171,13 @@ def save(recovered: Recovered, owner: dict[str, Any], file: Path, is_final: bool
         new.unlink(missing_ok=True)
         make_empty_file(new, PRIVATE_FILE)
         _settle(recovered, is_final)
-        checkpoint = Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)
-        checkpoint.replace(recovered, owner)
-        checkpoint.close()
-        new.rename(file)
+        try:
+            with closing(Checkpoint(new.parent, Config(), NOBODY, 0.0, new.name)) as checkpoint:
+                checkpoint.replace(recovered, owner)
+            new.rename(file)
+        finally:  # the remains of a failed attempt would keep a full disk full
+            new.unlink(missing_ok=True)
+            new.with_name(f"{new.name}-journal").unlink(missing_ok=True)
         sync_folder(file.absolute().parent)
 
 

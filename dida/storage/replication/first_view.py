@@ -146,33 +146,44 @@ class FirstView:
 
         It begins a new era if some members are missing, or if a higher view gives way.
         """
-        config = self.context.config
         contenders = _contenders(requests)
-        view = newest = _views_of(contenders)[0]
+        newest = _views_of(contenders)[0]
         highest = _views_of(requests)[0]
         is_takeover = highest.rank > newest.rank
 
-        wait, why = self._start_wait, "they were in the last view"
-        noted = max((each.noted for each in contenders if each.noted), key=lambda v: v.rank, default=newest)
-        if noted.rank > newest.rank:
-            view, wait, why = noted, config.older_deadline, "they kept running after this node shut down"
-        if is_takeover or any(each.kept_running for each in requests if each not in contenders):
-            wait = min(wait, self._start_wait)  # the side that gives way would be serving by now
-        if not self._has_waited(view, requests, waited, wait, why):
-            return None
+        # A node that gives way cannot speak for the absent members of its side, which may have later updates. Only
+        # a view that has stepped down shortens the wait, since it would otherwise be serving by now.
+        has_stepped_down = any(each.kept_running for each in requests if each not in contenders)
+        sides = [contenders] if has_stepped_down else [contenders, requests]
+        views = []
+        for nodes in sides:
+            view, wait, why = self._last_view(nodes)
+            if has_stepped_down:
+                wait = min(wait, self._start_wait)
+            if not self._has_waited(view, requests, waited, wait, why):
+                return None
+            views.append(view)
 
-        self.era = view.era
-        missing = _members_without_state(view, requests)
+        self.era = max(view.era for view in views)
+        missing = dict.fromkeys(member.id for view in views for member in _members_without_state(view, requests))
         if missing or is_takeover:
-            self.era = max(view.era, highest.era, int(config.day + now)) + 1
-        if ids := ", ".join(member.id for member in missing):
+            self.era = max(self.era, highest.era, int(self.context.config.day + now)) + 1
+        if missing:
             risk = "once this group takes an update, those that only they have are lost"
-            self.context.note_once(f"forced start without {ids}: {risk}")
+            self.context.note_once(f"forced start without {', '.join(missing)}: {risk}")
 
         holders = _holders_of(newest, requests)
         if is_takeover:  # an older release would not lead this change, so it joins afterwards
             holders = [each for each in holders if each.counts is not None] or holders
         return self._lead(holders)
+
+    def _last_view(self, requests: Sequence[Join]) -> tuple[View, float, str]:
+        """Return the newest view that these nodes know of, the seconds to wait for its members, and the reason."""
+        newest = _views_of(requests)[0]
+        noted = max((each.noted for each in requests if each.noted), key=lambda view: view.rank, default=newest)
+        if noted.rank > newest.rank:
+            return noted, self.context.config.older_deadline, "they kept running after this node shut down"
+        return newest, self._start_wait, "they were in the last view"
 
     @property
     def _start_wait(self) -> float:

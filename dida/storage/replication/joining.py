@@ -14,6 +14,7 @@ from attrs import Factory, define, evolve, field
 from msgspec.structs import replace
 
 from dida.base.addresses import Address, StorageAddress
+from dida.base.timestamps import covers
 from dida.errors import BAD_REQUEST, UNAVAILABLE, UserError
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.storage.replication import sides
@@ -36,7 +37,7 @@ from dida.storage.replication.messages import (
     Record,
     View,
 )
-from dida.storage.replication.outputs import GivenUp, Send
+from dida.storage.replication.outputs import Discarded, GivenUp, Send
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.servers import refusal_of_joiner
 from dida.storage.replication.snapshot import NOT_STORED, Snapshot
@@ -488,8 +489,7 @@ class Joining:
         return is_wanted and (replica_of(self._transfer[1]) or 0) < (replica_of(giver) or 0)
 
     def _use(self, snapshot: Snapshot, last_part: Load, now: float) -> None:
-        if self.context.recovered_view:
-            self._report_discarded(snapshot, last_part.unrelated, now)
+        self._save_what_is_lost(snapshot, last_part.unrelated, now)
         if self.recovered_in_use is not None:
             self.snapshot_state = snapshot.install_beside(self.state, now)
         else:
@@ -501,18 +501,28 @@ class Joining:
         self.context.lineage = last_part.lineage
         self.joiners.clear()
 
-    def _report_discarded(self, snapshot: Snapshot, is_unrelated: bool, now: float) -> None:
-        """Report the recovered updates that the snapshot lacks. The others have gone on without them."""
-        if is_unrelated:
-            lost = sides.possibly_missing_from(snapshot.counts, sides.own_counts(self.state))
+    def _save_what_is_lost(self, snapshot: Snapshot, is_unrelated: bool, now: float) -> None:
+        """Save and report the recovered updates that a snapshot lacks. They are dropped when its view begins."""
+        if self.recovered is None or self.recovered.view is None:
+            return
+        theirs, state = snapshot.counts, self.recovered.state
+        if self._given is not None and covers(theirs.total, sides.logged_counts(self.state).total):
+            return  # it has all that the snapshot before it had, and the rest was saved then
+
+        is_apart = is_unrelated or (not self.context.config.majority and sides.has_gone_on_apart(state, theirs))
+        if is_apart:
+            lost = sides.possibly_missing_from(theirs, sides.own_counts(state))
         else:
-            lost = sides.missing_from(snapshot.counts, sides.logged_counts(self.state))
+            lost = sides.missing_from(theirs, sides.logged_counts(state))
         if not lost:
             return
+
         self.losses.discard(lost, now)
         self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
+        if is_apart or self.context.disk is None:
+            self.context.out.append(Discarded(state))
         if self.context.disk is not None:
-            self.context.out.append(GivenUp(tuple(snapshot.lacks(self.state))))
+            self.context.out.append(GivenUp(tuple(snapshot.lacks(state))))
 
 
 def _missed_install(request: Join, view: View) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from math import ceil, inf
 
@@ -27,6 +28,8 @@ class Losses:
     """Updates that this process has discarded, at most."""
     discarded_at: float = -inf
     """When this node last discarded any, which may have been before its restart."""
+    backup: str = ""
+    """The file in which the owner has saved the state that was discarded then, if it has saved all of it."""
     alone: int = 0
     """Updates in the view in force that replicas removed for their silence may lack."""
     _silent: set[int] = Factory(set)
@@ -53,6 +56,7 @@ class Losses:
         self.discarded += updates
         if updates:
             self.discarded_at = now
+            self.backup = ""
 
     def is_recent(self, now: float) -> bool:
         """Return True while the last discarded updates are reported."""
@@ -63,6 +67,13 @@ class Losses:
         if not self.is_recent(now):
             return {}
         minutes = ceil((REPORTED_SECONDS - (now - self.discarded_at)) / 60)
-        where = "the newest orphans file in the node's data directory" if has_disk else "the node's log"
+        if self.backup:
+            remedy = (
+                f"the node's former records are in a backup (dida restore {shlex.quote(self.backup)} NEW_DIRECTORY)"
+            )
+        elif has_disk:
+            remedy = "see the newest orphans file in the node's data directory, and send them again"
+        else:
+            remedy = "see the node's log"
         what = "updates were discarded, so acknowledged tasks or records may be lost"
-        return {"problems": [f"{what}: see {where}, and send them again; this report ends in {minutes} min"]}
+        return {"problems": [f"{what}: {remedy}; this report ends in {minutes} min"]}

@@ -58,7 +58,7 @@ from dida.storage.replication.messages import (
     View,
 )
 from dida.storage.replication.next_view import NextView
-from dida.storage.replication.outputs import CHANGING
+from dida.storage.replication.outputs import CHANGING, Discarded
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.refusals import Refusals, name_clash
 from dida.storage.replication.servers import ServerChanges
@@ -642,11 +642,18 @@ class Membership:
         if clash := name_clash(mine, view):
             self.refusals.report(clash, now)  # the loser would discard its state, and then could not join
             return True
-        if view.rank < mine.rank or not sides.prevails(sides.side_counts(self.state), counts):
+        if view.rank < mine.rank:
             return False
 
+        ours = sides.side_counts(self.state)
+        if sides.prevails(ours, counts):
+            reason = "has no updates of its own"
+        elif view.lineage != mine.lineage and sides.has_more(ours, counts):
+            reason = "began apart, and has fewer updates"
+        else:
+            return False
         ids = ", ".join(member.id for member in view.members)
-        self.context.note_once(f"keeps its records, since the view of {ids} has no updates of its own")
+        self.context.note_once(f"keeps its records, since the view of {ids} {reason}")
         self.next_view.least_era = max(self.next_view.least_era, view.era + 1)
         return True
 
@@ -685,16 +692,19 @@ class Membership:
         if leaves and stay and not lost:
             self.leaving.taken_over(view, have)
             return
-        if context.disk is None:
-            self.losses.discard(lost, now)
-        else:
+        keeps_state = context.disk is not None or self.joining.recovered is not None
+        if keeps_state:
             lost = 0  # it keeps its state until it gets a snapshot, which shows what is lost
+        else:
+            self.losses.discard(lost, now)
+        if lost:
+            context.out.append(Discarded(self.state))
         for member in view.members:
             self.joining.remember(member)
         if not context.config.majority:
             self.joining.view_met = now  # otherwise a node without a member list would resume before it has asked
         what = "removed from the view" if context.view is not None else "taken in with a state that it no longer has,"
-        text = self._start_over(f"{what} by {view.leader} (view {view.number})", lost, now)
+        text = self._start_over(f"{what} by {view.leader} (view {view.number})", lost, now, keeps_state)
         if leaves:
             self.leaving.removed(lost == 0, text)
 

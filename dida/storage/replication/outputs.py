@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from dida.protocols.wire.messages import Reply, Request
 from dida.storage.replication.entries import Entry
+
+if TYPE_CHECKING:
+    from dida.storage.replication.gossip import ReplicaState
 
 OTHER_VIEW = "other-view"
 """Error code for a peer that is in another view than this node; the reply carries this node's view."""
@@ -41,8 +44,14 @@ class LogMessage(Struct, frozen=True):
     text: str
 
 
+class Discarded(Struct, frozen=True):
+    """Save this state as a backup before going on: it has updates that the group lacks, and is being replaced."""
+
+    state: ReplicaState
+
+
 class GivenUp(Struct, frozen=True):
-    """Keep a copy of these versions for people: the others have gone on without them."""
+    """Put these versions on the disk before going on: the others have gone on without them."""
 
     versions: tuple[dict[str, str | None], ...]
     """Each with `key`, `version` and `value`; that is None for a deletion."""
@@ -75,4 +84,4 @@ class Left(Struct, frozen=True):
     rescue: bool = False
 
 
-Output = Send | Answer | LogMessage | FlushRequested | Persist | Left | GivenUp
+Output = Send | Answer | LogMessage | FlushRequested | Persist | Left | Discarded | GivenUp

@@ -1,7 +1,8 @@
 """Which of two sides keeps its state when they meet under `available`.
 
 A side that has no updates of its own gives way, whatever its rank. Rank decides only if both have some, or neither.
-A scheduler's heartbeats are not updates, since it writes them to whichever side it reaches.
+A scheduler's heartbeats are not updates, since it writes them to whichever side it reaches. Between groups that began
+apart, whose ranks say nothing about each other, the one with more updates wins. A loser saves what it gives up.
 
 Everything else relies on rank, also after a restart. So the side that prevails moves to a higher era, and the other
 then gives way like any lower view. Since ranks only rise, two sides never give way to each other.
@@ -12,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dida.base.timestamps import Timestamp, covers, merge_into, merged
-from dida.storage.replication.gossip import ReplicaState
+from dida.storage.replication.gossip import KEPT_FINAL_COUNTS, ReplicaState
 from dida.storage.replication.losses import beyond
 from dida.storage.replication.messages import Counts, Join, View
 from dida.storage.replication.streams import commit_stream, is_commit
@@ -87,6 +88,22 @@ def possibly_missing_from(other: Counts, mine: Counts) -> int:
 def prevails(mine: Counts, other: Counts) -> bool:
     """Return True if the other side must give way to mine, whatever their ranks."""
     return _stake(mine, other) > _stake(other, mine)
+
+
+def has_more(mine: Counts, other: Counts) -> bool:
+    """Return True if my side has more updates of its own than the other, and need not give way to it."""
+    return missing_from(other, mine) > missing_from(mine, other) and not prevails(other, mine)
+
+
+def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
+    """Return True if the other side lacks an update that every member of this state's view had.
+
+    A group that has only gone on without this node has all of those, since they were at the members that stayed.
+    """
+    stable = merged(state.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
+    if len(other.total) >= KEPT_FINAL_COUNTS:  # it may have forgotten the oldest streams
+        stable = {stream: count for stream, count in stable.items() if stream in other.total}
+    return not covers(other.total, stable)
 
 
 def joiner_prevails(request: Join, view: View, counts: Counts) -> bool:

@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,7 @@ from dida.storage.disk.folder import (
     wait_for_folder,
     write_synced,
 )
-from dida.storage.disk.log import Found, Rot
+from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
 from dida.storage.disk.writer import FAILED, HEADER
 from dida.storage.replication.config import Config
 from dida.storage.replication.entries import GATHER, SYNCED_AT_ONCE
@@ -55,6 +56,8 @@ WRITER_EXIT_TIMEOUT = 30.0
 """Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
 LOOK_FOR_ROOM = 5.0
 """Time after which a full disk is looked at again, in seconds."""
+MAX_BACKLOG = 6 * SEGMENT
+"""The bytes of full segments, beyond snapshots, from which on the status says that checkpoints do not keep up."""
 TRIAL_INTERVAL = 1.0
 """The seconds between two trial syncs."""
 SLOW = 1
@@ -133,20 +136,28 @@ class DiskLog:
         arguments = [str(self._folder.path), str(self._found.mark), str(self._found.end)]
         self._writer.start(self._reactor, arguments, self._folder.lock)
         self._send(self._found.beyond, 0, 0, True)
-        replayed, self._found = len(self._found.content), Found()
-        if replayed >= MIN_FREED:
+        end, self._found = self._found.end, Found()
+        if end - min(segments(self._folder.path), default=0) >= MIN_FREED:
             trim_heap()
 
     def keep(self, versions: Iterable[Mapping[str, str | None]]) -> None:
-        """Write versions that were given up into a file that is made for people."""
+        """Write versions that were given up into a file for people. If that fails, exit before they are dropped."""
         path = put_beside(self._folder.path / "orphans")
         try:
             write_synced(path, grammar.encode_lines(versions))
             sync_folder(path.parent)
         except OSError as problem:
-            _log.error("cannot keep a copy of them in {path}: {why}", path=str(path), why=problem.strerror)
-        else:
-            _log.warn("a copy of them is in {path}", path=str(path))
+            with suppress(OSError):
+                path.unlink()
+            self.fail_to_save(f"cannot write {path}: {problem.strerror}")
+            return
+        _log.warn("the discarded versions are listed in {path}", path=str(path))
+        self._sent_at = self._reactor.seconds()  # saving took this time, and not the sync that is under way
+
+    def fail_to_save(self, problem: str) -> None:
+        """End this process before it enters a view that would replace updates of which it has saved no copy."""
+        remedy = "They are still in its data directory: make room there, and start it again"
+        self.fail(f"it cannot save the updates that its group lacks ({problem}). {remedy}")
 
     def last_discarded_at(self) -> float:
         """Return when the newest file of discarded versions was written, by the reactor's clock, or -inf."""
@@ -289,11 +300,19 @@ class DiskLog:
             "free": space.f_bavail * space.f_frsize,
             "size": space.f_blocks * space.f_frsize,
             "full": self.full,
+            "backlog": backlog(path),
             "orphans": len(list(path.glob("orphans-*"))),
             "unsynced": self.unsynced,
             "last_sync": round(now - self.synced_at, 3) if self.synced_at is not None else None,
             "checkpoint": round(self._day + now - checkpoint.st_mtime, 1) if checkpoint is not None else None,
         }
+
+    def problems(self, state_bytes: int) -> list[str]:
+        """Return what makes the status `degraded`. A node that has just joined has up to two snapshots in its log."""
+        behind = backlog(self._folder.path) if self._folder.path.is_dir() else 0
+        if behind < MAX_BACKLOG + 2 * state_bytes:
+            return []
+        return [f"its checkpoint is {behind // 2**20:,} MiB behind its log: check the CPU, the disk and the node's log"]
 
     async def stop(self) -> None:
         """Write and sync what is left, and close the files."""

@@ -58,11 +58,21 @@ from dida.storage.replication.messages import (
     PeerMessage,
     Vouch,
 )
-from dida.storage.replication.outputs import Answer, FlushRequested, GivenUp, LogMessage, Output, Persist, Send
+from dida.storage.replication.outputs import (
+    Answer,
+    Discarded,
+    FlushRequested,
+    GivenUp,
+    LogMessage,
+    Output,
+    Persist,
+    Send,
+)
 from dida.storage.replication.recovery import Recovered
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.room import used
 from dida.storage.replication.ticks import TickSchedule
+from dida.storage.server.discarded import DiscardedStates
 from dida.storage.server.fast_path import FastPath, Token
 from dida.storage.server.free_memory import FreeMemory
 from dida.storage.server.rescue import rescue
@@ -124,7 +134,7 @@ class StorageNode(NodeCommands):
             self._disk.on_full = self.replica.on_full
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
-            self.replica.membership.losses.discarded_at = min(now, self._disk.last_discarded_at())
+        self._discarded = DiscardedStates(reactor, self.replica, self._disk)
         self._snapshots = Snapshots(self.replica)
         self._free_memory = FreeMemory()
         self._served = served
@@ -217,7 +227,13 @@ class StorageNode(NodeCommands):
         self._asked.stop()
         for link in self._links.values():
             link.stop()
-        return Deferred.fromCoroutine(self._disk.stop()) if self._disk is not None else None
+        if self._disk is not None:
+            return Deferred.fromCoroutine(self._disk.stop())
+        return Deferred.fromCoroutine(self._save_at_last())
+
+    async def _save_at_last(self) -> None:
+        if not await self._discarded.stop():
+            self._reactor.addSystemEventTrigger("after", "shutdown", self._die, os.EX_TEMPFAIL)
 
     # --- in -------------------------------------------------------------------------------------
 
@@ -328,6 +344,8 @@ class StorageNode(NodeCommands):
                 self._disk.write(output)
             elif isinstance(output, LogMessage):
                 self._say(output)
+            elif isinstance(output, Discarded):
+                self._discarded.save(output.state, self._shard)
             elif isinstance(output, GivenUp):
                 assert self._disk is not None
                 self._disk.keep(output.versions)
@@ -405,7 +423,13 @@ class StorageNode(NodeCommands):
         disk = {"disk": self._disk.status()} if self._disk is not None else {}
         if (speeds := self.replica.context.speeds).is_alarming:
             disk["disk"] |= {"slow": speeds.longest, "left_out": speeds.is_slow}
-        return Ok((), {**me, **self.replica.status(now), **disk, **self.about_port()})
+        status = self.replica.status(now)
+        problems = [*self._discarded.problems(), *status.get("problems", ())]
+        if self._disk is not None and self.replica.context.view is not None:
+            problems += self._disk.problems(self.replica.state.store.bytes)
+        if problems:
+            status["problems"] = problems
+        return Ok((), {**me, **status, **disk, **self.about_port()})
 
     def cmd_scheduler(self, request: SchedulerAt) -> LineAnswer:
         """Reply with the membership mode once the data is loaded, and with all schedulers if there is a ledger."""

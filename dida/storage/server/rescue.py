@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 from twisted.logger import Logger
@@ -14,23 +15,51 @@ from dida.storage.replication.gossip import ReplicaState
 _log = Logger("dida.storage.rescue")
 
 
+class StateCopy:
+    """A node's state as it is now, which can be written later and from any thread. It shares the values' memory."""
+
+    def __init__(self, state: ReplicaState, shard: str, now: float) -> None:
+        from dida.storage.disk.archive import copy_of, ledger_of  # a node without --data starts without SQLite
+
+        me = state.context.me
+        self.node_id = me.id
+        self._owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster, "shard": shard}
+        self._recovered = copy_of(state, now)
+        self.contents = ", ".join([f"{len(state.store):,} records", *ledger_of(state.store)])
+
+    def write(self, name: str, directories: Sequence[Path]) -> Path:
+        """Write a backup into the first directory that takes it, and return its path. Blocks, and raises UserError."""
+        from dida.storage.disk.archive import save
+
+        problems = []
+        for directory in directories:
+            try:
+                file = Path(directory, name.replace(os.sep, "_")).absolute()
+                save(self._recovered, self._owner, file)
+            except (UserError, OSError) as problem:
+                problems.append(str(problem))
+            else:
+                return file
+        raise UserError("; ".join(problems))
+
+    def log_saved(self, why: str, file: Path) -> None:
+        """Log where the backup is, and how to use it."""
+        text = "{why}; saved a backup of {contents}. To recover them: dida restore {file} NEW_DIRECTORY"
+        _log.critical(text, why=why, contents=self.contents, file=shlex.quote(str(file)))
+
+
+def usual_directories() -> list[Path]:
+    """Return where a node without a data directory saves: the current directory, or else a temporary one."""
+    return [Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))]  # noqa: S108
+
+
 def rescue(state: ReplicaState, shard: str, why: str, now: float, *preferred: Path) -> None:
     """Write a backup into the first usable directory (`preferred`, current, temporary) and log where. It blocks."""
-    from dida.storage.disk.archive import backup_state, ledger_of  # a node without --data starts without SQLite
-
     me = state.context.me
-    owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster, "shard": shard}
-    name = f"{me.id}-{me.component.partition(':')[2]}.backup".replace(os.sep, "_")
-    for directory in (*preferred, Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))):  # noqa: S108
-        try:
-            file = Path(directory, name).absolute()
-            backup_state(state, owner, file, now)
-        except (UserError, OSError) as problem:
-            _log.critical("{why}, and a backup failed: {problem}", why=why, problem=problem)
-        else:
-            text = (
-                "{why}; saved a backup of {records:,} records{rest}. To recover them: dida restore {file} NEW_DIRECTORY"
-            )
-            rest = "".join(f", {each}" for each in ledger_of(state.store))
-            _log.critical(text, why=why, records=len(state.store), rest=rest, file=shlex.quote(str(file)))
-            return
+    copy = StateCopy(state, shard, now)
+    try:
+        file = copy.write(f"{me.id}-{me.component.partition(':')[2]}.backup", [*preferred, *usual_directories()])
+    except UserError as problem:
+        _log.critical("{why}, and a backup failed: {problem}", why=why, problem=problem)
+    else:
+        copy.log_saved(why, file)

@@ -32,11 +32,22 @@ from dida.storage.replication.executed import answered
 from dida.storage.replication.gossip import write_answer
 from dida.storage.replication.keys import stored_key
 from dida.storage.replication.messages import PEER, Member, PeerMessage, View
-from dida.storage.replication.outputs import Answer, FlushRequested, Left, LogMessage, Output, Persist, Send
+from dida.storage.replication.outputs import (
+    Answer,
+    Discarded,
+    FlushRequested,
+    GivenUp,
+    Left,
+    LogMessage,
+    Output,
+    Persist,
+    Send,
+)
 from dida.storage.replication.recovery import replay
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.ticks import TICK
 from dida.testing.simulator.events import Events
+from dida.testing.simulator.last_copies import LastCopies
 from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name_of
 
 MEAN_TURN = 0.001
@@ -92,6 +103,7 @@ class Cluster(Events):
         self.shards = Shards(numbers, replicas)
         mine = self.named[replicas * shard : replicas * (shard + 1)]
         self.nodes = {str(a.address): Node(a.replica, str(a.address), 1000 * rng.random()) for a in mine}
+        self.last_copies = LastCopies(config, tuple(self.nodes.values()))
         self.failpoint: Callable[[str, Node], str | None] | None = None
         """Called at every failpoint for its action, if any; it kills and pauses nodes on its own."""
         self.on_request: Callable[[Any, Request], None] = lambda token, request: None
@@ -178,6 +190,7 @@ class Cluster(Events):
     def _end(self, node: Node) -> None:
         if node.replica is None:
             return
+        self.last_copies.on_ending(node)
         self.discarded += node.replica.membership.losses.discarded
         self.ended[node.incarnation] = self.now
         node.replica = None
@@ -325,6 +338,8 @@ class Cluster(Events):
                     self._flush(node, node.epoch)
                 case Persist():
                     self._persist(node, output)
+                case Discarded() | GivenUp():
+                    self.last_copies.on_saved(output)
                 case Left():
                     self._left(node, output)
                 case LogMessage():

@@ -48,6 +48,8 @@ class Node:
     """When its process was started."""
     disk: list[Entry] = Factory(list)
     """The entries that were written here, if it has a disk."""
+    forgotten: list[Entry] = Factory(list)
+    """The entries that were lost with the power or with a disk."""
     slowness: float = 0.0
     """The seconds by which each of its syncs is delayed."""
     lag: float = 0.0
@@ -97,12 +99,15 @@ class Node:
 
     def lose_power(self, rng: Random) -> None:
         """Of what the disk has not synced only a part is there, or nothing."""
-        del self.disk[rng.randint(self.synced, len(self.disk)) :]
+        kept = rng.randint(self.synced, len(self.disk))
+        self.forgotten += self.disk[kept:]
+        del self.disk[kept:]
         self.synced = len(self.disk)
         self.entered = {view: before for view, before in self.entered.items() if before < self.synced}
 
     def lose_disk(self) -> None:
         """Put an empty disk in place of the one that was there."""
+        self.forgotten += self.disk
         self.disk = []
         self.entered = {}
         self.synced = self.must = 0

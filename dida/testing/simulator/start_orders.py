@@ -5,6 +5,7 @@ all nodes run, and they must be one group, unless both sides report that they re
 
 Clients usually write only to a node that has every earlier update, so the other sides have nothing of their own. No
 update may then be lost, and no loss reported. Otherwise there are several histories, and a loss must be reported.
+In every case, a node must save an update before it drops the last copy.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dida.storage.replication.config import Config
 from dida.storage.replication.entries import Copied
 from dida.storage.replication.keys import stored_key
 from dida.storage.replication.replica import Replica
+from dida.testing.simulator.last_copies import updates_of
 from dida.testing.simulator.network import Cluster, Network, digest
 from dida.testing.simulator.node import Node
 
@@ -51,6 +53,8 @@ class StartOrders:
 
         self._acknowledged: dict[str, str | None] = {}
         """The value that each stored key must have, or None if it was deleted."""
+        self._latest: dict[str, str | None] = {}
+        """The same, including the updates that may have ended with a node's memory."""
         self._replies: dict[int, Reply] = {}
         self._requests = 0
         self._may_discard = False
@@ -78,8 +82,8 @@ class StartOrders:
         self._is_ending = True
         self._wait(HEARTBEAT)
         if self._wait(SETTLE_WITHIN, self._is_one_group):
-            return self._judge_records()
-        return self._judge_split()
+            return self._judge_records() + self._judge_last_copies()
+        return self._judge_split() + self._judge_last_copies()
 
     def _wait(self, seconds: float, done: Callable[[], bool] = lambda: False) -> bool:
         return self.cluster.run(self.cluster.now + seconds, done)
@@ -163,12 +167,13 @@ class StartOrders:
         self._requests += 1
         key, value, request = self._draw_update(f"k{self._requests}")
         self._acknowledged.pop(key, None)
+        self._latest.pop(key, None)
         self.cluster.ask(replica.context.me.url, request, ("update", self._requests))
         self._wait(request.deadline, lambda: self._requests in self._replies)
         reply = self._replies.get(self._requests)
         self.cluster.say(f"{replica.context.me.id} UPDATES {key!r} to {value}: {reply}")
         if isinstance(reply, Ok):
-            self._acknowledged[key] = value
+            self._acknowledged[key] = self._latest[key] = value
         else:
             self._may_discard = True  # it may exist on one side, and later updates on another
 
@@ -227,6 +232,12 @@ class StartOrders:
         if reported and not self._may_discard:
             return [f"{reported} updates are discarded and {lost} lost, although no other side had any"]
         return []
+
+    def _judge_last_copies(self) -> list[str]:
+        served = {update for replica in self._running() for update in updates_of(replica.state)}
+        gone = [update for update in self._latest.items() if update not in served]
+        destroyed = [update for update in gone if not self.cluster.last_copies.accounts_for(update)]
+        return [f"the last copies of {destroyed} were destroyed"] if destroyed else []
 
     def _judge_split(self) -> list[str]:
         """Only groups that began apart, one of them with disks, may stay apart. Each of them must report that."""

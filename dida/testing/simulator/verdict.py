@@ -265,6 +265,7 @@ class Verdict:
         self.wrong += checkers.predecessors(history, stored)
         fragile = lost | unclear | checkers.written_again(history)
         self.wrong += checkers.sessions(history, fragile, self.cluster.views if plan.forks else None)
+        self._judge_last_copies(lost)
         if plan.forks:
             self._judge_discarded(lost)
             return
@@ -312,6 +313,15 @@ class Verdict:
             elif holders is None and (shown.key, shown.value) in written and self.cluster.ended:
                 unclear.add(shown)  # read before its writer had a reply: who had it is not known
         return lost, unclear
+
+    def _judge_last_copies(self, lost: set[Shown]) -> None:
+        """Check that every acknowledged update that is gone was saved, or has ended with its last holder."""
+        copies = self.cluster.last_copies
+        for event in self.clients.history:
+            shown = event.shown
+            is_gone = event.changes and event.outcome == OK and shown in lost
+            if shown is not None and is_gone and not copies.accounts_for((shown.key, shown.value), shown.version):
+                self.wrong.append(f"its last copy was destroyed: {event}")
 
     def _judge_discarded(self, lost: set[Shown]) -> None:
         """Check that what a partition cost is reported: by nodes that are alive, or before they ended."""

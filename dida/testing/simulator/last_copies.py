@@ -1,0 +1,112 @@
+"""The check that no storage node destroys the last copy of an acknowledged update.
+
+An update that is no longer served must be in a file that a node has saved, or must have ended with its last holder:
+a process without a disk, or a disk that was lost or not synced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from attrs import Factory, define
+
+from dida.base.versions import Version
+from dida.storage.replication.config import Config
+from dida.storage.replication.entries import Entry, Held, Logged
+from dida.storage.replication.gossip import ReplicaState
+from dida.storage.replication.messages import Member, Record
+from dida.storage.replication.outputs import Discarded, GivenUp
+from dida.storage.replication.recovery import replay
+from dida.testing.simulator.node import Node
+
+Update = tuple[str, str | None]
+"""A stored key and its value, which is None for a deletion."""
+
+
+@define
+class LastCopies:
+    """What the nodes of one cluster have saved, and what has ended with them."""
+
+    config: Config
+    nodes: tuple[Node, ...]
+    in_backups: set[Update] = Factory(set)
+    in_orphans: set[Update] = Factory(set)
+    _ended: set[Update] = Factory(set)
+    _replaced_below: dict[str, Version] = Factory(dict)
+    """For each key, the version below which such a copy had already dropped older ones to make room."""
+
+    def on_saved(self, output: Discarded | GivenUp) -> None:
+        """Note what a node writes into a file."""
+        if isinstance(output, Discarded):
+            self.in_backups.update(updates_of(output.state))
+            self._note_replaced(output.state)
+            return
+
+        versions: dict[str, list[Version]] = {}
+        for each in output.versions:
+            key = str(each["key"])
+            self.in_orphans.add((key, each["value"]))
+            versions.setdefault(key, []).append(Version.parse(str(each["version"])))
+        for key, found in versions.items():
+            self._note_oldest(key, found)
+
+    def on_ending(self, node: Node) -> None:
+        """Note what only the memory of a process has, just before that process ends."""
+        assert node.replica is not None
+        if node.replica.context.disk is not None:
+            return
+        for state in self._states_of(node):
+            only_here = set(updates_of(state))
+            for other in self.nodes:
+                if other is not node and only_here:
+                    only_here.difference_update(*map(updates_of, self._states_of(other)))
+            self._ended |= only_here
+            if only_here:
+                self._note_replaced(state)
+
+    def accounts_for(self, update: Update, version: Version | None = None) -> bool:
+        """Return True if an update that is no longer served was saved, or has ended with its last holder."""
+        if update in self.in_backups or update in self.in_orphans or update in self._ended:
+            return True
+        if version is not None and version < self._replaced_below.get(update[0], version):
+            return True
+        return any(update in _updates_in(_records_of(node.forgotten)) for node in self.nodes)
+
+    def _states_of(self, node: Node) -> list[ReplicaState]:
+        """Return a node's own state, if it has one. A snapshot becomes its own only when it enters the view."""
+        replica = node.replica
+        if replica is None:
+            return [replay(node.disk, self.config, Member("", 0, "", ""), 0.0).state] if node.disk else []
+        if replica.context.view is not None:
+            return [replica.state]
+        return [replica.joining.recovered.state] if replica.joining.recovered is not None else []
+
+    def _note_replaced(self, state: ReplicaState) -> None:
+        for key in state.store:
+            self._note_oldest(key, [entry.version for entry in state.store.versions(key)])
+
+    def _note_oldest(self, key: str, versions: list[Version]) -> None:
+        if len(versions) >= self.config.max_versions:
+            oldest = min(versions)
+            self._replaced_below[key] = max(oldest, self._replaced_below.get(key, oldest))
+
+
+def updates_of(state: ReplicaState) -> Iterator[Update]:
+    """Yield every version that a state has, including those that are held back or only prepared."""
+    for key in state.store:
+        for entry in state.store.versions(key):
+            yield key, entry.value
+    yield from _updates_in(state.held.values())
+    yield from _updates_in(each.record for each in state.prepared.values())
+
+
+def _updates_in(records: Iterable[Record]) -> Iterator[Update]:
+    return ((write.key, write.value) for record in records for write in record.writes)
+
+
+def _records_of(entries: Iterable[Entry]) -> Iterator[Record]:
+    for entry in entries:
+        if isinstance(entry, Logged):
+            yield from entry.records
+        elif isinstance(entry, Held):
+            yield entry.prepared.record

@@ -1,0 +1,180 @@
+"""What a storage node does with a state that it gives up."""
+
+import errno
+import os
+import re
+import shlex
+from unittest.mock import Mock
+
+import pytest
+from twisted.internet.defer import maybeDeferred
+from twisted.internet.task import Clock
+
+from dida.client.requests.health import health_of
+from dida.protocols.wire.messages import Status, Write
+from dida.storage.disk import archive
+from dida.storage.disk.checkpoint import Checkpoint, recover
+from dida.storage.disk.log import SEGMENT, path_of
+from dida.storage.disk.writer import FAILED
+from dida.storage.replication.config import Config
+from dida.storage.replication.messages import Member
+from dida.storage.replication.outputs import Discarded, GivenUp
+from dida.storage.replication.room import used
+from dida.storage.server import discarded, disk_log
+from dida.storage.server.node import StorageNode
+from tests.storage.server.test_bad_disks import ME, machine  # noqa: F401
+from tests.support.lone_replica import view_of
+
+VERSION = {"key": "key", "version": "1.1", "value": "value"}
+
+
+class Diskless(Clock):
+    """A node without a data directory that has one record, and its reactor. Its threads run at once."""
+
+    def __init__(self):
+        super().__init__()
+        self.getThreadPool = self.addSystemEventTrigger = Mock()
+        self.node = StorageNode(self, Member("1:life", 1, "s1", "node:1"), Config(), ())
+        self.node._send = Mock()
+        self.node.start()
+        self.advance(0.1)
+        self.node.cmd_write(Write("key", "value"))
+
+    def lose(self):
+        self.node.replica.membership.fence(view_of("2", era=9), self.seconds())
+        self.advance(0.1)
+
+
+@pytest.fixture
+def diskless(tmp_path, monkeypatch, logged_errors):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    monkeypatch.setattr(discarded, "deferToThreadPool", lambda reactor, pool, *call: maybeDeferred(*call))
+    yield Diskless()
+    logged_errors.clear()
+
+
+@pytest.fixture
+def full_disk(monkeypatch):
+    """A backup fails after it has begun, until the returned list is emptied."""
+    is_full, replace = [True], Checkpoint.replace
+
+    def fail(checkpoint, *arguments):
+        if is_full:
+            raise OSError(errno.ENOSPC, "")
+        replace(checkpoint, *arguments)
+
+    monkeypatch.setattr(Checkpoint, "replace", fail)
+    return is_full
+
+
+def verdict(node):
+    return str(health_of([node.cmd_status(Status()).object | {"state": "ready", "ready": True}]))
+
+
+def restored(node, folder):
+    """Return the record that comes back with the command in the node's status."""
+    _, _, file, _ = shlex.split(re.search(r"\((dida restore .*?)\)", verdict(node))[1])
+    archive.restore(folder / file, folder / "restored")
+    return recover(folder / "restored", Config(), ME, 0.0)[0].state.store.newest("key").value
+
+
+def give_up(machine, monkeypatch, *outputs):  # noqa: F811
+    machine.node.replica.membership.losses.discard(1, machine.seconds())
+    turns = iter([outputs])
+    monkeypatch.setattr(machine.node.replica, "tick", lambda now: next(turns, []))
+    machine.run()
+
+
+def test_a_node_without_a_disk_names_a_private_backup_in_its_log_and_status(diskless, tmp_path, logged_errors):
+    diskless.lose()
+    (file,) = tmp_path.iterdir()
+    assert (file.suffix, file.stat().st_mode & 0o777) == (".discarded", 0o600)
+    assert [event["file"] for event in logged_errors] == [str(file)]
+    assert restored(diskless.node, tmp_path) == "value"
+
+
+def test_no_backup_replaces_another(diskless, tmp_path):
+    for _ in range(2):
+        diskless.node._discarded.save(diskless.node.replica.state, "1 of 1")
+    assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_a_state_that_cannot_be_saved_stays_in_memory_and_is_reported_until_it_is(diskless, full_disk, tmp_path):
+    size = diskless.node.replica.state.store.bytes
+    diskless.lose()
+    diskless.pump([1000] * 4)
+    assert list(tmp_path.iterdir()) == []
+    assert "only in memory" in verdict(diskless.node)
+    assert used(diskless.node.replica.state) == size
+
+    full_disk.clear()
+    diskless.advance(discarded.RETRY_INTERVAL)
+    assert "only in memory" not in verdict(diskless.node)
+    assert used(diskless.node.replica.state) == 0
+    assert restored(diskless.node, tmp_path) == "value"
+
+
+@pytest.mark.parametrize("has_room", [False, True])
+def test_a_stop_makes_a_last_attempt_and_its_exit_status_tells(diskless, full_disk, tmp_path, has_room):
+    diskless.lose()
+    if has_room:
+        full_disk.clear()
+    diskless.node.stop()
+    assert len(list(tmp_path.iterdir())) == has_room
+    exits = [call.args[-1] for call in diskless.addSystemEventTrigger.call_args_list]
+    assert exits == ([] if has_room else [os.EX_TEMPFAIL])
+    assert not diskless.getDelayedCalls()
+
+
+def test_a_node_with_a_disk_saves_there_and_reports_it_after_a_restart(machine, tmp_path, monkeypatch, logged_errors):  # noqa: F811
+    machine.serve()
+    machine.answer(Write("key", "value"))
+    give_up(machine, monkeypatch, Discarded(machine.node.replica.state), GivenUp((VERSION,)))
+    logged_errors.clear()
+    for file in (*tmp_path.glob("*.discarded"), tmp_path / "orphans-1"):
+        os.utime(file, (0, 0))
+    restarted = StorageNode(machine, ME, Config(), (), disk=(machine.log, machine.recovered))
+    restarted.about_port = dict
+    assert restored(restarted, tmp_path) == "value"
+
+    give_up(machine, monkeypatch, GivenUp((VERSION,)))
+    restarted = StorageNode(machine, ME, Config(), (), disk=(machine.log, machine.recovered))
+    assert "newest orphans file" in verdict(machine.node)
+    assert "newest orphans file" in verdict(restarted)
+
+
+@pytest.mark.parametrize("file", ["backup", "orphans"])
+def test_a_node_with_a_disk_exits_if_it_cannot_save(machine, full_disk, tmp_path, monkeypatch, logged_errors, file):  # noqa: F811
+    def write_a_part(path, content):
+        path.touch()
+        raise OSError(errno.ENOSPC, "no room")
+
+    monkeypatch.setattr(disk_log, "write_synced", write_a_part)
+    machine.serve()
+    before = set(tmp_path.iterdir())
+    give_up(machine, monkeypatch, Discarded(machine.node.replica.state) if file == "backup" else GivenUp((VERSION,)))
+    assert ["still in its data directory" in event["problem"] for event in logged_errors] == [True]
+    logged_errors.clear()
+    assert machine.exits == [FAILED]
+    assert set(tmp_path.iterdir()) == before
+
+
+def test_the_time_for_saving_does_not_count_as_a_slow_sync(machine):  # noqa: F811
+    machine.serve()
+    machine.log.on_timed = timed = Mock()
+    machine.node.cmd_write(Write("key", "value"))
+    machine.rightNow += 8.0
+    machine.log.keep([VERSION])
+    machine.confirm()
+    timed.assert_called_once_with(0.0)
+
+
+@pytest.mark.parametrize(("full_segments", "is_reported"), [(5, False), (7, True)])
+def test_the_status_says_when_checkpoints_fall_behind(machine, tmp_path, full_segments, is_reported):  # noqa: F811
+    machine.serve()
+    path_of(tmp_path, full_segments * SEGMENT).touch()
+    assert machine.node.cmd_status(Status()).object["disk"]["backlog"] == full_segments * SEGMENT
+    assert ("112 MiB behind its log" in verdict(machine.node)) == is_reported
+    machine.node.replica.state.store.bytes = SEGMENT
+    assert "behind its log" not in verdict(machine.node)
