@@ -22,12 +22,11 @@ from twisted.logger import Logger
 from dida.errors import UserError
 from dida.storage.replication.gossip import ReplicaState
 from dida.storage.replication.replica import Replica
-from dida.storage.server.rescue import StateCopy, usual_directories
+from dida.storage.server.rescue import DISCARDED_SUFFIX, StateCopy, usual_directories
 
 if TYPE_CHECKING:
     from dida.storage.server.disk_log import DiskLog
 
-SUFFIX = ".discarded"
 RETRY_INTERVAL = 5.0
 """The least seconds between two attempts. After a slow one the wait is ten times its duration."""
 WHY = "this node gives up updates that its group lacks"
@@ -101,7 +100,7 @@ class DiscardedStates:
 
     def _write(self, copy: StateCopy) -> Path:
         directories = [self._disk.path] if self._disk is not None else usual_directories()
-        return copy.write(f"{copy.node_id}-{token_hex(6)}{SUFFIX}", directories)
+        return copy.write(f"{copy.node_id}-{token_hex(6)}{DISCARDED_SUFFIX}", directories)
 
     def _note_saved(self, copy: StateCopy, file: Path) -> None:
         losses = self._replica.membership.losses
@@ -139,6 +138,6 @@ class DiscardedStates:
 
 def _last_backup(folder: Path) -> str:
     """Return the backup that an earlier process wrote just before the newest orphans file, if it wrote one."""
-    files = [*folder.glob(f"*{SUFFIX}"), *folder.glob("orphans-*")]
-    files.sort(key=lambda file: (file.lstat().st_mtime_ns, file.suffix != SUFFIX))
-    return next((str(file) for file in reversed(files[-2:]) if file.suffix == SUFFIX), "")
+    files = [*folder.glob(f"*{DISCARDED_SUFFIX}"), *folder.glob("orphans-*")]
+    files.sort(key=lambda file: (file.lstat().st_mtime_ns, file.suffix != DISCARDED_SUFFIX))
+    return next((str(file) for file in reversed(files[-2:]) if file.suffix == DISCARDED_SUFFIX), "")

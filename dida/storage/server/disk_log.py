@@ -48,6 +48,7 @@ from dida.storage.replication.messages import Member
 from dida.storage.replication.outputs import Persist
 from dida.storage.replication.recovery import Recovered
 from dida.storage.server.free_memory import MIN_FREED, trim_heap
+from dida.storage.server.rescue import DISCARDED_SUFFIX
 
 NEVER = float("inf")
 MOST_UNSYNCED = 10_000
@@ -140,8 +141,8 @@ class DiskLog:
         if end - min(segments(self._folder.path), default=0) >= MIN_FREED:
             trim_heap()
 
-    def keep(self, versions: Iterable[Mapping[str, str | None]]) -> None:
-        """Write versions that were given up into a file for people. If that fails, exit before they are dropped."""
+    def keep(self, versions: Iterable[Mapping[str, str | None]], has_backup: bool = False) -> None:
+        """Write versions that were given up into a file for people. If nothing has them, exit before they go."""
         path = put_beside(self._folder.path / "orphans")
         try:
             write_synced(path, grammar.encode_lines(versions))
@@ -149,10 +150,16 @@ class DiskLog:
         except OSError as problem:
             with suppress(OSError):
                 path.unlink()
-            self.fail_to_save(f"cannot write {path}: {problem.strerror}")
-            return
-        _log.warn("the discarded versions are listed in {path}", path=str(path))
+            if not has_backup:
+                self.fail_to_save(f"cannot write {path}: {problem.strerror}")
+                return
+            _log.warn("only the backup has the discarded versions: {path}: {why}", path=str(path), why=problem.strerror)
+        else:
+            _log.warn("the discarded versions are listed in {path}", path=str(path))
+
         self._sent_at = self._reactor.seconds()  # saving took this time, and not the sync that is under way
+        if self._watch is not None:
+            self._watch.reset(1)
 
     def fail_to_save(self, problem: str) -> None:
         """End this process before it enters a view that would replace updates of which it has saved no copy."""
@@ -161,7 +168,8 @@ class DiskLog:
 
     def last_discarded_at(self) -> float:
         """Return when the newest file of discarded versions was written, by the reactor's clock, or -inf."""
-        times = [path.lstat().st_mtime for path in self._folder.path.glob("orphans-*")]
+        files = [*self._folder.path.glob("orphans-*"), *self._folder.path.glob(f"*{DISCARDED_SUFFIX}")]
+        times = [path.lstat().st_mtime for path in files]
         return max(times, default=-inf) - self._day
 
     def allow_transactions(self, by_reference: bool = False) -> None:

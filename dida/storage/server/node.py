@@ -348,7 +348,7 @@ class StorageNode(NodeCommands):
                 self._discarded.save(output.state, self._shard)
             elif isinstance(output, GivenUp):
                 assert self._disk is not None
-                self._disk.keep(output.versions)
+                self._disk.keep(output.versions, has_backup=bool(self.replica.membership.losses.backup))
             elif self._leaving is not None:
                 if output.rescue:
                     self._rescue("no other node took over in time")

@@ -12,6 +12,9 @@ from twisted.logger import Logger
 from dida.errors import UserError
 from dida.storage.replication.gossip import ReplicaState
 
+DISCARDED_SUFFIX = ".discarded"
+"""Marks the backup of a losing side. It is not `.backup`, which a node whose log is corrupt recommends."""
+
 _log = Logger("dida.storage.rescue")
 
 

@@ -68,6 +68,11 @@ def full_disk(monkeypatch):
     return is_full
 
 
+def write_a_part(path, content):
+    path.touch()
+    raise OSError(errno.ENOSPC, "no room")
+
+
 def verdict(node):
     return str(health_of([node.cmd_status(Status()).object | {"state": "ready", "ready": True}]))
 
@@ -146,10 +151,6 @@ def test_a_node_with_a_disk_saves_there_and_reports_it_after_a_restart(machine, 
 
 @pytest.mark.parametrize("file", ["backup", "orphans"])
 def test_a_node_with_a_disk_exits_if_it_cannot_save(machine, full_disk, tmp_path, monkeypatch, logged_errors, file):  # noqa: F811
-    def write_a_part(path, content):
-        path.touch()
-        raise OSError(errno.ENOSPC, "no room")
-
     monkeypatch.setattr(disk_log, "write_synced", write_a_part)
     machine.serve()
     before = set(tmp_path.iterdir())
@@ -158,6 +159,15 @@ def test_a_node_with_a_disk_exits_if_it_cannot_save(machine, full_disk, tmp_path
     logged_errors.clear()
     assert machine.exits == [FAILED]
     assert set(tmp_path.iterdir()) == before
+
+
+def test_a_backup_is_enough_if_there_is_no_room_for_the_orphans_too(machine, monkeypatch, logged_errors):  # noqa: F811
+    monkeypatch.setattr(disk_log, "write_synced", write_a_part)
+    machine.serve()
+    give_up(machine, monkeypatch, Discarded(machine.node.replica.state), GivenUp((VERSION,)))
+    logged_errors.clear()
+    assert machine.exits == []
+    assert machine.log.last_discarded_at() > 0
 
 
 def test_the_time_for_saving_does_not_count_as_a_slow_sync(machine):  # noqa: F811
