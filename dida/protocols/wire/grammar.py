@@ -323,7 +323,7 @@ def decode(
     given = len(words) - 1
     if given < form.required or (given > len(form.words) and not form.rest):
         text = f"expected: {form.usage}; got {given} word{'' if given == 1 else 's'} after {words[0]}"
-        if given < form.required and line.rstrip().endswith(b"}"):
+        if 0 < given < form.required and line.rstrip().endswith(b"}"):
             text += f"; {_QUOTE_JSON}"
         raise BadRequest(text)
     if not members.keys() <= form.names:

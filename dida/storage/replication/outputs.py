@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from dida.protocols.wire.messages import Reply, Request
 from dida.storage.replication.entries import Entry
-
-if TYPE_CHECKING:
-    from dida.storage.replication.gossip import ReplicaState
 
 OTHER_VIEW = "other-view"
 """Error code for a peer that is in another view than this node; the reply carries this node's view."""
@@ -47,7 +44,8 @@ class LogMessage(Struct, frozen=True):
 class Discarded(Struct, frozen=True):
     """Save this state as a backup before going on: it has updates that the group lacks, and is being replaced."""
 
-    state: ReplicaState
+    state: Any
+    """A `ReplicaState`, which this module lies below."""
 
 
 class GivenUp(Struct, frozen=True):
