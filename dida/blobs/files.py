@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from math import inf
 from typing import BinaryIO, Protocol
 
 from dida.base.file_modes import private
@@ -120,6 +121,11 @@ def check_same_store(data: str, place: str) -> None:
             check_mounted(place)
 
 
+def _headroom(space: os.statvfs_result) -> int:
+    """Return the bytes that blobs leave free. That is 0 if the file system reports no size."""
+    return min(HEADROOM, space.f_blocks * space.f_frsize // 4)
+
+
 class Directory:
     """The files in a directory whose marker has that id."""
 
@@ -154,12 +160,18 @@ class Directory:
             kind = AccessDenied if problem.errno in (errno.EACCES, errno.EPERM, errno.EROFS) else Unavailable
             raise kind(f"cannot use the {self._what} {self.where}: {why}") from None
 
+    def room(self) -> float:
+        """Return the bytes that blobs may still take, which is infinite if the file system reports no size."""
+        with self.errors():
+            space = os.statvfs(self.where)
+        return max(0, space.f_bavail * space.f_frsize - _headroom(space)) if space.f_blocks else inf
+
     def check_room(self, size: int) -> None:
         """Raise StorageFull if so many more bytes would use up the headroom."""
         if not hasattr(os, "statvfs"):  # Windows, where no node needs the headroom
             return
         space = os.statvfs(self.where)
-        headroom = min(HEADROOM, space.f_blocks * space.f_frsize // 4)  # 0 if the file system reports no size
+        headroom = _headroom(space)
         if (self._id or self._opener) and headroom and space.f_bavail * space.f_frsize - size < headroom:
             raise StorageFull(
                 f"the disk of the {self._what} {self.where} is full, but for the {headroom >> 20} MiB that blobs leave"

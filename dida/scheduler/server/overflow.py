@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from threading import Thread
@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from dida.blobs.references import contents_of, pack
 from dida.errors import DidaError, plain
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.ledger.ended.large_outcomes import LARGE, values_of
+from dida.scheduler.ledger.ended.large_outcomes import LARGE, LargeOutcomes, values_of
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.store.effects import Acknowledge
 from dida.scheduler.ledger.store.rows import Job
@@ -29,12 +29,18 @@ BATCH_BYTES, BATCH_RUNS = 8 * 2**20, 200
 RETRY_AFTER = 30.0
 ERASE_INTERVAL = 5.0
 """The least seconds between two deletions, since each one lists the whole store."""
+DISK_SHARE = 0.25
+"""The part of the blob store's free space that moved values may take. The rest is for the blobs that tasks need."""
+BATCH_SHARE = 1 / 8
+"""The part of that which is left for the next batch, since older values are dropped only once it is written."""
+MEASURE_INTERVAL = 5.0
+"""The seconds for which a measurement of that space is used."""
 
 _log = Logger("dida.scheduler.blobs")
 
 
 class Overflow:
-    """`limit` is the most bytes that the moved values take."""
+    """`limit` is the most bytes that the moved values take, however large the disk is."""
 
     def __init__(self, reactor: Any, machine: SchedulerMachine, sweeper: Sweeper, limit: int) -> None:
         self.problem = ""
@@ -43,12 +49,19 @@ class Overflow:
         self._machine = machine
         self._sweeper = sweeper
         self._limit = limit
-        self._is_writing = False
-        self._retry_at = self._erase_at = -inf
+        self._share = inf
+        """The bytes that the disk can spare for them, as of the last measurement."""
+        self._is_busy = False
+        """True while a thread measures or writes."""
+        self._erasures = 0
+        """How many deletions are under way."""
+        self._retry_at = self._erase_at = self._measure_at = -inf
         machine.election.environment.overflow = self._room
 
     def _room(self) -> int:
-        return self._limit if self._machine.runs.catalog.blobs and not self.problem else 0
+        if self.problem or not self._machine.runs.catalog.blobs:
+            return 0
+        return int(max(1, min(self._limit, self._share * (1 - BATCH_SHARE))))
 
     def tick(self, now: float) -> None:
         """Begin to move values if that is due, and delete those of the runs that are gone."""
@@ -56,17 +69,61 @@ class Overflow:
             self.problem = ""
         if (ledger := self._machine.election.state.ledger) is None:
             return
-        if self._room() and not self._is_writing and (jobs := _due(ledger)):
-            values = {value for job in jobs for value in values_of(job) if len(value) > LARGE}
-            with suppress(RuntimeError):  # there are no threads left
-                location = self._machine.runs.catalog.blobs
-                Thread(target=self._write, args=(location, values, ledger, jobs), daemon=True).start()
-                self._is_writing = True
 
-        large = ledger.jobs.retention.large
+        retention = ledger.jobs.retention
+        large = retention.large
         if large.unwanted and now >= self._erase_at:
             unwanted, large.unwanted, self._erase_at = large.unwanted, {}, now + ERASE_INTERVAL
-            Deferred.fromCoroutine(self._sweeper.erase(unwanted))
+            Deferred.fromCoroutine(self._erase(unwanted))
+        if self._is_busy or not (large.moved_bytes or large.inline) or not self._room():
+            return
+
+        location = self._machine.runs.catalog.blobs
+        is_in_use = large.moved_bytes or retention.excess > 0 or retention.are_packs_nearly_full
+        if is_in_use and now >= self._measure_at:
+            self._measure_at = now + MEASURE_INTERVAL
+            self._in_thread(self._measure, location, large.moved_bytes)
+        elif jobs := _due(ledger, self._batch_bytes(large)):
+            values = {value for job in jobs for value in values_of(job) if len(value) > LARGE}
+            self._in_thread(self._write, location, values, ledger, jobs)
+
+    def _batch_bytes(self, large: LargeOutcomes) -> int:
+        """Return how much may move now. Where the disk is the limit, dropped values count until they are deleted."""
+        if self._share >= self._limit:
+            return BATCH_BYTES
+        if large.unwanted or self._erasures:
+            return 0
+        return int(max(1, min(BATCH_BYTES, self._share * BATCH_SHARE)))
+
+    def _in_thread(self, work: Callable[..., None], *arguments: object) -> None:
+        with suppress(RuntimeError):  # there are no threads left
+            Thread(target=work, args=arguments, daemon=True).start()
+            self._is_busy = True
+
+    async def _erase(self, unwanted: dict[str, float]) -> None:
+        self._erasures += 1
+        try:
+            await self._sweeper.erase(unwanted)
+        finally:
+            self._erasures -= 1
+
+    def _measure(self, location: str, moved_bytes: int) -> None:
+        """The free space includes what the moved values take, or their share would shrink as they fill it."""
+        from dida.blobs.files import Directory
+        from dida.blobs.store import store_at
+
+        share = self._share
+        try:
+            with suppress(DidaError, OSError):  # the next write reports it
+                files = store_at(location).files
+                share = DISK_SHARE * (files.room() + moved_bytes) if isinstance(files, Directory) else inf
+        finally:
+            self._reactor.callFromThread(self._on_measured, share)
+
+    def _on_measured(self, share: float) -> None:
+        self._is_busy = False
+        self._share = share
+        self.tick(self._reactor.seconds())
 
     def _write(self, location: str, values: Iterable[str], ledger: Ledger, jobs: list[Job]) -> None:
         from dida.blobs.store import store_at
@@ -85,7 +142,7 @@ class Overflow:
     def _on_written(
         self, ledger: Ledger, jobs: list[Job], references: dict[str, str], shared: set[str], problem: str
     ) -> None:
-        self._is_writing = False
+        self._is_busy = False
         if problem:
             self.problem = f"large results cannot move to the blob store, and are dropped instead: {problem}"
             self._retry_at = self._reactor.seconds() + RETRY_AFTER
@@ -115,13 +172,16 @@ def write_values(
     return references, shared
 
 
-def _due(ledger: Ledger) -> list[Job]:
+def _due(ledger: Ledger, most_bytes: int = BATCH_BYTES) -> list[Job]:
     """Return the oldest runs with large values, if the room is full. Their ends are committed, and so archived."""
     retention = ledger.jobs.retention
+    if retention.excess <= 0 or not retention.would_move:
+        return []
+
     jobs: list[Job] = []
     size = 0
-    for job, more in retention.large.inline.items() if retention.excess > 0 else ():
-        if size >= BATCH_BYTES or len(jobs) >= BATCH_RUNS or job in ledger.jobs.unsaved:
+    for job, more in retention.large.inline.items():
+        if size >= most_bytes or len(jobs) >= BATCH_RUNS or job in ledger.jobs.unsaved:
             break
         jobs.append(job)
         size += more

@@ -6,10 +6,12 @@ from unittest.mock import Mock
 import pytest
 from twisted.internet.task import Clock
 
+from dida.blobs.files import Directory
 from dida.blobs.references import contents_of, pack, value_reference
 from dida.blobs.store import prepare, store_at
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.live import PACKS_FORMAT
+from dida.protocols.wire.runs import Cancel
 from dida.scheduler.ledger.ended import large_outcomes, retention
 from dida.scheduler.ledger.store.rows import Format
 from dida.scheduler.server import overflow
@@ -83,13 +85,44 @@ def test_moved_values_free_the_room_and_have_a_limit_that_outlasts_a_failover(it
     assert len(it.jobs.retention.large.unwanted) == 1
 
 
-def test_nearly_full_packs_leave_their_room_to_small_outcomes(monkeypatch):
+@pytest.mark.parametrize(("room", "is_packed"), [(100 * SIZE, False), (15_000, True), (0, True)])
+def test_nearly_full_packs_leave_out_a_large_outcome_only_if_the_blob_store_can_keep_as_many(
+    monkeypatch, room, is_packed
+):
     monkeypatch.setattr(retention.Retention, "are_packs_nearly_full", True)
     it = StoredLedger(pack_rows=1, loose_rows=0)
+    it.environment.overflow = lambda: room
     it.ledger.table.put(Format("ledger", PACKS_FORMAT))
     small, large = ended(it, 10), ended(it, 10_000)
     ended(it, 10)
-    assert (small in it.jobs.all, large in it.jobs.all) == (False, True)
+    assert (small not in it.jobs.all, large not in it.jobs.all) == (True, is_packed)
+
+
+def test_full_packs_without_a_blob_store_drop_the_oldest_results_and_not_the_newest(monkeypatch):
+    monkeypatch.setattr(retention, "MAX_BYTES", 60_000)
+    it = StoredLedger(pack_rows=2, loose_rows=0)
+    it.ledger.table.put(Format("ledger", PACKS_FORMAT))
+    runs = [ended(it, 10_000) for _ in range(500)]
+    found = kept(it, runs)
+    assert all(found[-50:])
+    assert not found[0]
+
+
+def failed(it):
+    run = it.submit("i" * SIZE)
+    it.answer(Cancel(run))
+    it.advance(1)
+    it.advance(1)
+    return run
+
+
+def test_a_fresh_success_stays_in_place_while_a_failure_would_be_dropped_next(it):
+    it.environment.overflow = lambda: 100 * SIZE
+    failures = [failed(it) for _ in range(5)]
+    successes = [ended(it, 5_000) for _ in range(8)]
+    it.jobs.unsaved.clear()
+    assert overflow._due(it.ledger) == []
+    assert kept(it, [*failures, *successes]) == [False] + [True] * 12
 
 
 def test_a_blob_that_somebody_else_has_stored_is_not_erased_with_a_moved_run(it, tmp_path):
@@ -133,27 +166,66 @@ def test_an_uploaded_input_is_not_erased_with_its_moved_run(it):
     assert set(large.unwanted) == {value_reference(job.steps[0].output).digest}
 
 
-def test_values_move_again_after_an_outage_of_the_blob_store(it, tmp_path, monkeypatch):
-    monkeypatch.setattr(overflow, "Thread", lambda target, args, daemon: Mock(start=partial(target, *args)))
-    (place := tmp_path / "blobs").mkdir()
-    it.environment.catalog.blobs = prepare(str(place))
-    machine = Mock(election=Mock(environment=it.environment), runs=Mock(catalog=it.environment.catalog))
-    machine.election.state.ledger = it.ledger
-    clock = Clock()
-    clock.callFromThread = partial(clock.callLater, 0)
-    mover = overflow.Overflow(clock, machine, Mock(), 100 * SIZE)
+class Mover:
+    """The real mover on a real directory, whose threads run at once."""
+
+    def __init__(self, it, directory, monkeypatch):
+        monkeypatch.setattr(overflow, "Thread", lambda target, args, daemon: Mock(start=partial(target, *args)))
+        it.environment.catalog.blobs = prepare(str(directory))
+        machine = Mock(election=Mock(environment=it.environment), runs=Mock(catalog=it.environment.catalog))
+        machine.election.state.ledger = it.ledger
+        self._it, self._directory = it, directory
+        self._clock = Clock()
+        self._clock.callFromThread = partial(self._clock.callLater, 0)
+        self.overflow = overflow.Overflow(self._clock, machine, Mock(erase=self._erase), 100 * SIZE)
+
+    async def _erase(self, unwanted):
+        for digest in unwanted:
+            (self._directory / digest).unlink()
+
+    @property
+    def stored(self):
+        return sum(file.stat().st_size for file in self._directory.iterdir())
+
+    def tick(self, seconds):
+        self._it.jobs.unsaved.clear()  # their ends are committed
+        self._clock.advance(seconds)
+        self.overflow.tick(self._clock.seconds())
+        self._clock.advance(0)
+
+
+@pytest.fixture
+def mover(it, tmp_path, monkeypatch):
+    return Mover(it, tmp_path, monkeypatch)
+
+
+def test_values_move_again_after_an_outage_of_the_blob_store(it, mover, monkeypatch):
     jobs = [it.jobs.all[ended(it)] for _ in range(6)]
-    it.jobs.unsaved.clear()  # their ends are committed
-
-    def tick(seconds):
-        clock.advance(seconds)
-        mover.tick(clock.seconds())
-        clock.advance(0)
-
     with monkeypatch.context() as patch:
         patch.setattr(overflow, "write_values", Mock(side_effect=OSError("the disk is full")))
-        tick(0)
-    assert "the disk is full" in mover.problem
-    tick(overflow.RETRY_AFTER)
-    assert not mover.problem
+        mover.tick(0)
+    assert "the disk is full" in mover.overflow.problem
+    mover.tick(overflow.RETRY_AFTER)
+    assert not mover.overflow.problem
     assert all(job.moved for job in jobs)
+
+
+def test_moved_values_take_a_quarter_of_the_free_space_and_give_it_back_when_the_disk_fills(it, mover, monkeypatch):
+    disk = Mock(size=40 * SIZE)
+    monkeypatch.setattr(Directory, "room", lambda directory: disk.size - mover.stored)
+
+    def run(count, seconds):
+        most = 0
+        for _ in range(count):
+            ended(it)
+            mover.tick(seconds)
+            most = max(most, mover.stored)
+        return most
+
+    assert 7 * SIZE < run(40, seconds=3.0) < 10.1 * SIZE
+    assert run(40, seconds=0.0) < 10.1 * SIZE  # faster than the dropped ones are deleted
+    disk.size = 12 * SIZE
+    for _ in range(3):
+        mover.tick(overflow.MEASURE_INTERVAL)
+        it.advance(1)
+    assert mover.stored < 3.1 * SIZE

@@ -50,10 +50,10 @@ class LargeOutcomes:
         """The blobs of moved runs that are gone, each with the time at which it was written."""
         self.written: dict[str, float] = {}
         """The blobs of moved runs that are kept, each with the time at which it was written."""
+        self.moved_bytes = 0
         self._environment = environment
         self._inline_bytes = 0
         self._moved: OrderedDict[Job, int] = OrderedDict()
-        self._moved_bytes = 0
         self._lost = 0
         self._lost_at = -inf
 
@@ -63,7 +63,7 @@ class LargeOutcomes:
             return
         if job.moved:
             self._moved[job] = size = sum(each.size for each in map(value_reference, values_of(job)) if each)
-            self._moved_bytes += size
+            self.moved_bytes += size
             self.written |= _own_blobs(job)
         elif size := large_size(job):
             self.inline[job] = size
@@ -73,7 +73,7 @@ class LargeOutcomes:
         """Forget a run, if it is known."""
         self._inline_bytes -= self.inline.pop(job, 0)
         if job in self._moved:
-            self._moved_bytes -= self._moved.pop(job)
+            self.moved_bytes -= self._moved.pop(job)
             for digest in _own_blobs(job):
                 if self.written.get(digest) == job.moved:
                     del self.written[digest]
@@ -92,7 +92,7 @@ class LargeOutcomes:
 
     def over_limit(self) -> Iterator[Job]:
         """Yield the oldest moved run for as long as they take too much of the blob store. The caller drops it."""
-        while self._moved and self._moved_bytes > (self._environment.overflow() or inf):
+        while self._moved and self.moved_bytes > (self._environment.overflow() or inf):
             yield next(iter(self._moved))
 
     def first_to_drop(self) -> Job | None:
@@ -114,5 +114,7 @@ class LargeOutcomes:
         """Return the line for the status, if young outcomes were dropped lately."""
         if self._environment.now() >= self._lost_at + REPORTED_FOR:
             return []
-        advice = "raise --overflow-size" if self._environment.catalog.blobs else "set blobs, so that they can go there"
+        advice = "set blobs, so that they can go there"
+        if self._environment.catalog.blobs:
+            advice = "raise --overflow-size, or free space on the disk of the blob store"
         return [f"{self._lost:,} results were dropped within an hour of their runs, for lack of room: {advice}"]

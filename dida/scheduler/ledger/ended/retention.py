@@ -235,6 +235,21 @@ class Retention:
         """True if the rest of their room should be left to small outcomes."""
         return self._packed.runs.bytes + self._packed.calls.bytes > MAX_BYTES * 7 // 8
 
+    @property
+    def would_move(self) -> bool:
+        """True if moving large values is the way to make room, since a success would otherwise be dropped next."""
+        return bool(self.large.inline) and not self._calls and self._ended.next_to_drop(by_size=True).phase == DONE
+
+    def is_better_off_as_row(self, job: Job) -> bool:
+        """Return True if a run should stay out of the packs, so that its values can move to the blob store.
+
+        Packs are compressed, so the store must have room for as many such runs as they hold. Otherwise the run would be
+        dropped sooner than in a pack.
+        """
+        if job not in self.large.inline or not self.are_packs_nearly_full:
+            return False
+        return (self._packed.runs.count + 1) * self.large.inline[job] <= self._environment.overflow()
+
     def on_moved(self, job: Job, references: Mapping[str, str], shared: Collection[str]) -> None:
         """Replace a run's large values with those references, unless it has been dropped or packed meanwhile."""
         if job in self.large.inline:
@@ -273,7 +288,7 @@ class Retention:
         for _ in range(min(AT_ONCE, len(self._ended))):
             job = min(filter(None, map(self._ended.oldest, (False, True))), key=lambda each: each.ended)
             young = now < job.ended + MAX_AGE
-            is_moving = self.large.inline and not self._calls and self._environment.overflow()
+            is_moving = self._ended.bytes > MAX_BYTES and self.would_move and self._environment.overflow()
             too_large = self._ended.bytes > MAX_BYTES * (WHILE_MOVING if is_moving else 1)
             full = len(self._ended) > self._keep or too_large
             call = next(iter(self._calls), None)

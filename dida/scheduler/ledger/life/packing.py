@@ -93,8 +93,8 @@ class Packing:
             if self._names_blobs(run):  # the sweep needs these rows, and those of the flows above
                 for each in jobs.families.lineage(job):
                     self._retention.unqueue(each)
-            elif job in self._retention.large.inline and self._retention.are_packs_nearly_full:
-                continue  # as a row, it can still move to the blob store
+            elif self._retention.is_better_off_as_row(job):
+                continue
             elif job.phase == DONE and own <= MAX_RUN_BYTES and more <= MAX_HISTORY_BYTES and not self.is_needed(job):
                 taken.append((time, run))
                 size += own + more
