@@ -192,8 +192,10 @@ class OwnProcess:
 
 
 def _holds_command(stream: int) -> bool:
-    """Return True for a pipe or a terminal, whose other end expects the node to let go of it."""
-    return os.isatty(stream) or stat.S_ISFIFO(os.fstat(stream).st_mode)
+    """Return True for a terminal, a pipe or a socket, whose other end expects the node to let go of it."""
+    file = os.fstat(stream)
+    is_journal = os.environ.get("JOURNAL_STREAM") == f"{file.st_dev}:{file.st_ino}"
+    return os.isatty(stream) or stat.S_ISFIFO(file.st_mode) or (stat.S_ISSOCK(file.st_mode) and not is_journal)
 
 
 def _replace_closed_streams() -> None:

@@ -220,6 +220,20 @@ def test_twist_with_wait_has_a_pid_file_and_a_log_and_lets_go_of_a_pipe(name):
         assert not (plugin.folder / "n.pid").exists()
 
 
+@pytest.mark.parametrize("is_journal", [False, True])
+def test_twist_with_wait_lets_go_of_a_socket_unless_it_is_the_journal(is_journal):
+    """Node.js captures a command's output through a socket."""
+    ours, theirs = socket.socketpair()
+    with temporary_plugin("dida-storage") as plugin, ours:
+        file = os.fstat(theirs.fileno())
+        variables = environment() | {"JOURNAL_STREAM": f"{file.st_dev}:{file.st_ino if is_journal else 0}"}
+        command = [*TWIST, "dida-storage", *OWN_OPTIONS["dida-storage"].format(port=plugin.port).split(), "--wait=60"]
+        with theirs:
+            subprocess.run(command, cwd=plugin.folder, env=variables, stdout=theirs, timeout=90, check=True)
+        ours.settimeout(60)
+        assert bool(ours.recv(1)) == is_journal
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
 def test_files_that_root_left_in_the_data_directory_get_advice():
     with temporary_plugin("dida-scheduler") as plugin:

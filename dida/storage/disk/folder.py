@@ -139,9 +139,9 @@ class DataFolder:
             raise UserError(f"{path} belongs to {theirs[1]} {theirs[2]}, not to {role} {id}: name another folder")
         for what, mine in self._more.items():
             if found.get(what, mine) != mine:
-                advice = "give --storage and --replication-factor as before, or " if what == "shard" else ""
+                options = "--storage and --replication-factor" if what == "shard" else f"--{what}"
                 text = f"{path} belongs to {what} {found[what]}, not to {what} {mine}"
-                raise UserError(f"{text}: {advice}name another folder")
+                raise UserError(f"{text}: give {options} as before, or name another folder")
 
     @property
     def lock(self) -> int:

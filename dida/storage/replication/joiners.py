@@ -174,7 +174,7 @@ class Joiners:
 
     def _is_unrelated(self, request: Join) -> bool:
         view = self.context.view
-        if view is None or request.recovered is None or self.context.config.majority:
+        if view is None or request.recovered is None:
             return False
         return are_unrelated(view, request.recovered)
 

@@ -509,8 +509,8 @@ class Joining:
         if self._given is not None and covers(theirs.total, sides.logged_counts(self.state).total):
             return  # it has all that the snapshot before it had, and the rest was saved then
 
-        is_apart = is_unrelated or (not self.context.config.majority and sides.has_gone_on_apart(state, theirs))
-        if is_apart:
+        is_apart = is_unrelated or sides.has_gone_on_apart(state, theirs)
+        if is_apart and not self.context.config.majority:  # a majority has decided every commit that was open
             lost = sides.possibly_missing_from(theirs, sides.own_counts(state))
         else:
             lost = sides.missing_from(theirs, sides.logged_counts(state))

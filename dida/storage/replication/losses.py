@@ -30,6 +30,8 @@ class Losses:
     """When this node last discarded any, which may have been before its restart."""
     backup: str = ""
     """The file in which the owner has saved the state that was discarded then, if it has saved all of it."""
+    backups: int = 0
+    """How many such files it has saved since the report began."""
     alone: int = 0
     """Updates in the view in force that replicas removed for their silence may lack."""
     _silent: set[int] = Factory(set)
@@ -55,8 +57,15 @@ class Losses:
         self._silent.clear()
         self.discarded += updates
         if updates:
+            self.backups = self.backups if self.is_recent(now) else 0
             self.discarded_at = now
             self.backup = ""
+
+    def on_saved(self, file: str, now: float) -> None:
+        """Note a backup of a discarded state. It is reported for the whole time, even if it has succeeded late."""
+        self.backup = file
+        self.backups += 1
+        self.discarded_at = now
 
     def is_recent(self, now: float) -> bool:
         """Return True while the last discarded updates are reported."""
@@ -75,5 +84,7 @@ class Losses:
             remedy = "see the newest orphans file in the node's data directory, and send them again"
         else:
             remedy = "see the node's log"
+        if earlier := self.backups - bool(self.backup):
+            remedy += f", and its log names {earlier} earlier backup{'s' * (earlier > 1)}"
         what = "updates were discarded, so acknowledged tasks or records may be lost"
         return {"problems": [f"{what}: {remedy}; this report ends in {minutes} min"]}

@@ -8,6 +8,8 @@ the state in memory, and tries again in a thread: it is a member by then, and wo
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
+from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 from secrets import token_hex
@@ -43,10 +45,11 @@ class _Unsaved(NamedTuple):
 class DiscardedStates:
     """Saves what one replica discards."""
 
-    def __init__(self, reactor: Any, replica: Replica, disk: DiskLog | None) -> None:
+    def __init__(self, reactor: Any, replica: Replica, disk: DiskLog | None, identity: dict[str, Any]) -> None:
         self._reactor = reactor
         self._replica = replica
         self._disk = disk
+        self._identity = identity
         self._unsaved: deque[_Unsaved] = deque()
         self._problem = ""
         """Why the last attempt failed."""
@@ -56,9 +59,9 @@ class DiscardedStates:
             replica.membership.losses.discarded_at = min(reactor.seconds(), discarded_at)
             replica.membership.losses.backup = _last_backup(disk.path)
 
-    def save(self, state: ReplicaState, shard: str) -> None:
+    def save(self, state: ReplicaState) -> None:
         """Write a backup of a state that the replica is about to drop. It blocks."""
-        copy = StateCopy(state, shard, self._reactor.seconds())
+        copy = StateCopy(state, self._identity, self._reactor.seconds())
         try:
             self._note_saved(copy, self._write(copy))
         except UserError as problem:
@@ -77,7 +80,7 @@ class DiscardedStates:
             return []
         return [
             f"discarded updates are only in memory, because their backup failed ({self._problem}):"
-            " make room, and do not stop this node before it has saved them"
+            " mend that, and do not stop this node before it has saved them"
         ]
 
     async def stop(self) -> bool:
@@ -99,13 +102,18 @@ class DiscardedStates:
         return is_saved
 
     def _write(self, copy: StateCopy) -> Path:
-        directories = [self._disk.path] if self._disk is not None else usual_directories()
-        return copy.write(f"{copy.node_id}-{token_hex(6)}{DISCARDED_SUFFIX}", directories)
+        moment = datetime.fromtimestamp(self._reactor.seconds(), UTC)
+        name = f"{copy.node_id}-{moment:%Y%m%dT%H%M%SZ}-{token_hex(4)}{DISCARDED_SUFFIX}"
+        if self._disk is None:
+            return copy.write(name, usual_directories())
+
+        for unfinished in self._disk.path.glob(f"*{DISCARDED_SUFFIX}.new*"):  # from a crash, which dropped nothing
+            with suppress(OSError):
+                unfinished.unlink()
+        return copy.write(name, [self._disk.path])
 
     def _note_saved(self, copy: StateCopy, file: Path) -> None:
-        losses = self._replica.membership.losses
-        losses.backup = str(file)
-        losses.discarded_at = self._reactor.seconds()  # after a late success, the status names the file for an hour
+        self._replica.membership.losses.on_saved(str(file), self._reactor.seconds())
         copy.log_saved(WHY, file)
 
     def _retry_later(self, last_duration: float) -> None:

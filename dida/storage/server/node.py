@@ -19,7 +19,6 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, StorageAddress
 from dida.base.metrics import Metric, counter, gauge
-from dida.base.placement import Shards
 from dida.errors import BAD_REQUEST, FORBIDDEN, BadRequest, DidaError, Unavailable
 from dida.protocols.introductions import PeerIdentity
 from dida.protocols.lines import Answer as LineAnswer
@@ -134,7 +133,10 @@ class StorageNode(NodeCommands):
             self._disk.on_full = self.replica.on_full
             self._disk.on_timed = self.replica.context.speeds.on_sync
             self._disk.on_corrupt = self._on_corrupt
-        self._discarded = DiscardedStates(reactor, self.replica, self._disk)
+        self._shard = self.replica.shards.label(me.replica)
+        self._identity = {"id": me.id, "replica": me.replica, "cluster": config.cluster, "shard": self._shard}
+        """What its backups say about it. The replica's own name for the cluster includes the shard."""
+        self._discarded = DiscardedStates(reactor, self.replica, self._disk, self._identity)
         self._snapshots = Snapshots(self.replica)
         self._free_memory = FreeMemory()
         self._served = served
@@ -160,14 +162,8 @@ class StorageNode(NodeCommands):
             why = f"{problem}: this node refuses writes and cannot restart: let another one join, or use the backup"
             self._rescue(why, self._disk.path)
 
-    @property
-    def _shard(self) -> str:
-        me, config = self.replica.context.me, self.replica.context.config
-        shards = Shards({me.replica, *(each.replica for each in self._named)}, config.replication_factor)
-        return shards.label(me.replica)
-
     def _rescue(self, why: str, *preferred: Path) -> None:
-        rescue(self.replica.state, self._shard, why, self._reactor.seconds(), *preferred)
+        rescue(self.replica.state, self._identity, why, self._reactor.seconds(), *preferred)
 
     # --- metrics --------------------------------------------------------------------------------
 
@@ -345,7 +341,7 @@ class StorageNode(NodeCommands):
             elif isinstance(output, LogMessage):
                 self._say(output)
             elif isinstance(output, Discarded):
-                self._discarded.save(output.state, self._shard)
+                self._discarded.save(output.state)
             elif isinstance(output, GivenUp):
                 assert self._disk is not None
                 self._disk.keep(output.versions, has_backup=bool(self.replica.membership.losses.backup))

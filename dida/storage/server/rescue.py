@@ -6,6 +6,7 @@ import os
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from twisted.logger import Logger
 
@@ -21,12 +22,12 @@ _log = Logger("dida.storage.rescue")
 class StateCopy:
     """A node's state as it is now, which can be written later and from any thread. It shares the values' memory."""
 
-    def __init__(self, state: ReplicaState, shard: str, now: float) -> None:
+    def __init__(self, state: ReplicaState, owner: dict[str, Any], now: float) -> None:
+        """`owner` is the identity that the node's data directory has, or would have."""
         from dida.storage.disk.archive import copy_of, ledger_of  # a node without --data starts without SQLite
 
-        me = state.context.me
-        self.node_id = me.id
-        self._owner = {"id": me.id, "replica": me.replica, "cluster": state.context.config.cluster, "shard": shard}
+        self.node_id = state.context.me.id
+        self._owner = owner
         self._recovered = copy_of(state, now)
         self.contents = ", ".join([f"{len(state.store):,} records", *ledger_of(state.store)])
 
@@ -56,10 +57,10 @@ def usual_directories() -> list[Path]:
     return [Path(), Path(os.environ.get("TMPDIR", "/var/tmp"))]  # noqa: S108
 
 
-def rescue(state: ReplicaState, shard: str, why: str, now: float, *preferred: Path) -> None:
+def rescue(state: ReplicaState, owner: dict[str, Any], why: str, now: float, *preferred: Path) -> None:
     """Write a backup into the first usable directory (`preferred`, current, temporary) and log where. It blocks."""
     me = state.context.me
-    copy = StateCopy(state, shard, now)
+    copy = StateCopy(state, owner, now)
     try:
         file = copy.write(f"{me.id}-{me.component.partition(':')[2]}.backup", [*preferred, *usual_directories()])
     except UserError as problem:

@@ -3,6 +3,7 @@
 from itertools import islice
 
 import pytest
+from attrs import evolve
 
 from dida.protocols.wire.messages import Create
 from dida.storage.replication import gossip, joining, membership, sides
@@ -90,6 +91,16 @@ def test_a_member_that_only_missed_views_writes_orphans_but_no_backup(majority, 
     daemons.start(one)
     assert daemons.outcome() == ([], ["s1"])
     assert saved(daemons) == ([], ["alone"])
+
+
+def test_a_side_saves_a_backup_if_the_group_is_restarted_with_majority():
+    daemons = stale_node_first()
+    one, two, three = daemons.nodes
+    daemons.crash(one)
+    daemons.cluster.config = evolve(daemons.cluster.config, majority=True)
+    daemons.begin(one, two, three)
+    assert daemons.outcome()[1] == ["s2", "s3"]
+    assert "new" in saved(daemons)[0]
 
 
 def test_streams_that_the_group_has_forgotten_do_not_make_a_member_a_side(monkeypatch):

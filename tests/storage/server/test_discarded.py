@@ -10,10 +10,12 @@ import pytest
 from twisted.internet.defer import maybeDeferred
 from twisted.internet.task import Clock
 
+from dida.base.addresses import StorageAddress
 from dida.client.requests.health import health_of
 from dida.protocols.wire.messages import Status, Write
 from dida.storage.disk import archive
 from dida.storage.disk.checkpoint import Checkpoint, recover
+from dida.storage.disk.folder import DataFolder
 from dida.storage.disk.log import SEGMENT, path_of
 from dida.storage.disk.writer import FAILED
 from dida.storage.replication.config import Config
@@ -101,8 +103,42 @@ def test_a_node_without_a_disk_names_a_private_backup_in_its_log_and_status(disk
 
 def test_no_backup_replaces_another(diskless, tmp_path):
     for _ in range(2):
-        diskless.node._discarded.save(diskless.node.replica.state, "1 of 1")
+        diskless.node._discarded.save(diskless.node.replica.state)
     assert len(list(tmp_path.iterdir())) == 2
+
+
+def test_the_status_counts_the_earlier_backups_of_its_report_and_their_names_sort_by_time(diskless, tmp_path):
+    losses, notes = diskless.node.replica.membership.losses, []
+    for seconds in (1, 10, 10, 4000):
+        diskless.rightNow += seconds
+        losses.discard(1, diskless.seconds())
+        diskless.node._discarded.save(diskless.node.replica.state)
+        assert losses.backup == str(max(tmp_path.iterdir()))
+        notes += re.findall(r"\d+ earlier backups?", verdict(diskless.node))
+    assert notes == ["1 earlier backup", "2 earlier backups"]
+
+
+@pytest.mark.parametrize("kind", ["discarded", "backup"])
+def test_the_backup_of_a_shard_starts_with_the_options_of_its_node(tmp_path, monkeypatch, logged_errors, kind):
+    monkeypatch.chdir(tmp_path)
+    named = [StorageAddress.parse(f"{n}=s{n}@127.0.0.1:{n}") for n in (1, 2)]
+    me, config = Member("2:a", 2, "s2", "127.0.0.1:2"), Config(replication_factor=1)
+    node = StorageNode(Clock(), me, config, named)
+    node._rescue("why")
+    node._discarded.save(node.replica.state)
+    logged_errors.clear()
+
+    archive.restore(next(tmp_path.glob(f"*.{kind}")), tmp_path / "restored")
+    DataFolder("restored", "storage", "s2", replica=2, cluster=config.cluster, shard="2 of 2").close()
+
+
+def test_what_a_crash_has_left_of_a_backup_is_removed_at_the_next_attempt(machine, tmp_path, logged_errors):  # noqa: F811
+    for name in ("s1-a.discarded", "s1-b.discarded.new", "s1-b.discarded.new-journal"):
+        (tmp_path / name).touch()
+    machine.serve()
+    machine.node._discarded.save(machine.node.replica.state)
+    logged_errors.clear()
+    assert [file.suffix for file in tmp_path.glob("*.discarded*")] == [".discarded"] * 2
 
 
 def test_a_state_that_cannot_be_saved_stays_in_memory_and_is_reported_until_it_is(diskless, full_disk, tmp_path):
