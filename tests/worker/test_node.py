@@ -32,12 +32,13 @@ from dida.protocols.wire.chains import (
     Ended,
     Execute,
     Failed,
+    Holding,
     Output,
     ReportTo,
     Returned,
     WorkerDebug,
 )
-from dida.protocols.wire.messages import NODE, Epoch, Error, Ok, Read, Reply, Request, Status, Write, vocabulary
+from dida.protocols.wire.messages import NODE, Epoch, Error, Ok, Ping, Read, Reply, Request, Status, Write, vocabulary
 from dida.protocols.wire.records import Assignment, Meta, StepMeta
 from dida.protocols.wire.runs import Drain, ListOperators
 from dida.worker.core.effects import Pause
@@ -267,6 +268,8 @@ async def test_the_time_that_a_silent_worker_costs(stage: Stage, monkeypatch: py
         return Deferred() if len(asked) == 1 else Ok()
 
     monkeypatch.setattr(stage.workers["w2"], "cmd_execute", execute)
+    w2 = stage._ports["w2"].address
+    await stage.workers["w1"]._pool.ask(w2.host, w2.port, Ping(), AMPLE)  # else the time may pass while it connects
     await stage.send(stage.request("Op@w1", "Op@w2"))
     await until(lambda: len(asked) > 1)
     assert asked[1].left <= asked[0].left - 0.3
@@ -362,7 +365,7 @@ async def test_the_run_goes_on_before_it_is_reported(
     send = ConnectionPool.send
 
     def spy(peers: ConnectionPool, host: str, port: int, request: Request, timeout: float, take: Taker) -> None:
-        if peers is stage.workers["w1"]._pool:
+        if peers is stage.workers["w1"]._pool and not isinstance(request, Holding):  # a timer sends those
             asked.append(type(request))
         send(peers, host, port, request, timeout, take)
 
@@ -528,8 +531,9 @@ async def test_operators_are_picked_up(stage: Stage) -> None:
 
 
 @pytest_twisted.ensureDeferred
-async def test_time_outs(stage: Stage) -> None:
+async def test_time_outs(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     """An operator that outlives its time-out fails its run then, and can't write any more; others go on."""
+    monkeypatch.setattr("dida.worker.runner.loader.finite", lambda timeout: AMPLE)  # it would bound the import, too
     stage.put(
         PLAIN.format(name="Sleeper", body=f"{stage.block()}; self.storage.write('late', 'x'); return ''")
         + ASYNC.format(name="AsyncSleeper", body="from twisted.internet import reactor; await deferLater(reactor, 99)")
@@ -1261,10 +1265,14 @@ async def test_secrets_stay_with_the_worker(stage: Stage, monkeypatch: pytest.Mo
 @pytest_twisted.ensureDeferred
 async def test_an_operator_that_polls_stops_nobody(stage: Stage) -> None:
     """Each read is answered by what the run knows, and yet the reactor gets its turns: it sees the time-out."""
-    body = "await self.storage.write('k', 'v'); [await self.storage.read('k') for _ in range(200_000)]; return ''"
-    stage.put(ASYNC.format(name="Op", body=body).replace("class Op:", "class Op:\n    timeout = 0.2"))
+    body = "[await self.storage.read('k') for _ in range(200_000)]; return ''"
+    stage.put(
+        ASYNC.format(name="Writer", body="await self.storage.write('k', 'v'); return ''")
+        + ASYNC.format(name="Op", body=body).replace("class Op:", "class Op:\n    timeout = 0.2")
+    )
     stage.start("w1")
-    assert "did not return within 0.2 s" in await stage.reason()
+    assert "did not return within 0.2 s" in await stage.reason("Writer@w1", "Op@w1")
+    assert [type(each) for each in stage.storage.requests()] == [Write]
 
 
 @pytest_twisted.ensureDeferred
