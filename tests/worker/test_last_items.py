@@ -1,6 +1,7 @@
 """A step's outcome must not overtake the items that it has emitted."""
 
 from contextlib import closing
+from math import inf
 
 import pytest_twisted
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from twisted.internet.task import deferLater
 from dida.protocols.wire.chains import Parent
 from dida.protocols.wire.live import Emit
 from dida.protocols.wire.messages import Ok, vocabulary
+from dida.worker.core import outbox
 from dida.worker.server import live
 from tests.support.fakes import the_reactor, until
 from tests.worker.test_node import Listener, Stage
@@ -38,6 +40,7 @@ class Leader(Listener):
 @pytest_twisted.ensureDeferred
 async def test_an_outcome_is_reported_only_after_the_last_item_is_stored(tmp_path, monkeypatch):
     monkeypatch.setattr(live, "LINGER", 0.0)  # its timer would outlast the test
+    monkeypatch.setattr(outbox, "BYTES_PER_SECOND", inf)  # so would the pause before it
     leader = Leader()
     with closing(Stage(tmp_path, told=leader)) as stage:
         stage.put(OPERATOR)

@@ -3,6 +3,7 @@
 import os
 import time
 from contextlib import closing
+from math import inf
 from threading import Event
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -14,11 +15,12 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock, deferLater
 
 from dida.errors import DidaError, Unavailable
+from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire.chains import CancelStep, Ended, Execute, Failed, Parent
 from dida.protocols.wire.live import NO_ROOM, Emit, Once
 from dida.protocols.wire.messages import Error, Fence, Ok, Read, Write, vocabulary
 from dida.protocols.wire.records import Assignment, Meta
-from dida.worker.core import attempts, effects, step
+from dida.worker.core import attempts, effects, outbox, step
 from dida.worker.core.budget import BRIEF_WAIT, Budget, Timeout
 from dida.worker.core.state import WorkerState
 from dida.worker.runner import loader, thread_times, turns
@@ -148,6 +150,7 @@ class Leader(Listener):
 @pytest.fixture
 def stage(tmp_path, monkeypatch):
     monkeypatch.setattr(live, "LINGER", 0.0)  # its timer would outlast the test
+    monkeypatch.setattr(outbox, "BYTES_PER_SECOND", inf)  # so would the pause before it
     with closing(Stage(tmp_path, storage=2, told=Leader())) as made:
         made.start("w1").storage_client.deadline = 0.3
         yield made
@@ -172,6 +175,22 @@ def refuse(stage, kind, is_over=lambda: False):
         method = f"cmd_{kind.__name__.lower()}"
         usual = getattr(node, method)
         setattr(node, method, lambda it, usual=usual: usual(it) if is_over() else refused.append(it) or AWAY)
+    return refused
+
+
+@pytest.fixture
+def refused_writes(monkeypatch):
+    """The writes so far. Each is refused before it reaches a socket, so that no try can fail of a late reply."""
+    refused, usual = [], ReconnectingClient.send
+
+    def send(link, request, timeout, take):
+        if isinstance(request, Write):
+            refused.append(request)
+            take(AWAY)
+        else:
+            usual(link, request, timeout, take)
+
+    monkeypatch.setattr(ReconnectingClient, "send", send)
     return refused
 
 
@@ -232,20 +251,18 @@ async def test_a_given_deadline_ends_the_wait(stage):
 
 
 @pytest_twisted.ensureDeferred
-async def test_cancellation_ends_the_wait(stage):
+async def test_cancellation_ends_the_wait(stage, refused_writes):
     put(stage)
-    refused = refuse(stage, Write)
     await stage.send(request := durable(stage))
-    await until(lambda: refused)
+    await until(lambda: refused_writes)
     await stage.ask("w1", CancelStep(request.meta.run, gently=True))
     await until(lambda: stage.told.failed)
     assert "it is away" in stage.told.failed[0].reason
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_plain_run_does_not_wait(stage):
+async def test_a_plain_run_does_not_wait(stage, refused_writes):
     put(stage)
-    refuse(stage, Write)
     assert "it is away" in await stage.reason("op@w1", input="")
 
 
@@ -293,12 +310,14 @@ async def test_the_import_in_a_steps_own_process_is_not_its_time(stage, isolatio
 @pytest.mark.parametrize("is_busy", [True, False])
 @pytest_twisted.ensureDeferred
 async def test_an_import_gets_more_time_only_while_its_thread_is_busy(is_busy, monkeypatch):
-    imported = Event()
-    monkeypatch.setattr(loader, "find_target", lambda *arguments: imported.wait(30))
-    monkeypatch.setattr(loader, "thread_times", lambda id: thread_times.ThreadTimes(time.monotonic() * is_busy))
-    imports = loader.Loader(reactor, 0.2)
+    begun, imported, clock = Event(), Event(), Clock()
+    clock.callFromThread = reactor.callFromThread
+    monkeypatch.setattr(loader, "find_target", lambda *arguments: begun.set() or imported.wait(30))
+    monkeypatch.setattr(loader, "thread_times", lambda id: thread_times.ThreadTimes(clock.seconds() * is_busy))
+    imports = loader.Loader(clock, 0.2)
     finds = [Deferred.fromCoroutine(imports.find(name, 60.0, None)) for name in ("first", "behind it")]
-    await deferLater(reactor, 0.8)
+    await until(begun.is_set)
+    clock.pump([0.01] * 80)
     imported.set()
     for found in finds:
         if is_busy:
