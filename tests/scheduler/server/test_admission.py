@@ -13,6 +13,7 @@ from dida.base.addresses import NodeAddress
 from dida.protocols.lines import Answer, ok
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.protocols.wire.runs import ListOperators
+from dida.scheduler.server.workers import Worker, Workers
 from tests.support.fakes import the_reactor, until
 from tests.support.schedulers import TIMING, Silent, System
 
@@ -134,12 +135,22 @@ async def test_nobody_is_asked_about_what_is_known(system: System, monkeypatch) 
 
 
 @pytest_twisted.ensureDeferred
-async def test_a_worker_that_does_not_say(system: System) -> None:
+async def test_a_worker_that_does_not_say(system: System, monkeypatch) -> None:
     """It may have any operator; the others are not asked to execute what they lack."""
     telling, silent = Telling("A"), Telling()
     silent.operators = None
-    workers = (system.node("w1", telling), system.node("w2", silent))
-    system.start(0, workers, timing=evolve(TIMING, ask_timeout=0.2))
+    usual, patient = Workers._ask_for_operators, evolve(TIMING, ask_timeout=60.0)
+
+    def ask(workers: Workers, worker: Worker) -> Deferred[None]:
+        """Only a question that gets no answer may time out."""
+        if worker.id == "w2" and silent.operators is None:
+            workers.timing = evolve(TIMING, ask_timeout=0.2)
+        asked = usual(workers, worker)
+        workers.timing = patient
+        return asked
+
+    monkeypatch.setattr(Workers, "_ask_for_operators", ask)
+    system.start(0, (system.node("w1", telling), system.node("w2", silent)), timing=patient)
     run = await system.ask("run 13 B B A")
     assert isinstance(run, Ok)
     await until(lambda: silent.requests)
