@@ -1,5 +1,6 @@
 """Workers that register themselves at schedulers, and runs without storage nodes."""
 
+from math import inf
 from typing import Any
 
 import pytest_twisted
@@ -151,7 +152,7 @@ async def test_who_can_not_register(system: System) -> None:
 async def test_who_has_ended_is_forgotten(system: System) -> None:
     """One that left in order at once, one that died after a while; one that was named stays in the list."""
     here = refused()
-    scheduler = system.start(1, here=here, timing=evolve(TIMING, gone_for=0.6))
+    scheduler = system.start(1, here=here, timing=evolve(TIMING, gone_for=inf))
     for id in ("leaves", "dies"):
         system.worker(id, schedulers=[here], timing=QUICK)
     await registered(scheduler, "w1", "leaves", "dies")
@@ -165,6 +166,7 @@ async def test_who_has_ended_is_forgotten(system: System) -> None:
     await until(lambda: "leaves" not in {worker.id for worker in scheduler.workers})
     await until(lambda: not scheduler.workers["w1"].there)
     assert "dies" in await listed(system)
+    scheduler.workers.timing = evolve(TIMING, gone_for=0.6)
     await until(lambda: "dies" not in {worker.id for worker in scheduler.workers})
     assert await listed(system) == {"w1": False}
     assert list(scheduler.runs.policy.loads) == ["w1"]
