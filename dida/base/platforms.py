@@ -1,4 +1,4 @@
-"""What differs on Windows, where clients and tests run but nodes do not."""
+"""What differs on Windows, where clients and tests run but nodes do not, and on free-threaded Python."""
 
 from __future__ import annotations
 
@@ -14,6 +14,10 @@ except ImportError:
     WINDOWS = True
 else:
     WINDOWS = sys.platform == "win32"
+
+EMPTY_THREAD_CONTEXTS = {"PYTHON_THREAD_INHERIT_CONTEXT": "0"}
+"""The environment of every process that runs tasks. Free-threaded Python otherwise copies the current context into each
+new thread, so a pool's thread would belong for ever to the task that happened to start it."""
 
 
 def require_posix(what: str) -> None:

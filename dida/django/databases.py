@@ -102,7 +102,8 @@ async def on_loop() -> AsyncIterator[None]:
     """The middleware for asyncio. As under ASGI, `sync_to_async` gets a thread for this step alone."""
     if (loop := asyncio.get_running_loop()) not in _loops:
         _loops.add(loop)
-        loop.set_default_executor(_Executor(thread_name_prefix="asyncio"))
+        shared = getattr(loop, "_default_executor", None)
+        loop.set_default_executor(_Executor(shared.size if isinstance(shared, SharedExecutor) else 0))
     async with ThreadSensitiveContext():
         try:
             yield

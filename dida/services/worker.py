@@ -121,6 +121,13 @@ class Options(NodeOptions):
         ],
         ["threads", None, 32, "threads for synchronous operators", number(1, 1000, "threads")],
         [
+            "executor-threads",
+            None,
+            None,
+            "threads for asyncio.to_thread, which async tasks share (default: the cores plus four, at most 32)",
+            number(1, 1000, "threads"),
+        ],
+        [
             "processes",
             None,
             None,
@@ -295,6 +302,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         limits=RunnerLimits(int(options["max-steps-per-runner"] or 0), options["max-runner-memory"] or 0),
         install_timeout=float(options["install-timeout"]),
         drain=DRAIN if drain is None else drain,
+        executor_threads=int(options["executor-threads"] or 0),
     )
     streams = Streams()
     node = WorkerNode(

@@ -115,6 +115,7 @@ class Connection:
         self._sends: set[int] = set()
         self._has_begun = False
         self._last_stack = ""
+        self._waited_for_threads = 0.0
         self._stack_waiters: tuple[Deferred[str], ...] = ()
         self._is_stack_asked = False
         self._id = 0
@@ -248,6 +249,7 @@ class Connection:
             if message.timeout and self.on_timeout_change is not None:
                 self.on_timeout_change(message.timeout)
         elif isinstance(message, m.Stack):
+            self._waited_for_threads = message.waited_for_threads
             self._on_stack(bounded(message.text, MAX_STACK))
         elif isinstance(message, m.Importing):
             self._on_importing(message)
@@ -318,7 +320,7 @@ class Connection:
         failed = StepFailed(text + remark, kind=FailureKind.TIMEOUT)
         failed.final = policy.final_timeout
         failed.error = "TimeoutError", str(failed)
-        _add_traceback(failed, self._last_stack)
+        self._explain(failed, self._last_stack)
         return failed
 
     def found_none_free(self, what: str, seconds: float, count: int, option: str) -> StepFailed:
@@ -336,6 +338,7 @@ class Connection:
     def ask_for_stack(self) -> None:
         """Ask where the attempt is, for the traceback of its timeout. A silent runner is asked only once."""
         self._last_stack = ""
+        self._waited_for_threads = 0.0
         if not self._is_stack_asked:
             self._is_stack_asked = True
             self._send(m.AskStack(self._id))
@@ -354,7 +357,16 @@ class Connection:
     async def add_stack(self, failed: StepFailed, deadlines: Deadlines) -> None:
         """Wait for the answer to `ask_for_stack`, and make it the traceback of an attempt that was given up."""
         self.storage.close(ENDED)
-        _add_traceback(failed, await self._await_stack(deadlines, LAST_STACK_TIMEOUT) or "")
+        self._explain(failed, await self._await_stack(deadlines, LAST_STACK_TIMEOUT) or "")
+
+    def _explain(self, failed: StepFailed, stack: str) -> None:
+        """Add what a timed-out attempt has answered to `ask_for_stack`."""
+        waited, self._waited_for_threads = self._waited_for_threads, 0.0
+        if waited >= self.seconds / 10:
+            remedy = "raise executor-threads under [worker]"
+            failed.args = (f"{failed}; it waited {waited:.1f} s for a thread of asyncio's executor: {remedy}",)
+            failed.error = "TimeoutError", str(failed)
+        _add_traceback(failed, stack)
 
     async def _await_stack(self, deadlines: Deadlines, seconds: float) -> str | None:
         if not (self._is_stack_asked and self.is_open):

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase
 
+from dida.base.platforms import EMPTY_THREAD_CONTEXTS
+
 SECRET = re.compile(r"(^|_)(TOKEN|AUTH|PASS)(_|$)|_PWD$|KEY(_|$)|SECRET|PASSW|CREDENTIAL", re.IGNORECASE)
 ORDINARY_WORD = re.compile(
     r"(MON|DON|TUR|HOC|JOC|WHIS)KEY|SECRET(AR(Y|I)|ION)|(BY|COM)PASS(?!W(OR)?D)"
@@ -33,7 +35,7 @@ def _variables(secret: bool, among: Mapping[str, str] = os.environ) -> dict[str,
 
 def environment(python: str = "") -> dict[str, str]:
     """Return the environment of operators: this process's, without secrets. Another `python` has its own packages."""
-    inherited = _variables(secret=False)
+    inherited = _variables(secret=False) | EMPTY_THREAD_CONTEXTS
     return inherited if python else {**inherited, "PYTHONPATH": os.pathsep.join(each for each in sys.path if each)}
 
 

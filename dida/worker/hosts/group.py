@@ -85,6 +85,8 @@ class RunnerSettings:
     """Returns the size of this worker's pool, given `PoolDefaults.processes`."""
     time_to_end: float
     """The seconds in which a runner that was closed may run its exit handlers."""
+    executor_threads: int = 0
+    """The size of asyncio's default executor in a shared runner, or 0 for asyncio's own."""
 
 
 class RunnerGroup:
@@ -208,6 +210,7 @@ class RunnerGroup:
             index=self._free_index(),
             close_timeout=self._settings.time_to_end + CLOSE_TIMEOUT,  # the worker's kill comes first, and is logged
             is_spare=is_spare,
+            executor_threads=self._settings.executor_threads,
         )
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
         runner = (kind or self.kind)(

@@ -43,6 +43,8 @@ class Loops:
 
     def __init__(self) -> None:
         self.blocked_after = BLOCKED_AFTER
+        self.executor_threads = 0
+        """The size of each loop's default executor, or 0 for asyncio's own."""
         self._loop: Loop | None = None
         self._blocked: list[Loop] = []
 
@@ -68,7 +70,7 @@ class Loops:
         if self._loop is None:
             if blocked >= MAX_BLOCKED:
                 raise StepFailed(f"found {blocked} asyncio loops blocked: operators must not block their loop")
-            self._loop = loop_in_thread()
+            self._loop = loop_in_thread(self.executor_threads)
         return self._loop
 
     def stop(self) -> None:

@@ -15,6 +15,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from dida.base.platforms import EMPTY_THREAD_CONTEXTS
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.progress import STRETCH, Activity, ProgressDeadline, activity
 from dida.protocols.wire import grammar
@@ -80,6 +81,7 @@ class RunnerProcess(ChildProcess):
         """True if the programs that it has started may go on after its orderly end."""
         self.has_lost_parent = False
         self.is_loop_blocked = False
+        self.has_green_threads = False
         self._holdups: list[str] = []
         self.time_to_end = CLOSE_TIMEOUT
         """The seconds that it gets after it was closed. One that is stuck or has a step gets at most CLOSE_TIMEOUT."""
@@ -115,7 +117,8 @@ class RunnerProcess(ChildProcess):
         source = self.launch.source
         command = python_command(source.python, self.module, source.deployment or "app")
         ends = {0: "w", 1: "r", 2: "r", m.FROM_WORKER: "w", m.TO_WORKER: "r", m.CRASH_DUMP: "r", **descriptors}
-        self._reactor.spawnProcess(self, command[0], command, env={**variables, **os.environ}, childFDs=ends)
+        environment = {**variables, **os.environ, **EMPTY_THREAD_CONTEXTS}
+        self._reactor.spawnProcess(self, command[0], command, env=environment, childFDs=ends)
 
     @property
     def usable(self) -> bool:
@@ -361,6 +364,7 @@ class RunnerProcess(ChildProcess):
                 self.kill()
         elif isinstance(message, m.Loaded):
             self.manifest = message.manifest
+            self.has_green_threads = message.has_green_threads
             self.used = self.heard
             self._on_change(self)
         elif isinstance(message, m.Refused) and not message.id:

@@ -34,6 +34,7 @@ from dida.worker.hosts.forks import Forks
 from dida.worker.hosts.group import RunnerGroup, RunnerSettings
 from dida.worker.hosts.pool import Pool
 from dida.worker.hosts.process import RunnerProcess
+from dida.worker.hosts.silences import GEVENT, Silences
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
 from dida.worker.runner.code.temporary import own_folder, remove
@@ -94,6 +95,7 @@ class Runners(RunnerGroup):
         self._policies: dict[tuple[str, str], ExecutionPolicy] = {}
         self._files: dict[str, bytes] | None = None
         self._copy = ""
+        self._silences = Silences()
         self._retry: IDelayedCall | None = None
         self._has_limits = bool(settings.limits.steps or settings.limits.memory)
 
@@ -125,9 +127,8 @@ class Runners(RunnerGroup):
             question = partial(m.Find, name=name, file=file, seconds=STRETCH * seconds)  # it notices a stall itself
             answer = await self._ask_patiently(runner, question, seconds + 5)
         except Overdue:
-            raise RunnerLost(
-                "could not be loaded in time: its runner does not answer", kind=FailureKind.IMPORT
-            ) from None
+            why = f"could not be loaded in time: its runner does not answer{_cause_of_silence(runner)}"
+            raise RunnerLost(why, kind=FailureKind.IMPORT) from None
         finally:
             self._release(runner)
         if isinstance(answer, m.Refused):
@@ -147,7 +148,7 @@ class Runners(RunnerGroup):
         budget, threads = connection.budget, self._settings.threads
         is_alone = bool(budget.runners_lost)
         if connection.abort and self._shared is not None and self._shared.is_silent(BLAMELESS_AFTER):
-            self._retire(self._shared, "does not answer")  # the aborted step may be holding the GIL
+            self._retire_silent(self._shared)  # the aborted step may be holding the GIL
         while True:
             runner = self._shared
             if runner is None or not runner.usable or is_alone:
@@ -186,11 +187,13 @@ class Runners(RunnerGroup):
         if not late.begun:
             return connection.found_none_free("thread", left, self._settings.threads.size, "--threads")
         remark = "" if connection.policy.asynchronous else "; its thread runs on until its runner is replaced"
+        if runner.is_silent():
+            remark += _cause_of_silence(runner)
         connection.ask_for_stack()  # first, because giving it up cancels a coroutine
         failed = connection.timed_out(remark)
         has_company = len(runner.steps) > 1 or runner.open_turns
         if not connection.budget.runners_lost and has_company and runner.is_silent(BLAMELESS_AFTER):
-            self._retire(runner, "does not answer")
+            self._retire_silent(runner)
             return RunnerLost("timed out while its runner was blocked", kind=FailureKind.TIMEOUT)
         await connection.add_stack(failed, self._deadlines)
         return failed
@@ -437,7 +440,7 @@ class Runners(RunnerGroup):
         elif runner.is_stuck():
             self._retire(runner, "has a stuck thread or has blocked its asyncio loop")
         elif runner is self._shared and runner.is_blocked():
-            self._retire(runner, "does not answer")
+            self._retire_silent(runner)
         else:
             self._retire_if_used_up(runner)
         if runner.retired and runner.is_loop_blocked and runner.busy and not runner.is_silent():
@@ -457,7 +460,7 @@ class Runners(RunnerGroup):
         if self._waiting_alone and sum(each.used <= since for each in self._alone) >= MAX_ALONE:
             awaited = runs_text(run for each in self._alone for run in each.runs())
             texts.append(f"tasks that have lost their runner wait for {awaited}, which fill the spare runners")
-        return texts
+        return texts + self._silences.problems(self._reactor.seconds())
 
     def _retire_if_used_up(self, runner: RunnerProcess) -> None:
         """Runners that are merely used up leave room for the replacement of stuck ones."""
@@ -477,6 +480,13 @@ class Runners(RunnerGroup):
             runner.retired = True
             self._shared = None if runner is self._shared else self._shared
 
+    def _retire_silent(self, runner: RunnerProcess) -> None:
+        if runner.retired:
+            return
+        self._retire(runner, f"does not answer{_cause_of_silence(runner)}")
+        if runner.retired:
+            self._silences.note(runner.has_green_threads, self._reactor.seconds())
+
     def announce_stop(self) -> list[Deferred[Any]]:
         return [*super().announce_stop(), *self.pool.announce_stop()]
 
@@ -490,6 +500,7 @@ class Runners(RunnerGroup):
 
     def close(self) -> None:
         self._shared = self._for_turns = None
+        self._silences = Silences()
         self._cancel_retry()
         super().close()
         self.pool.close()
@@ -501,3 +512,7 @@ class Runners(RunnerGroup):
     def stop(self, ends: float) -> None:
         self.pool.stop(ends)  # first, because a parent waits for its pool
         super().stop(ends)
+
+
+def _cause_of_silence(runner: RunnerProcess) -> str:
+    return f" ({GEVENT})" if runner.has_green_threads else ""

@@ -85,6 +85,8 @@ class Attempt:
         """The id of the thread that executes it, from its beginning to its end."""
         self.coroutine: object = None
         """That of a step on the reactor."""
+        self.waited_for_threads: Callable[[], float] = float
+        """Returns the seconds for which its calls have waited for a thread of asyncio's default executor."""
         self._channel = channel
         self._printed = printed
         self._on_error = on_error
@@ -148,7 +150,8 @@ class Attempt:
         elif isinstance(message, m.StopSoon):
             self._link.ended = True
         elif isinstance(message, m.AskStack):
-            self._channel.send(m.Stack(message.id, stack_text(self.thread, self.programs.main_task, self.coroutine)))
+            text = stack_text(self.thread, self.programs.main_task, self.coroutine)
+            self._channel.send(m.Stack(message.id, text, self.waited_for_threads()))
         elif storage is None:
             return
         elif isinstance(message, m.Result):

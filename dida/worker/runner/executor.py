@@ -1,8 +1,8 @@
 """The default executor of the asyncio loop that steps share, which runs `asyncio.to_thread` and name look-ups.
 
-It has asyncio's usual size, since programs rely on that to bound their connections. While it is full, a task that has
-no call at work may still make one, so the runs of one task cannot stop all others. A call that waits for another run is
-not at work, since that run may need a thread too.
+It has asyncio's usual size unless `executor-threads` is set, since programs rely on that to bound their connections.
+While it is full, a task that has no call at work may still make one, so the runs of one task cannot stop all others.
+A call that waits for another run is not at work, since that run may need a thread too.
 
 The calls at work may also be waiting for a lock or a connection that another run of their task took in an earlier call.
 So if none of them ends, the oldest such run gets a spare thread. They may as well be slow, which looks the same, so
@@ -49,6 +49,26 @@ class Caller:
     running: int = 0
     spare_call: Future[Any] | None = None
     """Its latest call in the spare thread that a stall has given it. It may use that thread until it ends."""
+    _queued: set[Future[Any]] = field(factory=set)
+    _queued_since: float = 0.0
+    _waited: float = 0.0
+
+    def on_queued(self, call: Future[Any]) -> None:
+        """Note that one of its calls has been submitted."""
+        if not self._queued:
+            self._queued_since = monotonic()
+        self._queued.add(call)
+
+    def on_dequeued(self, call: Future[Any]) -> None:
+        """Note that a call has started or was cancelled, unless that is known."""
+        if call in self._queued:
+            self._waited = self.waited()
+            self._queued_since = monotonic()
+            self._queued.discard(call)
+
+    def waited(self) -> float:
+        """Return the seconds for which any of its calls has waited for a thread."""
+        return self._waited + (monotonic() - self._queued_since if self._queued else 0.0)
 
 
 current_caller: ContextVar[Caller] = ContextVar("current_caller")
@@ -68,15 +88,17 @@ class SharedExecutor(ThreadPoolExecutor):
     """It keeps the waiting calls itself, and submits each one when a thread is free for it."""
 
     def __init__(self, size: int = 0, thread_name_prefix: str = "asyncio") -> None:
-        self._size = size or min(32, (os.cpu_count() or 1) + 4)
-        super().__init__(self._size, thread_name_prefix)
+        self.size = size or min(32, (os.cpu_count() or 1) + 4)
+        super().__init__(self.size, thread_name_prefix)
         self.calls: dict[Future[Any], str] = {}
         """The run of each call that is running or waiting."""
+        self.threads_freed = 0
+        """How often one of the usual threads has come free."""
         self._spare = ThreadPoolExecutor(MAX_SPARE, f"{thread_name_prefix}-spare")
         self._lock = Lock()
         self._numbers = count()
         self._running = 0
-        self._free = self._size
+        self._free = self.size
         """Of the usual threads."""
         self._at_work: Counter[str] = Counter()
         self._waiting: dict[str, deque[_Call]] = {}
@@ -90,8 +112,9 @@ class SharedExecutor(ThreadPoolExecutor):
         caller = current_caller.get(None) or Caller()
         call = _Call(next(self._numbers), caller, partial(fn, *args, **kwargs), Future(), copy_context())
         self.calls[call.future] = current_run.get()
-        call.future.add_done_callback(self.calls.pop)
+        call.future.add_done_callback(partial(self._on_done, caller))
         with self._lock:
+            caller.on_queued(call.future)
             if caller.spare_call is not None and caller.spare_call.done():
                 self._admit(call)
             else:
@@ -99,6 +122,12 @@ class SharedExecutor(ThreadPoolExecutor):
         self._start_calls()
         self._start_watching()
         return call.future
+
+    def _on_done(self, caller: Caller, future: Future[Any]) -> None:
+        del self.calls[future]
+        if future.cancelled():
+            with self._lock:
+                caller.on_dequeued(future)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         for future in list(self.calls) if cancel_futures else ():
@@ -115,6 +144,7 @@ class SharedExecutor(ThreadPoolExecutor):
                     return
                 is_usual = self._free > 0
                 self._count(call, is_usual, 1)
+                call.caller.on_dequeued(call.future)
             try:
                 call.context.run(super().submit if is_usual else self._spare.submit, self._work, call, is_usual)
             except RuntimeError as problem:  # it has been shut down, or no thread can start
@@ -127,7 +157,7 @@ class SharedExecutor(ThreadPoolExecutor):
         if self._admitted:
             return self._admitted.popleft()
 
-        has_room = self._running < self._size
+        has_room = self._running < self.size
         allowed = [calls[0] for task, calls in self._waiting.items() if has_room or not self._at_work[task]]
         if not allowed:
             return None
@@ -166,7 +196,7 @@ class SharedExecutor(ThreadPoolExecutor):
         """Give a spare thread to one run of each task whose calls have stood still for too long."""
         with self._lock:
             for task, calls in list(self._waiting.items()):
-                excess = max(0, self._at_work[task] - self._size)
+                excess = max(0, self._at_work[task] - self.size)
                 if (now - self._last_progress.get(task, now)) / STALL_SECONDS < 4**excess:
                     continue
                 candidates = [call for call in calls if call.caller.has_called and not call.caller.running]
@@ -191,6 +221,7 @@ class SharedExecutor(ThreadPoolExecutor):
         _complete(call.future, call.work)
         del _this_thread.on_wait
         with self._lock:
+            self.threads_freed += is_usual
             self._count(call, is_usual, -1)
         self._start_calls()
 

@@ -115,7 +115,9 @@ def _executor(loop: Loop | None) -> Holds:
     held = [run for future, run in calls.items() if future not in running]
     if running and held and len(set(calls.values())) > 1:
         text = f"asyncio's default executor has been filled by {runs_text(running.values())} {_LONG}"
-        yield frozenset(running), f"{text}, which stops {runs_text(held)}: give long calls an executor of their own"
+        remedy = f"raise executor-threads under [worker] from {executor.size}, or give long calls their own executor"
+        # Spare threads come and go while the usual ones stay blocked, so only those restart the clock.
+        yield (executor, executor.threads_freed), f"{text}, which stops {runs_text(held)}: {remedy}"
 
 
 def _sync_thread(attempts: Collection[Attempt]) -> Holds:

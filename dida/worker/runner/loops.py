@@ -134,7 +134,9 @@ class Loop:
         async def main() -> None:
             task.remove_done_callback(never_ran)
             _in_step.set(True)
-            current_caller.set(Caller(attempt.start.name))
+            caller = Caller(attempt.start.name)
+            current_caller.set(caller)
+            attempt.waited_for_threads = caller.waited
             done = await run_in_this_task(attempt, operator)
             if isinstance(done.outcome, m.Failed):
                 cancel_awaited(task)
@@ -208,9 +210,9 @@ class Loop:
         """Have `run_until` look at its condition. Any thread may call this."""
         _call_soon(self.asyncio, self.asyncio.stop)
 
-    def start_thread(self) -> None:
-        """Run the loop in a thread of its own until `stop` is called."""
-        self.asyncio.set_default_executor(SharedExecutor())
+    def start_thread(self, executor_threads: int = 0) -> None:
+        """Run the loop in a thread of its own until `stop` is called. With 0, its executor has asyncio's size."""
+        self.asyncio.set_default_executor(SharedExecutor(executor_threads) if executor_threads else SharedExecutor())
         Thread(target=self._work, name="asyncio", daemon=True).start()
 
     def _work(self) -> None:
@@ -224,11 +226,11 @@ class Loop:
         self.wake()
 
 
-def loop_in_thread() -> Loop:
+def loop_in_thread(executor_threads: int = 0) -> Loop:
     """Return a new loop that runs in a thread of its own. Raises StepFailed."""
     try:
         loop = Loop()
-        loop.start_thread()
+        loop.start_thread(executor_threads)
     except (OSError, MemoryError, RuntimeError) as problem:
         raise lacking(lack_of(problem) or "the resources to start an asyncio loop") from None
     return loop

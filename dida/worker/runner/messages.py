@@ -74,6 +74,8 @@ class Launch(Struct, frozen=True):
     """The seconds after which it gives up its exit handlers, in case its worker is no longer there to kill it."""
     is_spare: bool = False
     """True for a runner that only takes suspected steps or flows, beside the one that all others share."""
+    executor_threads: int = 0
+    """The worker's --executor-threads, or 0 for asyncio's own size."""
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):
@@ -215,6 +217,8 @@ class Stack(Message):
     """Has the attempt's frames as in a traceback. The text is empty if the attempt has not begun."""
 
     text: str
+    waited_for_threads: float = 0.0
+    """The seconds for which it has waited for a thread of asyncio's default executor."""
 
 
 class Print(Message):
@@ -320,6 +324,8 @@ class Loaded(Message):
     manifest: Manifest
     policies: dict[str, ExecutionPolicy] = {}
     """A parent process sends the policy of each operator, so that no runner has to be asked."""
+    has_green_threads: bool = False
+    """True if the import has let gevent replace the threads of a shared runner."""
 
 
 class Found(Message):

@@ -82,6 +82,7 @@ class SharedRunner:
         self._loop: Loop | None = None
         """There is never a second one, because clients that were made at import belong to the first that uses them."""
         self._starting_loop = Lock()
+        self._executor_threads = launch.executor_threads
         self._holdups = Holdups()
         self._last_look = monotonic(), cpu_time()
         self._beats = 0
@@ -177,7 +178,7 @@ class SharedRunner:
     def _running_loop(self) -> Loop:
         with self._starting_loop:
             if self._loop is None:
-                self._loop = loop_in_thread()
+                self._loop = loop_in_thread(self._executor_threads)
             return self._loop
 
     def _decline_if_blocked(self) -> None:
@@ -287,6 +288,11 @@ def _show_twisted_log() -> None:
     globalLogBeginner.beginLoggingTo([observer], discardBuffer=True, redirectStandardIO=False)
 
 
+def _has_green_threads() -> bool:
+    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    return is_patched is not None and bool(is_patched("threading"))
+
+
 def main(inherited: AppCode | None = None) -> NoReturn:
     """Load the code, unless it is inherited from a parent process, and serve the worker until it closes its pipe."""
     os.setsid()  # in a background group of the worker's terminal, one program's prompt would stop the whole runner
@@ -307,7 +313,8 @@ def main(inherited: AppCode | None = None) -> NoReturn:
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), "shared", inherited)
     gc.freeze()
     runner = SharedRunner(reactor, pipes, code, launch)
-    pipes.send(m.Loaded(0, Manifest() if inherited else manifest_of(code, launch)))
+    manifest = Manifest() if inherited else manifest_of(code, launch)
+    pipes.send(m.Loaded(0, manifest, has_green_threads=_has_green_threads()))
     reactor.addReader(_Reader(pipes, runner, launch.close_timeout))
     beats = LoopingCall(runner.beat)
     beats.clock = reactor

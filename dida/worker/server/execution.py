@@ -83,6 +83,7 @@ class Operators:
         processes: Callable[[int], int] = lambda wanted: 1,
         limits: RunnerLimits | None = None,
         drain: float = DRAIN,
+        executor_threads: int = 0,
     ) -> None:
         """`known_values` limits what travels with a run, and `bounds` what isolated processes may take.
 
@@ -100,6 +101,7 @@ class Operators:
         self.loader = Loader(reactor, self.timeout)
         self._listing = FolderListing(reactor, folder, self.loader.run)
         self.local = LocalHost(reactor, self.loader, self.threads, tracer_provider)
+        self.local.loops.executor_threads = executor_threads
         self.announce: Callable[[Execute, float], Awaitable[None]] | None = None
         """Tells a step's scheduler that it may take so many seconds."""
         self.keep_defaults: Callable[[Execute, Budget, str], str | Awaitable[str]] = lambda request, budget, text: text
@@ -128,6 +130,7 @@ class Operators:
             limits or RunnerLimits(),
             processes,
             max(drain, CLOSE_TIMEOUT),
+            executor_threads,
         )
         self.pool = Pool(self.runner_settings, CodeSource(folder.path, search_path=search_path(None)), folder.path)
         """The pool for the worker's own folder."""

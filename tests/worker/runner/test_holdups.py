@@ -13,7 +13,7 @@ from twisted.internet.task import Clock
 import dida
 from dida.functions.origin import current_run
 from dida.protocols.wire.deployments import Manifest
-from dida.worker.hosts import shared
+from dida.worker.hosts import shared, silences
 from dida.worker.hosts.process import RunnerProcess
 from dida.worker.runner import holdups, loops
 from dida.worker.runner import messages as m
@@ -141,6 +141,32 @@ def test_each_task_gets_a_thread_of_a_full_executor_and_further_waits_are_named(
     assert "executor has been filled by run r1" in lasting([], loop)
 
 
+def test_spare_threads_do_not_hide_that_the_usual_ones_stay_blocked(loop, released):
+    loop.asyncio.set_default_executor(executor := SharedExecutor(size=1))
+    watch, entered = holdups.Holdups(), Event()
+    in_task("slow", "r1", executor.submit, lambda: (entered.set(), released.wait()))
+    entered.wait()
+    in_task("slow", "r2", executor.submit, released.wait)
+    assert not watch.look([], loop, 0.0)
+
+    entered.clear()
+    in_task("other", "r3", executor.submit, lambda: (entered.set(), released.wait()))
+    entered.wait()
+    assert "raise executor-threads under [worker] from 1" in watch.look([], loop, holdups.LONG_HOLD)[0]
+
+
+def test_a_usual_thread_that_comes_free_restarts_the_clock(loop, released):
+    loop.asyncio.set_default_executor(executor := SharedExecutor(size=1))
+    watch, first, second = holdups.Holdups(), Event(), Event()
+    in_task("slow", "r1", executor.submit, first.wait)
+    in_task("slow", "r2", executor.submit, lambda: (second.set(), released.wait()))
+    in_task("slow", "r3", executor.submit, released.wait)
+    assert not watch.look([], loop, 0.0)
+    first.set()
+    second.wait()
+    assert not [text for text in watch.look([], loop, holdups.LONG_HOLD) if "executor" in text]
+
+
 @pytest_twisted.ensureDeferred
 async def test_the_runs_of_one_task_share_the_size_of_the_executor(loop, released):
     loop.asyncio.set_default_executor(executor := SharedExecutor(size=2))
@@ -193,6 +219,31 @@ def test_the_runs_that_fill_the_runners_for_lost_tasks(runners):
     assert not runners.holdups()
     runners._waiting_alone[object()] = None
     assert "runs r0, r1" in runners.holdups()[0]
+
+
+def fall_silent(runners, has_green_threads=False):
+    runner = RunnerProcess(Clock(), m.Launch(CodeSource("."), None, 0.0, 0), lambda runner: None, print)
+    runner.on_message(m.Loaded(0, Manifest(), has_green_threads=has_green_threads))
+    runner.is_blocked = lambda: True
+    runners._shared = runner
+    runners._review(runner)
+    runners._review(runner)
+
+
+def test_runners_that_stop_answering_again_and_again_are_reported_for_a_while(runners):
+    for _ in range(silences.REPEATED):
+        assert not runners.holdups()
+        fall_silent(runners)
+    assert "again and again" in runners.holdups()[0]
+    runners._reactor.advance(silences.WINDOW)
+    assert not runners.holdups()
+
+
+def test_gevent_is_named_at_the_first_silence_until_the_code_is_replaced(runners):
+    fall_silent(runners, has_green_threads=True)
+    assert "patch_all(thread=False)" in runners.holdups()[0]
+    runners.close()
+    assert not runners.holdups()
 
 
 def test_a_runner_stays_while_a_task_blocks_its_loop_within_its_timeout(runners):

@@ -197,3 +197,30 @@ def test_a_library_that_wraps_submit_sees_the_context_of_each_caller(monkeypatch
         released.set()
     spans, threads = zip(*(call.result() for call in calls), strict=True)
     assert (spans, len(set(threads))) == (("a", "b"), 1)
+
+
+def test_a_caller_knows_how_long_its_calls_have_waited_for_a_thread(monkeypatch, released):
+    now = 0.0
+    monkeypatch.setattr("dida.worker.runner.executor.monotonic", lambda: now)
+    executor, holder, waiter = SharedExecutor(size=1), Caller("slow"), Caller("slow")
+    submit_for(holder, executor, released.wait)
+    cancelled, made = submit_for(waiter, executor, int), submit_for(waiter, executor, int)
+    now = 0.1
+    cancelled.cancel()
+    now = 0.3
+    assert (holder.waited(), waiter.waited()) == (0.0, pytest.approx(0.3))
+    released.set()
+    made.result(30)
+    now = 60.0
+    assert waiter.waited() == pytest.approx(0.3)
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_timeout_names_the_wait_for_a_thread_and_the_setting(stage):
+    stage.workers["w1"].operators.local.loops.executor_threads = 1
+    stage.put(
+        "import asyncio, dida, time\n@dida.operator(timeout=1)\nasync def op() -> None:\n"
+        "    await asyncio.gather(*(asyncio.to_thread(time.sleep, 0.5) for _ in range(100)))\n"
+    )
+    failed = await stage.outcome(stage.request("op@w1"))
+    assert failed.reason.endswith("for a thread of asyncio's executor: raise executor-threads under [worker]")

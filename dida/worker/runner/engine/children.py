@@ -20,6 +20,7 @@ from typing import IO, Any
 
 import msgspec
 
+from dida.base.platforms import EMPTY_THREAD_CONTEXTS
 from dida.errors import BadRequest, UserError
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.clock import monotonic, sleep
@@ -129,7 +130,7 @@ class _Runner:
     def _start(
         self, source: CodeSource, dask_worker: dict[str, Any]
     ) -> tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]]:
-        variables = {**file_variables(source.app, os.curdir), **os.environ}
+        variables = {**file_variables(source.app, os.curdir), **os.environ, **EMPTY_THREAD_CONTEXTS}
         (control, theirs), dump = socket.socketpair(), TemporaryFile()  # noqa: SIM115 - `close` closes it
         with theirs, TemporaryFile() as given:
             common = Launch(source, DEFAULT_TIMEOUT, self._code.import_timeout, os.getpid())

@@ -1,0 +1,33 @@
+"""Notices that the runners of one version keep being replaced because they do not answer."""
+
+from __future__ import annotations
+
+from collections import deque
+
+REPEATED = 3
+WINDOW = 600.0
+"""So many replacements within so many seconds are reported."""
+GEVENT = "gevent has patched threading, which blocks a runner: call monkey.patch_all(thread=False)"
+
+
+class Silences:
+    """Each replacement hides the problem from the status, since the new runner answers until it gets a task."""
+
+    def __init__(self) -> None:
+        self._times: deque[float] = deque(maxlen=REPEATED)
+        self._blames_gevent = False
+
+    def note(self, has_green_threads: bool, now: float) -> None:
+        """Note that a runner is replaced because it does not answer."""
+        self._times.append(now)
+        self._blames_gevent = has_green_threads
+
+    def problems(self, now: float) -> list[str]:
+        """Return what makes the status `degraded`. With gevent the first silence is enough, as every runner hangs."""
+        recent = sum(now < time + WINDOW for time in self._times)
+        if recent and self._blames_gevent:
+            return [f"its runners stop answering, because {GEVENT}"]
+        if recent < REPEATED:
+            return []
+        remedy = 'see its log, and give a task that holds the GIL or blocks the reactor isolation="pool"'
+        return [f"its runners stop answering again and again, {REPEATED} or more in {WINDOW / 60:g} min: {remedy}"]
