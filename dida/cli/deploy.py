@@ -37,6 +37,7 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
     """
     from dida.client.admin.declared import Declared
     from dida.client.deploying.deployments import default_folder
+    from dida.client.lowlevel import deploy_with_queues
 
     if (given := (folder is not None) + listing + rollback + clear) > 1:
         raise UserError("give only one of FOLDER, --list, --rollback and --clear")
@@ -56,7 +57,7 @@ def deploy(folder: Path | None, listing: bool, rollback: bool, clear: bool, url:
             app = project_around(code).app if app_config(code) else None
             progress = showing_progress(app, lambda: "the workers to prepare and import the application", CONSOLE)
             with declared.ahead_of_code(d), progress:
-                now = d.deploy(code, progress=_show_progress)
+                now = deploy_with_queues(d, code, declared.limited_queues, _show_progress)
         else:
             now = d.rollback() if rollback else d.clear_deployment()
             with suppress(DidaError):  # neither needs a valid project

@@ -5,7 +5,7 @@ They work with the client of the `dida_client` fixture too, and those that ask t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
@@ -15,8 +15,11 @@ from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import EMPTY_SHAPE, Input, Run
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from dida.blobs.store import BlobStore
     from dida.client import sync
+    from dida.client.results import DeploymentInfo
     from dida.client.sync import Client
 
 
@@ -42,6 +45,15 @@ def check_queue_limits(client: Client, change: ChangeQueue) -> None:
     from dida.client.requests.leader_calls import check_limits_known  # a sender does without
 
     client._drive(check_limits_known(client._talk, change))
+
+
+def deploy_with_queues(
+    client: Client, folder: Path, queues: tuple[ChangeQueue, ...], progress: Callable[[str, str], object]
+) -> DeploymentInfo:
+    """Deploy as `Client.deploy` does, and give these limits to the queues that never had any."""
+    from dida.client.deploying.deployments import deploy_folder  # a sender does without
+
+    return client._drive(deploy_folder(client._talk, folder, progress, queues))
 
 
 def bypass_stand_in(client: Client) -> None:

@@ -29,7 +29,6 @@ from dida.functions.flows.sessions import Sessions
 from dida.functions.warnings import NO_RECEIPT
 from dida.protocols.wire.chains import Defaults, Ended, Execute, Failed
 from dida.protocols.wire.defaults import SET_LATEST
-from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.grammar import unstructure
 from dida.protocols.wire.live import Emit, Once
@@ -89,8 +88,8 @@ class _LocalCode(DeclaredCode):
 
     spec = listed
 
-    def named_queues(self) -> dict[str, ChangeQueue]:
-        return {name: ChangeQueue("set", name) for name in self._queues}
+    def named_queues(self) -> set[str]:
+        return set(self._queues)
 
     def is_sensitive(self, operators: Iterable[str], call: CallInfo | None = None) -> bool:
         names = [*operators, *(call.carries if call else ())]

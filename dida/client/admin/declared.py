@@ -65,6 +65,13 @@ class Declared:
                     self.warnings.append(warning)
 
     @property
+    def limited_queues(self) -> tuple[ChangeQueue, ...]:
+        """The requests that apply the tables which have a limit or a label."""
+        tables = self.queues.items()
+        requests = (build(ChangeQueue, action="set", name=name, **settings, declared=True) for name, settings in tables)
+        return tuple(each for each in requests if any(each.limits))
+
+    @property
     def declaration(self) -> Declaration:
         """What `dida worker` reports to the schedulers. Raises UserError if it is too large."""
         declaration = Declaration(

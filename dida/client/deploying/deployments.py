@@ -26,6 +26,7 @@ from dida.protocols.wire.deployments import (
     Upload,
     deploy_timeout,
 )
+from dida.protocols.wire.durable import ChangeQueue
 
 MAX_CHECKS = 30
 """How often a deployment is requested while the workers are still importing it. They give up sooner."""
@@ -118,6 +119,22 @@ def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
     return (yield from _switch(talk, request, import_timeout))
 
 
+def deploy_folder(
+    talk: Conversation, root: Path, progress: Callable[[str, str], object] | None, queues: tuple[ChangeQueue, ...] = ()
+) -> Call[DeploymentInfo]:
+    """Make a folder's code current, together with the limits of `Deploy.queues`."""
+    from dida.protocols.wire import bundles
+
+    version = yield from _upload(talk, bundle := bundle_of(root, talk.warn_once))
+    import_timeout = 0.0
+    try:
+        if APP_FILE in bundles.names_in(bundle):
+            import_timeout = yield from _install(talk, version, progress, is_app=True)
+        return (yield from _switch(talk, Deploy("set", version, queues=queues), import_timeout))
+    except BadRequest as problem:
+        raise _located(problem, root) from None
+
+
 def _switch(talk: Conversation, request: Deploy, import_timeout: float) -> Call[DeploymentInfo]:
     slow = request.action == "set"
     if slow:
@@ -151,17 +168,7 @@ class CodeDeployment:
         While workers install `requirements`, `progress` is called with a worker's id and what it is doing. Raises
         `BadRequest` if the code is broken or too large.
         """
-        from dida.protocols.wire import bundles
-
-        root = default_folder() if folder is None else Path(folder)
-        version = yield from _upload(self._talk, bundle := bundle_of(root, self._talk.warn_once))
-        import_timeout = 0.0
-        try:
-            if APP_FILE in bundles.names_in(bundle):
-                import_timeout = yield from _install(self._talk, version, progress, is_app=True)
-            return (yield from _switch(self._talk, Deploy("set", version), import_timeout))
-        except BadRequest as problem:
-            raise _located(problem, root) from None
+        return deploy_folder(self._talk, default_folder() if folder is None else Path(folder), progress)
 
     @driven
     def deployments(self) -> Call[list[DeploymentInfo]]:

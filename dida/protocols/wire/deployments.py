@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dida.base.permissions import Permission
+from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Request
 from dida.protocols.wire.periodic import Periodic
 from dida.protocols.wire.runs import ClientId
@@ -168,6 +169,12 @@ class Deploy(Request, frozen=True):
     files: dict[str, str] = {}
     id: ClientId = ""
     """Makes the request safe to repeat."""
+    queues: tuple[ChangeQueue, ...] = ()
+    """The limits that come with the code. A queue that never had any gets them as the code becomes current."""
+
+    def __post_init__(self) -> None:
+        if any(queue.action != "set" for queue in self.queues):
+            raise ValueError("the queues of a deployment can only be set")
 
 
 class ListDeployments(Request, frozen=True):

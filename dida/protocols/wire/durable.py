@@ -65,6 +65,11 @@ class ChangeQueue(Request, frozen=True):
     per_key_rate: Rate | None = None
 
     @property
+    def limits(self) -> tuple[object, ...]:
+        """Its limits and its label. None leaves one as it is, and zero removes it."""
+        return self.concurrency, self.rate, self.per_key, self.on, self.fair, self.per_key_rate
+
+    @property
     def sharing_limit(self) -> str:
         """The name of a limit that it sets, and that a scheduler before format 6 would ignore. It may be empty."""
         return "fair" if self.fair else "per-key-rate" if self.per_key_rate else ""

@@ -34,6 +34,8 @@ class OwnCode(NamedTuple):
     """The queues that the code names, each with the limits that it gets if it is new."""
     is_outdated: bool = False
     """True for a worker that is too old to report what is sensitive."""
+    other_queues: tuple[ChangeQueue, ...] = ()
+    """The limits beside the code for queues that only senders name."""
 
 
 class DeclaredCode:
@@ -76,7 +78,7 @@ class DeclaredCode:
             self._reports[worker] = code
 
         listed = merged(each.specs for each in self._reports.values())
-        if listed != self._listed or (code is not None and code.queues):
+        if listed != self._listed or (code is not None and (code.queues or code.other_queues)):
             self._listed = listed
             self.needed = frozenset(name for name in self.needed if name in listed and not listed[name].is_complete)
             self._last_known = {**(self._last_known if len(self._last_known) <= MAX_NAMES else {}), **listed}
@@ -178,13 +180,17 @@ class DeclaredCode:
                 return code.aliases[full_name]
         return None
 
-    def named_queues(self) -> dict[str, ChangeQueue]:
-        """Return the queues that the current code names, each as the request that creates it."""
+    def named_queues(self) -> set[str]:
+        """Return the queues that the current code names."""
         bundle = self.bundles.get(self.current)
-        names = {spec.queue for spec in (bundle.specs if bundle else self._listed).values() if spec.queue}
-        queues = {name: ChangeQueue("set", name) for name in sorted(names.union(bundle.queues if bundle else ()))}
-        reports = () if bundle else self._reports.values()
-        return queues | {queue.name: queue for each in reports for queue in each.queues}
+        of_tasks = {spec.queue for spec in (bundle.specs if bundle else self._listed).values() if spec.queue}
+        reported = (queue.name for each in self._reports.values() for queue in each.queues)
+        return of_tasks.union(bundle.queues if bundle else reported)
+
+    def limited_queues(self) -> dict[str, ChangeQueue]:
+        """Return the limits that came with the workers' own code, if that is current. The latest report wins."""
+        reports = () if self.current in self.bundles else self._reports.values()
+        return {it.name: it for each in reports for it in (*each.queues, *each.other_queues) if any(it.limits)}
 
     @property
     def has_declarations(self) -> bool:

@@ -651,9 +651,12 @@ class Workers:
 def own_code_in(listing: Mapping[str, Any]) -> OwnCode:
     """Return what a reply to `operators` says about the worker's code. Raises BadRequest."""
     tables = tables_in_reply(listing)
-    queues = tuple(structure(each, ChangeQueue, "an invalid queue") for each in listing.get("named_queues", ()))
+    queues, others = (
+        tuple(structure(each, ChangeQueue, "an invalid queue") for each in listing.get(member, ()))
+        for member in ("named_queues", "other_queues")
+    )
     specs = tables.read(listing["operators"])
-    return OwnCode(specs, frozenset(tables.sensitive), listing.get("aliases", {}), queues)
+    return OwnCode(specs, frozenset(tables.sensitive), listing.get("aliases", {}), queues, other_queues=others)
 
 
 def _valid(worker: str, read: Callable[[], T]) -> T | None:

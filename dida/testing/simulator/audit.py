@@ -242,6 +242,10 @@ class Audit:
             return  # it goes before every other run
         if job.queue == NESTED_QUEUE and job.client_id.endswith(".child"):
             return  # it may have borrowed its parent's slot
+        if job.queue == LIMITED_MAIL:
+            running = [id for id in self.open if self.jobs[id].queue == job.queue and self.jobs[id].phase == RUNNING]
+            limit = self._queues[job.queue].concurrency
+            assert len(running) <= limit, f"{running} exceed the concurrency of {job.queue}, which is {limit}"
         if job.queue in (LIMITED_MAIL, KEYED_MAIL):
             return  # so may a mail
         others = [each for each in self.jobs.values() if each.queue == job.queue and each is not job]

@@ -456,6 +456,7 @@ class WorkerNode(NodeCommands):
             **tables,
             "sensitive": request.semantics and tables["sensitive"],
             "named_queues": request.semantics and self._new_queues(names.queues),
+            "other_queues": request.semantics and self._other_queues(names.queues),
             "queues": self._queues,
             "aliases": request.semantics and names.aliases,
             "processes": request.semantics and self.operators.processes.size,
@@ -489,6 +490,11 @@ class WorkerNode(NodeCommands):
         declared = self._declaration.queues if self._declaration else self._project_queues.read()
         limited = {queue.name: queue for queue in declared}
         return [grammar.unstructure(limited.get(name) or ChangeQueue("set", name)) for name in names]
+
+    def _other_queues(self, named: Collection[str]) -> list[Any]:
+        """Return the project's limits for queues that its code does not name. An image declares all of them anyway."""
+        declared = () if self._declaration else self._project_queues.read()
+        return [grammar.unstructure(queue) for queue in declared if queue.name not in named and any(queue.limits)]
 
     def _check_queues(self, known: Collection[str]) -> None:
         """Warn once about each of its queues that may be misspelt."""

@@ -23,10 +23,16 @@ class ProjectQueues:
 
     def read(self) -> tuple[ChangeQueue, ...]:
         """Return the queues of the file, as it was when it was last valid."""
-        from dida.client.admin.declared import Declared  # slow to import, and most code names no queue
-
         with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
             if (stamp := stamp_of(os.stat(self._config))) != self._stamp:
-                self._queues = Declared(Project(queues=load(Path(self._config), Project).queues)).declaration.queues
+                self._queues = _requests(load(Path(self._config), Project))
                 self._stamp = stamp
         return self._queues
+
+
+def _requests(project: Project) -> tuple[ChangeQueue, ...]:
+    if not project.queues:
+        return ()
+    from dida.client.admin.declared import Declared  # slow to import
+
+    return Declared(Project(queues=project.queues)).declaration.queues

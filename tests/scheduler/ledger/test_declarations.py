@@ -213,3 +213,13 @@ def test_a_declared_fair_queue_waits_until_every_scheduler_understands_it(leader
     assert leader.ledger.table[Queue]["mail"].limits[4:] == (True, 0.5)
     leader.live(31, a=image(2))
     assert leader.ledger.table[Queue]["mail"].limits[4:] == (False, 0.0)
+
+
+def test_a_queue_that_never_had_limits_gets_those_of_a_new_image_beside_the_old_one(leader):
+    old = Declaration().with_queues(["mail"])
+    assert leader.live(30, a=old) == (0, None)
+    assert leader.live(0, a=old, b=image(1)) == (1, None)
+
+    assert leader.live(30, a=old)[0] == 0
+    leader.fail_over()
+    assert leader.live(0, a=old, b=image(1))[0] == 0

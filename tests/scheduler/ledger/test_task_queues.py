@@ -1,12 +1,17 @@
 """The leader applies the queue and the priority of a task, also if it hears of them after the run has arrived."""
 
+from contextlib import suppress
+
 import pytest
 
-from dida.protocols.wire.deployments import Manifest
+from dida.errors import BadRequest
+from dida.protocols.wire.bundles import version_of
+from dida.protocols.wire.deployments import Deploy, Manifest
 from dida.protocols.wire.durable import ChangeQueue, Retry
 from dida.protocols.wire.runs import Cancel
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
+from dida.scheduler.ledger.store.rows import Queue
 from dida.scheduler.runs.declared_code import OwnCode
 from tests.support.ledgers import StoredLedger
 from tests.support.specs import list_code
@@ -149,3 +154,68 @@ def test_a_queue_that_a_sender_has_created_releases_its_runs_once_the_code_names
     limits = ChangeQueue("set", "mail", concurrency=1)
     it.environment.catalog.on_list("w1", ["a"], code=OwnCode({}, queues=(limits,)))
     assert it.advance() == runs[:1]
+
+
+MAIL = ChangeQueue("set", "mail", concurrency=1)
+
+
+def release(it, worker="w1", **queues):
+    it.environment.catalog.on_list(worker, ["a"], code=OwnCode({}, **queues))
+
+
+def concurrency(it):
+    it.advance()
+    return it.jobs.backlogs["mail"].settings.concurrency
+
+
+@pytest.mark.parametrize("member", ["queues", "other_queues"])
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_queue_that_never_had_limits_gets_those_of_new_code_before_it_starts(it, member, is_declared):
+    it.room = 10
+    it.answer(ChangeQueue("set", "mail", declared=is_declared))
+    it.advance()
+    runs = [it.submit(queue="mail") for _ in range(4)]
+    release(it, **{member: (MAIL,)})
+    release(it, "old", queues=(ChangeQueue("set", "mail"),))
+    assert it.advance() == runs[:1]
+
+
+def test_a_table_that_no_code_names_creates_no_queue_but_limits_the_one_that_a_sender_creates(it):
+    release(it, other_queues=(MAIL,))
+    it.advance()
+    assert "mail" not in it.jobs.backlogs
+    it.answer(ChangeQueue("set", "mail"))
+    assert concurrency(it) == 1
+
+
+def test_a_limit_that_somebody_has_removed_does_not_return_with_new_code(it):
+    it.answer(ChangeQueue("set", "mail", rate=5.0))
+    it.answer(ChangeQueue("set", "mail", rate=0.0))
+    it.advance()
+    release(it, queues=(MAIL,))
+    it.answer(ChangeQueue("set", "mail"))
+    assert concurrency(it) == 0
+
+
+@pytest.mark.parametrize(("had", "is_refused", "expected"), [(0, False, 1), (0, True, 0), (3, False, 0)])
+def test_a_deployment_brings_the_first_limits_as_it_becomes_current(it, had, is_refused, expected):
+    for limit in (had, 0):
+        it.answer(ChangeQueue("set", "mail", concurrency=limit))
+    version = version_of(b"code")
+    it.ledger.deployments.upload(version, 0, b"damaged" if is_refused else b"code")
+    with suppress(BadRequest):
+        it.ledger.deployments.change(Deploy("set", version, queues=(MAIL,)))
+    assert concurrency(it) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "is_new"),
+    [
+        ({}, True),
+        ({"from_project": True}, False),
+        ({"rate": 1.0}, False),
+        ({"declared_limits": (1, 0.0, 0, "")}, False),
+    ],
+)
+def test_a_queue_of_an_earlier_release_is_new_only_if_nothing_suggests_a_limit(row, is_new):
+    assert Queue("mail", **row).never_had_limits == is_new

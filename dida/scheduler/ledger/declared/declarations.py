@@ -2,7 +2,7 @@
 
 A declaration is compared with the last one that was applied, not with the current settings. So a rollback restores the
 old settings, and an admin's change lasts until the declaration itself changes. Nothing is ever deleted or resumed, and
-whatever `dida up` or `dida deploy` has applied is left alone.
+the limits that `dida up` or `dida deploy` has applied are left alone.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Declarations:
         versions = self._queues.versions[name]
         limits = min(versions - {NO_LIMITS}, default=NO_LIMITS)
         queue = self._table[Queue].get(name)
-        if queue is None or queue.undeclared:
+        if queue is None or queue.undeclared or (queue.never_had_limits and limits != NO_LIMITS):
             self._apply_queue(name, limits)
         elif not self._queues.is_stable(name, now):
             return

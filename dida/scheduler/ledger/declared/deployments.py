@@ -99,6 +99,7 @@ class Deployments:
             self._table.put(Bundle(version, self.verify(version), now, manifest))
             self._uploads.pop(version, None)
             self._announce(version, manifest)
+            self._jobs.task_queues.limit(request.queues)
         if request.action == "rollback":
             if len(rollout.history) < 2:
                 raise BadRequest("there is no earlier deployment to roll back to: --clear uses the workers' folders")

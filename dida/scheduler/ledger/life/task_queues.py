@@ -7,7 +7,7 @@ a run keeps its queue, whatever later code declares.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dida.errors import BadRequest, plain
 from dida.protocols.wire.durable import ChangeQueue
@@ -57,6 +57,7 @@ class TaskQueues:
             self._seen = catalog.declared.current, catalog.label_changes
             for name in sorted(catalog.declared.named_queues()):
                 self.provide(name)
+            self.limit(catalog.declared.limited_queues().values())
             for job in list(self.undecided):
                 self._move(job)
 
@@ -93,13 +94,19 @@ class TaskQueues:
         declared.is_pending(name, code)  # so that a worker imports it, even if this run's queue is paused
         return None
 
+    def limit(self, requests: Iterable[ChangeQueue]) -> None:
+        """Apply the limits of new code to the queues that exist, but have never had any."""
+        for request in requests:
+            backlog = self._jobs.backlogs.get(request.name)
+            if backlog is not None and backlog.settings.never_had_limits:
+                self.create_queue(request)
+
     def provide(self, queue: str) -> str:
         """Create a missing queue with the limits that came with the code. Return why that failed, if it did."""
         backlog = self._jobs.backlogs.get(queue)
         if backlog is None or backlog.settings.undeclared:
-            named = self._jobs.environment.catalog.declared.named_queues()
             try:
-                self.create_queue(named.get(queue) or ChangeQueue("set", queue))
+                self.create_queue(ChangeQueue("set", queue))
             except BadRequest as refusal:
                 return plain(refusal)
         return ""

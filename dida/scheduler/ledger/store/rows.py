@@ -423,6 +423,8 @@ class Queue(Row, eq=False):
     per_key_rate: float = 0.0
     declared_key_limits: tuple[bool, float] = NO_LIMITS[4:]
     """The rest of `declared`. These three need format 6."""
+    had_limits: bool | None = None
+    """True once it has had a limit or a label. A leader from before release 0.10 leaves this unknown."""
 
     @property
     def limits(self) -> QueueLimits:
@@ -433,6 +435,12 @@ class Queue(Row, eq=False):
     def declared(self) -> QueueLimits:
         """The last declaration of the workers that was applied (`dida.scheduler.ledger.declared.declarations`)."""
         return *self.declared_limits, *self.declared_key_limits
+
+    @property
+    def never_had_limits(self) -> bool:
+        """True if nobody can have removed a limit, so that it takes those of new code as a new queue does."""
+        may_have_had = self.from_project if self.had_limits is None else self.had_limits
+        return not may_have_had and self.limits == self.declared == NO_LIMITS
 
     @property
     def belongs_to_project(self) -> bool:
