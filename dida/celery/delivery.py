@@ -41,7 +41,7 @@ from dida.celery.outcome import Outcome, is_in_throws
 from dida.celery.redirection import copying_output
 from dida.celery.sending import holds_back
 from dida.celery.sensitive_messages import in_sensitive_task
-from dida.celery.time_limits import TimeLimits
+from dida.celery.time_limits import TimeLimits, made_after, with_limits_of_code
 from dida.celery.worker import worker_of
 from dida.client.connections.driver import is_debugging
 from dida.errors import SUPERSEDED, DidaError
@@ -69,13 +69,13 @@ class Delivery:
 
     def __init__(self, task: Any, message: TaskMessage, context: Context) -> None:
         self._task = task
-        self._message = message
+        self._message = with_limits_of_code(message, task, link_of_context(context).retry_id)
         self._context = context
         self._worker = worker_of(task.app)
         self._retry: tuple[TaskMessage, str] | None = None
         self._is_requeued = False
         self._limits = TimeLimits(link_of_context(context), is_repeatable=bool(task.acks_late))
-        self._ending = Ending(task, message, context, self._limits)
+        self._ending = Ending(task, self._message, context, self._limits)
 
     def execute(self) -> str:
         """Return the step's output. Raises Continue for a retry, and StepFailed if the task has failed."""
@@ -258,6 +258,7 @@ class Delivery:
         outcome = self._ending.outcome
         if own.headers.get("group") and outcome is not None and outcome.kind in ("raised", "lost", "timeout"):
             message = replace(message, headers={**message.headers, HAS_FAILED: True})
+        message = made_after(message, link_of_context(self._context).retry_id)
         self._retry = message, queue
         self._ending.decide(Outcome("retried", {"message": message.encode(), "queue": queue}))
         return True

@@ -6,14 +6,35 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Timer, get_ident
+from typing import Any
 
 from celery.exceptions import SoftTimeLimitExceeded
+from msgspec.structs import replace
 
+from dida.celery.message import TaskMessage
 from dida.functions.link import StepLink
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.options import MAX_DELAY
 
 SHORTEST = 0.001
+_SEEN_RETRY = "dida_retry"
+"""The property of a message that names the last `dida retry` from before the message was made."""
+
+
+def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskMessage:
+    """Raise the limits of a message that is older than a `dida retry` to the task's, which may have been corrected."""
+    if not retry_id or message.properties.get(_SEEN_RETRY) == retry_id:
+        return message
+    conf = task.app.conf
+    in_code = task.time_limit or conf.task_time_limit, task.soft_time_limit or conf.task_soft_time_limit
+    pairs = zip(message.headers.get("timelimit") or (None, None), in_code, strict=False)
+    limits = [max(filter(None, pair), default=None) for pair in pairs]
+    return replace(message, headers={**message.headers, "timelimit": limits})
+
+
+def made_after(message: TaskMessage, retry_id: str) -> TaskMessage:
+    """Mark the message of a `self.retry()`, whose limits are the task's own choice."""
+    return replace(message, properties={**message.properties, _SEEN_RETRY: retry_id}) if retry_id else message
 
 
 class TimeLimits:

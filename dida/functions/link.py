@@ -102,6 +102,8 @@ class StepLink:
         """How the ledger knows this attempt. It is None unless the step may record a decision."""
         self.is_sensitive = False
         """True if the run's arguments and results must not be shown."""
+        self.retry_id = ""
+        """Identifies the latest `dida retry` of the run. It is empty if there was none."""
         self.result: PutResult | None = None
         """A framework's result, which is stored only if this attempt's success is. It needs an `identity`."""
         self.sql_attempt: Any = None

@@ -121,6 +121,8 @@ class Parent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """How long its turn lasts. A leader up to release 0.7 sets no limit."""
     lender: str = ""
     """The waiting step in whose slot it runs (`dida.scheduler.core.loans`)."""
+    retry_id: str = ""
+    """Identifies the latest `dida retry` of its run. A leader up to release 0.9 leaves it out."""
 
 
 class Postponement(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

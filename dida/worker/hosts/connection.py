@@ -233,6 +233,7 @@ class Connection:
             identity=AttemptId(request.meta.run, request.epoch, request.assignment.attempt) if decides else None,
             is_sensitive=request.call is not None and request.call.sensitive,
             reports_import=self.policy.isolation != "thread",
+            retry_id=request.parent.retry_id if request.parent is not None else "",
             shape=request.call.shape if request.call and not request.place[1] else "",
         )
 

@@ -97,6 +97,7 @@ class Attempt:
         self._link.ending = start.ending
         self._link.identity = start.identity
         self._link.is_sensitive = start.is_sensitive
+        self._link.retry_id = start.retry_id
         self._storage: StorageCalls | None = None
         self._interruption: m.Interruption | None = None
         self._is_done = False

@@ -123,6 +123,8 @@ class Start(Message):
     """True if a process of its own is to send `Importing`, so that the worker can stop the timeout."""
     shape: str = ""
     """See `StepLink.shape`."""
+    retry_id: str = ""
+    """See `StepLink.retry_id`."""
 
 
 class Result(Message):

@@ -119,6 +119,7 @@ class Children:
                 reserved_keys=ledger.jobs.lines.reserved_keys(),
                 turn_seconds=ledger.jobs.lines.turn_seconds(job) if job in ledger.jobs.lines.woken else 0.0,
                 lender=lender.id if lender else "",
+                retry_id=job.retry_id,
             ),
         )
         self._runs.add_waiting(run)
