@@ -17,6 +17,7 @@ from dida.celery.client import SCHEME, TRANSPORT, URL_PREFIX
 from dida.celery.commands import replaced_in_vain
 from dida.celery.ignored import harmless_settings, operator_options, uncalled_receivers, unsupported_settings
 from dida.celery.refused_calls import refused_calls
+from dida.celery.second_applications import missing_transports
 from dida.celery.settings import is_built_in, queue_names, static_routes
 from dida.celery.transport import Transport
 from dida.celery.worker import worker_of
@@ -38,6 +39,8 @@ def warnings_for(app: Any, earlier_modules: Container[str] = ()) -> list[str]:
     found = [*_connection(app.conf), *_import_order(tasks, earlier_modules)]
     found += [*_worker(app), *_queues(app), *_rate_limits(app, tasks), *_tasks(app, tasks), *_pool(app, tasks)]
     found += [*_bootsteps(app), *_remote_control(app, tasks)]
+    if not worker_of(app).has_started:  # a worker leaves the settings of other applications unread
+        found += missing_transports(app)
     return [f"Celery: {text}" for text in found]
 
 

@@ -30,9 +30,9 @@ _OPERATOR = re.compile(
     rb"|from dida import .*\b(task|operator|flow)\b)",
     re.MULTILINE,
 )
-_UNFORKED_POOL = re.compile(
-    rb"""(?im)^[^#\n]*(worker|celeryd)_pool(\b[^#\n]*["'][\w.]*\bsolo|_start_method\b[^#\n]*["']spawn)\b"""
-)
+_POOL_SETTING = rb"(?im)^[^#\n]*(worker|celeryd)_pool"
+_UNFORKED_POOL = re.compile(_POOL_SETTING + rb"""(\b[^#\n]*["'][\w.]*\bsolo|_start_method\b[^#\n]*["']spawn)\b""")
+_THREAD_POOL = re.compile(_POOL_SETTING + rb"""\b[^#\n]*["'][\w.]*\b(threads?|gevent|eventlet)\b""")
 
 
 def is_existing_project(folder: Path) -> bool:
@@ -54,6 +54,16 @@ def app_of(folder: Path, celery: str = "") -> App:
 
     Raises UserError and OSError.
     """
+    app = app_by_manage_script(folder, celery)
+    if app.django and app.celery:  # the worker may have settings of its own
+        roots = [folder / each for each in app.path] or [_default_root(folder)]
+        if settings := _settings_of_celery(app.celery, roots):
+            return structs.replace(app, django=_exported_settings() or settings)
+    return app
+
+
+def app_by_manage_script(folder: Path, celery: str = "") -> App:
+    """Do the same with the Django settings of `manage.py`, which releases up to 0.9 always chose."""
     env_file = ".env" if (folder / ".env").is_file() else ""
     default = _default_root(folder)
     inner = (each for each in sorted(folder.glob("*/manage.py")) if _is_source(each.parent))
@@ -88,9 +98,18 @@ def _root_of_package(folder: Path) -> Path:
 
 def avoids_forking(folder: Path) -> bool:
     """Return True if some file of a project gives Celery the `solo` pool or the start method `spawn`."""
+    return _is_in_source(folder, _UNFORKED_POOL)
+
+
+def has_thread_pool(folder: Path) -> bool:
+    """Return True if some file of a project gives Celery a pool whose tasks DIDA runs in threads."""
+    return _is_in_source(folder, _THREAD_POOL)
+
+
+def _is_in_source(folder: Path, pattern: re.Pattern[bytes]) -> bool:
     for _, path in _modules_in(folder):
         with suppress(OSError):
-            if _UNFORKED_POOL.search(path.read_bytes()):
+            if pattern.search(path.read_bytes()):
                 return True
     return False
 
@@ -165,6 +184,16 @@ def _settings_in(manage: Path) -> str:
         return ""
     guesses = [f"{each.parent.name}.settings" for each in manage.parent.glob("*/settings.py")]
     return _exported_settings() or (guesses[0] if len(guesses) == 1 else "")
+
+
+def _settings_of_celery(celery: str, roots: list[Path]) -> str:
+    """Return the project's settings module that the module of a Celery application names, if it names one."""
+    files = {module: path for root in reversed(roots) for module, path in _modules_in(root)}
+    name = celery.partition(":")[0]
+    for module in (name, f"{name}.celery", name.rpartition(".")[0]):  # the forms of celery -A
+        if module in files and (found := _SETTINGS.search(files[module].read_text(errors="replace"))):
+            return found[1] if found[1] in files else ""
+    return ""
 
 
 def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:

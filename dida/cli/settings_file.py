@@ -9,7 +9,14 @@ from pathlib import Path
 
 from msgspec import structs, to_builtins
 
-from dida.cli.existing_project import app_of, avoids_forking, packaged_app, sample_app
+from dida.cli.existing_project import (
+    app_by_manage_script,
+    app_of,
+    avoids_forking,
+    has_thread_pool,
+    packaged_app,
+    sample_app,
+)
 from dida.errors import UserError
 from dida.machine.project.config import CONFIG, Project, load
 from dida.protocols.wire.app import App
@@ -97,9 +104,12 @@ def _is_generated(app: App, folder: Path, defaults: str) -> bool:
     """Return True if `dida init` comes to this `[app]`, so that no value in it is the user's own."""
     if app.defaults != defaults or app.env_file not in ("", ".env"):
         return False
-    if defaults and app.fork != (bool(app.celery) and not avoids_forking(folder)):  # earlier releases had other rules
+    may_fork = bool(app.celery) and not avoids_forking(folder)
+    # Releases without `defaults` had other rules, and those up to 0.9 forked a thread pool too.
+    if defaults and app.fork != may_fork and (app.fork or not has_thread_pool(folder)):
         return False
     found = structs.replace(app, defaults="", env_file="", fork=False)
     # The project may have gained a Celery application or an env-file since.
-    candidates = (sample_app(folder), packaged_app(folder), app_of(folder, app.celery))
+    candidates = [sample_app(folder), packaged_app(folder)]
+    candidates += [app_of(folder, app.celery), app_by_manage_script(folder, app.celery)]
     return any(found == structs.replace(each, env_file="") for each in candidates)

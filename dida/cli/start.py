@@ -124,6 +124,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     from dida.cli.existing_project import (
         app_of,
         avoids_forking,
+        has_thread_pool,
         is_existing_project,
         sample_app,
         warn_of_foreign_settings,
@@ -149,7 +150,8 @@ def init(folder: Path, celery: str | None = None) -> None:
         setting, advice = problem
         source = {"celery": "--celery", "django": "DJANGO_SETTINGS_MODULE"}.get(setting, setting)
         raise UserError(f"invalid {source}: {advice}")
-    app = structs.replace(app, fork=bool(app.celery) and not avoids_forking(folder), defaults=LATEST)
+    forks = bool(app.celery) and not avoids_forking(folder) and not has_thread_pool(folder)
+    app = structs.replace(app, fork=forks, defaults=LATEST)
     if not samples:
         warn_of_foreign_settings(folder, app)
     # A system may already have stored something under the earlier settings.

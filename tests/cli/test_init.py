@@ -144,3 +144,22 @@ def test_the_dashboard_moves_when_its_line_is_uncommented(tmp_path):
 
 def test_a_celery_application_gets_a_forked_pool(tmp_path):
     assert init(write(tmp_path, {"jobs.py": "from celery import Celery\napp = Celery()"})).app.fork
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent", "celery.concurrency.thread:TaskPool"])
+def test_a_thread_pool_is_not_forked(tmp_path, pool):
+    source = f'from celery import Celery\napp = Celery()\napp.conf.worker_pool = "{pool}"'
+    assert not init(write(tmp_path, {"jobs.py": source})).app.fork
+
+
+@pytest.mark.parametrize(
+    ("named", "exported", "expected"),
+    [("jobs.settings", "", "jobs.settings"), ("jobs.settings", "mine", "mine"), ("gone", "", "mysite.settings.dev")],
+)
+def test_the_settings_of_the_celery_module_come_before_those_of_manage(
+    tmp_path, monkeypatch, named, exported, expected
+):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", exported)
+    source = f'from celery import Celery\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "{named}")\napp = Celery()'
+    files = {"manage.py": MANAGE, "jobs/celery.py": source, "jobs/settings.py": ""}
+    assert init(write(tmp_path, files)).app.django == expected
