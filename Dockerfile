@@ -1,4 +1,4 @@
-# The image of DIDA's servers, and a base for applications. See docs/reference/clusters.md.
+# The image of DIDA's servers, and a base for applications. It needs BuildKit. See docs/reference/clusters.md.
 FROM python:3.13-slim
 RUN --mount=target=/src,rw \
     pip install --no-cache-dir --require-hashes -r /src/requirements/image.lock \
@@ -7,9 +7,12 @@ RUN --mount=target=/src,rw \
 RUN twistd --help > /dev/null
 # The compose.yaml of release 0.4.0 needs /run/invitation, and its volumes belong to user 1000.
 RUN useradd --uid 1000 --create-home --home-dir /var/lib/dida dida \
-    && install --directory --owner dida --mode 700 /run/invitation
+    && install --directory --owner dida --mode 700 /run/invitation \
+    && install --directory --owner dida /opt/python
+# Without root, pip installs here. Its usual place is in the volume, which would outlive a rebuilt image.
+ENV PYTHONUSERBASE=/opt/python PATH=$PATH:/opt/python/bin
 USER 1000
-# A server keeps its keys and records here.
+# A server keeps its keys and records here. An application's image must change to WORKDIR /app.
 WORKDIR /var/lib/dida
 VOLUME /var/lib/dida
 EXPOSE 2000 4001-4002 5001 8080-8081 10000-10001

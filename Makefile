@@ -158,7 +158,7 @@ year: $(READY) ## resize, damage, lose and recover a cluster under load (needs r
 	$(compile)
 	@$(BIN)/pytest -svx --fail-on-skip tests/system/test_year.py $(if $(CHAPTERS),-k "$(CHAPTERS)")
 
-containers: $(READY) ## play the Kubernetes manifests and compose.yaml under load (needs root and bubblewrap; 5 minutes)
+containers: $(READY) ## play the Kubernetes manifests and the Compose files under load (needs root and bubblewrap; 5 minutes)
 	$(compile)
 	@$(BIN)/pytest -v --fail-on-skip -m "not smoke" tests/system/test_containers.py
 
@@ -389,7 +389,7 @@ parity-%: $(READY)
 manifests: $(READY)
 	@$(BIN)/uv venv -q --clear --python $(BIN)/python build/$@
 	@$(BIN)/uv pip install -q --python build/$@ check-jsonschema==0.40.0 kubernetes-validate==1.37.0
-	@build/$@/bin/check-jsonschema --builtin-schema vendor.compose-spec compose.yaml
+	@build/$@/bin/check-jsonschema --builtin-schema vendor.compose-spec compose.yaml compose.single.yaml
 	@found=$$(build/$@/bin/kubernetes-validate --strict --quiet examples/kubernetes/*.yaml) && test -z "$$found" \
 	    || { echo "$$found"; exit 1; }
 	$(say) "manifests" "ok"

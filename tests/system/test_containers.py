@@ -1,4 +1,4 @@
-"""The Kubernetes manifests and compose.yaml, played in namespaces. `make chaos SCENARIO=containers` runs all of it."""
+"""The Kubernetes manifests and the Compose files, played in namespaces. `make chaos SCENARIO=containers` runs all of it."""
 
 import json
 import os
@@ -243,10 +243,11 @@ def test_the_whole_scenario_on_kubernetes(runtime, secrets):
 
 
 @pytest.mark.long
-def test_compose_needs_only_the_secrets(runtime, secrets):
-    compose = Compose(runtime, ROOT / "compose.yaml", secrets)
+@pytest.mark.parametrize(("file", "names"), [("compose.yaml", SERVERS), ("compose.single.yaml", SERVERS[:1])])
+def test_compose_needs_only_the_secrets(runtime, secrets, file, names):
+    compose = Compose(runtime, ROOT / file, secrets)
     for _ in ("founding", "restart"):
-        *servers, worker = compose.up(*SERVERS, "worker")
+        *servers, worker = compose.up(*names, "worker")
         assert worker.output_of("python", "-c", PLACE_ORDER) == "paid 13"
         await_health(servers[0])
         stop(worker)

@@ -1,0 +1,58 @@
+# One server, and a worker that runs an example application. See docs/guide/clusters.md.
+#
+#   dida secrets > dida.env
+#   docker compose --file compose.single.yaml --env-file dida.env up
+#
+# Do not list dida.env under env_file, which would give a service all four secrets.
+
+# A name of its own keeps its volume apart from those of compose.yaml.
+name: dida-single
+
+services:
+  host1:
+    build: .
+    command: [server]
+    hostname: host1
+    environment:
+      DIDA_SERVERS: host1
+      DIDA_SERVER_SECRET: ${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
+    configs:
+      - {source: settings, target: /var/lib/dida/dida.toml}
+    volumes: ["host1:/var/lib/dida"]
+    ports: ["127.0.0.1:8080:8080"]
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:10001/readyz')"]
+      interval: 10s
+      start_period: 2m
+    # The storage node uses up to half of this. Without a limit it would count on half of the machine.
+    mem_limit: 2g
+    restart: unless-stopped
+    stop_grace_period: 2m
+  worker:
+    # Replace this with your application's image.
+    build:
+      context: examples/celery_shop
+      additional_contexts: {dida: "service:host1"}
+    entrypoint: [dida]
+    command: [worker, --probe-port, "8081"]
+    environment:
+      DIDA_URL: host1
+      DIDA_TOKEN: ${DIDA_WORKER_TOKEN:?run dida secrets > dida.env, and pass --env-file dida.env}
+    # This makes Compose stop the worker first, while it can still report its results.
+    depends_on: [host1]
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import *; build_opener(ProxyHandler({})).open('http://127.0.0.1:8081/readyz')"]
+      interval: 10s
+      start_period: 2m
+    restart: unless-stopped
+    # Running tasks get an hour, and the worker needs a moment more to end. Raise this for longer tasks.
+    stop_grace_period: 62m
+
+configs:
+  # The server sees a change only after it is replaced with --force-recreate.
+  settings:
+    content: |
+      # The server's dida.toml, for settings such as blobs and [backup].
+
+volumes:
+  host1:
