@@ -1,6 +1,7 @@
 """Rules for the container files that neither their schemas nor tests/system/test_containers.py can check."""
 
 import re
+from pathlib import Path
 
 import yaml
 

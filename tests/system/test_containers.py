@@ -1,4 +1,4 @@
-"""The Kubernetes manifests and the Compose files, played in namespaces. `make chaos SCENARIO=containers` runs all of it."""
+"""The Kubernetes and Compose files, played in namespaces. `make chaos SCENARIO=containers` runs all of it."""
 
 import json
 import os
