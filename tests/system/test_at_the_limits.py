@@ -1,0 +1,168 @@
+"""Small programs that run where something is full, on this code and on the releases that it must not fall behind.
+
+Each test says which releases get it wrong, so the programs are known to reach their limits.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from tests.support.apps import write
+from tools.bank import check_out
+from tools.harness.nodes import ROOT, NodeProcess, environment, free_port, until
+from tools.harness.secured import SECURED
+
+pytestmark = pytest.mark.skipif(SECURED, reason="the daemons have no certificates")
+
+RELEASES = {"0.8.0": "3f2452b8", "0.9.0": "4cc3a09e"}
+SMALLER_LIMITS = """
+from importlib.machinery import SourceFileLoader
+
+CHANGES = {
+    "dida.scheduler.ledger.ended.retention": ("MAX_BYTES = 2**27", "MAX_BYTES = 2**21"),
+    "dida.scheduler.ledger.store.effects": ("LOOSE_ROWS = 1000", "LOOSE_ROWS = 10"),
+}
+
+def get_code(loader, name, original=SourceFileLoader.get_code):
+    if name not in CHANGES:
+        return original(loader, name)
+    source, (old, new) = loader.get_source(name), CHANGES[name]
+    assert old in source
+    return compile(source.replace(old, new), loader.path, "exec")
+
+SourceFileLoader.get_code = get_code
+"""
+TASKS = """
+import asyncio, os, threading
+import dida
+
+everybody = threading.Barrier(20, timeout=10)
+
+@dida.task
+def text(size: int, random: int) -> str:
+    return os.urandom(random // 2).hex().ljust(size)
+
+@dida.task(retries=0)
+def fail(ballast: str) -> None:
+    raise ValueError
+
+@dida.task(retries=0)
+async def meet(number: int) -> None:
+    await asyncio.to_thread(everybody.wait)
+"""
+PRELUDE = """
+import json, os, sys, time
+import dida
+from dida.errors import DidaError
+
+os.environ["DIDA_URL"] = sys.argv[1]
+d = dida.connect()
+
+def succeeds(run):
+    try:
+        d.find(run.id).value()
+    except (DidaError, dida.RunFailed):
+        return False
+    return True
+
+def finish(count, task, *arguments):
+    runs = []
+    while len(runs) < count:
+        runs += [task.enqueue(*arguments) for _ in range(10)]
+        for run in runs[-10:]:
+            succeeds(run)
+    return runs
+
+from operators.jobs import *
+"""
+
+
+@pytest.fixture(scope="module", params=["now", *(pytest.param(name, marks=pytest.mark.release) for name in RELEASES)])
+def code(request, tmp_path_factory):
+    """The name of a release, and its source tree."""
+    if request.param == "now":
+        return "now", ROOT
+    tree = check_out(RELEASES[request.param], tmp_path_factory.mktemp("code"))
+    subprocess.run([sys.executable, "-m", "compileall", "-q", tree / "dida"], check=True)
+    return request.param, tree
+
+
+class Daemons:
+    def __init__(self, folder, code, cleanup):
+        self.release, tree = code
+        self._folder, self._cleanup = folder, cleanup
+        self._variables = {"PYTHONPATH": os.pathsep.join([str(tree), str(folder / "site")])}
+        self._scheduler = ""
+        write(folder, {"site/sitecustomize.py": SMALLER_LIMITS, "operators/jobs.py": TASKS})
+
+    def node(self, role, id, options):
+        port = free_port()
+        words = f"--id {id} --url localhost:{port} {options}".split()
+        node = NodeProcess(f"dida-{role}", *words, folder=self._folder, port=port, more=self._variables)
+        self._cleanup.callback(node.kill)
+        return node.wait_ready()
+
+    def start(self, storage="", scheduler="", worker=""):
+        first = self.node("storage", "s1", f"--replica 1 {storage}")
+        leader = self.node("scheduler", "sc1", f"--storage 1=s1@localhost:{first.port} {scheduler}")
+        self._scheduler = f"localhost:{leader.port}"
+        self.node("worker", "w1", f"--scheduler {self._scheduler} --operators operators {worker}")
+        until("the worker has registered", lambda: "w1" in leader.status()["alive"])
+
+    def run(self, program):
+        """Return the value that a client's program leaves in `result`."""
+        command = [sys.executable, "-c", f"{PRELUDE}\n{program}\nprint(json.dumps(result))", self._scheduler]
+        variables = environment(self._variables)
+        done = subprocess.run(command, cwd=self._folder, env=variables, capture_output=True, text=True, timeout=240)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+
+@pytest.fixture
+def daemons(tmp_path, code):
+    with ExitStack() as cleanup:
+        yield Daemons(tmp_path, code, cleanup)
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    (disk := tmp_path / "disk").mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", disk], capture_output=True).returncode:
+        pytest.skip("mounting a small disk needs root")
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def test_the_newest_results_are_kept_when_the_packs_are_full_and_there_is_no_blob_store(daemons):
+    daemons.start()
+    kept = daemons.run("result = sum(map(succeeds, finish(1200, text, 10_000, 4000)[-300:]))")
+    assert (kept == 300) == (daemons.release != "0.9.0"), kept
+
+
+def test_old_results_leave_room_on_a_small_disk_for_a_task_that_needs_a_blob(daemons, small_disk):
+    daemons.start(scheduler=f"--blobs {small_disk}")
+    has_room = daemons.run("finish(400, text, 100_000, 100_000)\nresult = succeeds(text.enqueue(10**7, 10**7))")
+    assert has_room == (daemons.release != "0.9.0")
+
+
+def test_fresh_successes_stay_in_the_ledger_while_failures_fill_it(daemons, tmp_path):
+    (blobs := tmp_path / "blobs").mkdir()
+    daemons.start(scheduler=f"--blobs {blobs}")
+    program = """
+finish(80, fail, "x" * 30_000)
+finish(30, text, 5000, 5000)
+result = time.sleep(3)
+"""
+    daemons.run(program)
+    moved = sum(file.stat().st_size > 1000 for file in blobs.rglob("*") if file.is_file())
+    assert (moved == 0) == (daemons.release != "0.9.0"), moved
+
+
+def test_twenty_runs_meet_in_the_threads_of_asyncio(daemons):
+    daemons.start(worker="--executor-threads 32" * (daemons.release == "now"))
+    met = daemons.run("result = sum(map(succeeds, [meet.enqueue(number) for number in range(20)]))")
+    assert (met == 20) == (daemons.release != "0.9.0" or os.cpu_count() >= 16), met
