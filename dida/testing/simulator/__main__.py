@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import gc
-import hashlib
 import os
 import re
 import signal
@@ -18,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
+from functools import partial
 from types import FrameType
 
 from attrs import Factory, define, frozen
@@ -25,6 +25,7 @@ from attrs import Factory, define, frozen
 from dida.errors import UserError
 from dida.storage.replication.failpoints import FAILPOINTS
 from dida.testing.simulator.durable import DurableRuns
+from dida.testing.simulator.fingerprint import Fingerprint
 from dida.testing.simulator.plan import FIELDS
 from dida.testing.simulator.scenario import Simulation, plan_of
 
@@ -213,19 +214,21 @@ def _trace(text: str) -> None:
 
 
 def _one(seed: int, given: Mapping[str, str], trace: bool, fingerprint: bool) -> int:
-    whole = hashlib.blake2b(digest_size=8)
+    whole = Fingerprint()
 
     def say(text: str) -> None:
-        whole.update(text.encode())
+        whole.add_line(text)
         if trace:
             _trace(text)
 
     simulation = Simulation(seed, say if trace or fingerprint else None, plan_of(seed, given))
+    if fingerprint:
+        whole.follow(simulation)
     if trace:
         _say(f"seed {seed}: {simulation.plan.options()}")
     wrong = judged(simulation)
     if fingerprint:
-        _say(whole.hexdigest())
+        _say(str(whole))
     if not wrong:
         _say(f"seed {seed}: all promises kept, {len(simulation.clients.history)} operations")
     elif trace:
@@ -234,6 +237,23 @@ def _one(seed: int, given: Mapping[str, str], trace: bool, fingerprint: bool) ->
         report = Report(1, given)
         report.add(Played(1, [Failure(seed, wrong, simulation.plan.options())]))
     return 1 if wrong else 0
+
+
+def fingerprint_of(seed: int, given: Mapping[str, str]) -> str:
+    """Run a seed, and return its fingerprint."""
+    gc.set_threshold(100_000)
+    whole = Fingerprint()
+    simulation = Simulation(seed, whole.add_line, plan_of(seed, given))
+    whole.follow(simulation)
+    judged(simulation)
+    return str(whole)
+
+
+def _fingerprints(seeds: range, given: Mapping[str, str], jobs: int) -> int:
+    with ProcessPoolExecutor(jobs) as pool:
+        for seed, fingerprint in zip(seeds, pool.map(partial(fingerprint_of, given=given), seeds), strict=True):
+            _say(f"{seed} {fingerprint}")
+    return 0
 
 
 def _many(seeds: range, given: Mapping[str, str], jobs: int, most: int, failpoints: bool) -> int:
@@ -280,7 +300,7 @@ def _options() -> argparse.ArgumentParser:
     )
     options.add_argument("--failpoints", action="store_true", help="print how often each failpoint was hit")
     options.add_argument("--trace", action="store_true", help="print every message and event (with --seed)")
-    options.add_argument("--fingerprint", action="store_true", help="print a hash of the whole trace (with --seed)")
+    options.add_argument("--fingerprint", action="store_true", help="print a hash of all that the nodes of a seed do")
     plan = options.add_argument_group("the plan", "values that the seed chooses if they are not given")
     for name, field in FIELDS.items():
         plan.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE", help=field.metadata["about"])
@@ -292,12 +312,14 @@ def main(words: Sequence[str] | None = None) -> int:
     parser = _options()
     options = parser.parse_args(words)
     given = {name: getattr(options, name) for name in FIELDS if getattr(options, name) is not None}
-    if options.seed is None and (options.trace or options.fingerprint):
-        parser.error("--trace and --fingerprint need one seed: add --seed N")
+    if options.seed is None and options.trace:
+        parser.error("--trace needs one seed: add --seed N")
     try:
         plan_of(0, given)
         if options.seed is not None:
             return _one(options.seed, given, options.trace, options.fingerprint)
+        if options.fingerprint:
+            return _fingerprints(options.seeds or range(100), given, options.jobs)
         return _many(options.seeds or range(100), given, options.jobs, options.failures, options.failpoints)
     except UserError as problem:
         parser.error(str(problem))

@@ -109,6 +109,8 @@ class Cluster(Events):
         self.on_request: Callable[[Any, Request], None] = lambda token, request: None
         """Called when a node reads a client's request."""
         self.on_reply: Callable[[Any, Reply, Node], None] = lambda token, reply, node: None
+        self.on_output: Callable[[Node, Output], None] | None = None
+        """Called for each output of a node, just before it takes effect."""
         self.on_start: Callable[[Node], None] = lambda node: None
         self.on_crash: Callable[[Node], None] = lambda node: None
         self.on_left: Callable[[Node, bool], None] = lambda node, kept: None
@@ -329,6 +331,8 @@ class Cluster(Events):
                 rest = outputs[place:]
                 node.backlog.appendleft(partial(self._act, node, rest))
                 return
+            if self.on_output is not None:
+                self.on_output(node, output)
             match output:
                 case Send():
                     self._send(node, output)
