@@ -26,13 +26,13 @@ from dida.base.addresses import Address, NodeAddress, StorageAddress
 from dida.base.placement import Shards
 from dida.protocols.lines import LineServerFactory
 from dida.protocols.links import LineClient, ReconnectingClient
+from dida.protocols.replication.views import Member
 from dida.scheduler.archive.history import Archive
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server import archiving
 from dida.scheduler.server.node import SchedulerNode
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member
+from dida.storage.replication.base.config import Config
 from dida.storage.server import disk_log
 from dida.storage.server.node import StorageNode
 

@@ -21,8 +21,8 @@ from attrs import frozen
 from dida.base.placement import Shards
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Reply, Write
-from dida.storage.replication.config import Config
-from dida.storage.replication.outputs import Send
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Send
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node
 

@@ -21,7 +21,7 @@ backup.source: supervisor.backup.source
 backup.summary: supervisor.backup.summary
 backup.vanished: supervisor.backup.vanished
 backup.verification: supervisor.backup.verification
-batches: storage.replication.batches
+batches: storage.replication.base.batches
 chain: protocols.wire.records base.records console.application Touch=Access
 chain_messages: protocols.wire.chains protocols.wire.runs protocols.wire.messages Runs=ListRuns Workers=ListWorkers
 chains: scheduler.runs
@@ -150,7 +150,7 @@ cluster.generations: machine.cluster.generations
 cluster.invitations: machine.cluster.invitations
 cluster.registrar: machine.cluster.registrar
 cluster.standing: machine.cluster.standing
-commit: storage.replication.coordinator
+commit: storage.replication.commit.coordinator
 completion: console.completion console.puppetmaster.files
 console.commands: console.puppetmaster.commands console.puppetmaster.commands.nodes console.puppetmaster.commands.runs console.puppetmaster.commands.loading console.puppetmaster.commands.queries console.puppetmaster.commands.records console.puppetmaster.commands.faults console.puppetmaster.commands.expectations
 console.script: console.puppetmaster.script console.syntax
@@ -181,8 +181,8 @@ engines.dask: worker.engines.dask
 engines.engine: worker.engines.engine
 engines.ray: worker.engines.ray
 engines.subtasks: worker.engines.subtasks
-executed: storage.replication.executed Executed=ReplyCache
-failpoints: storage.replication.failpoints
+executed: storage.replication.records.executed Executed=ReplyCache
+failpoints: protocols.replication.failpoints
 file_modes: base.file_modes
 files: console.data_files errors console.puppetmaster.files
 flows: functions.flows
@@ -214,10 +214,10 @@ frontend: client.storage.operations Operation=ClientOperation
 fsync: base.fsync
 functions.attempt: worker.runner.attempt
 functions.beginning: functions.decisions
-gossip: storage.replication.gossip storage.replication.snapshot Replication=ReplicaState Copy=Snapshot
+gossip: storage.replication.state.replica_state storage.replication.state.snapshot Replication=ReplicaState Copy=Snapshot
 groups: base.placement Groups=Shards
 guide: console.guide
-joining: storage.replication.joining
+joining: storage.replication.views.joining
 ledger: scheduler.ledger
 ledger.agreement: scheduler.ledger.declared.agreement
 ledger.answers: scheduler.ledger.belongings.answers
@@ -270,14 +270,14 @@ ledger.unique: scheduler.ledger.life.unique
 ledger.views: scheduler.ledger.leading.views
 ledger.waiters: scheduler.ledger.steps.waiters
 loading: worker.runner.code.loading worker.runner.code.sources
-locks: storage.replication.participant
-log: storage.replication.log
-membership: storage.replication.membership
+locks: storage.replication.commit.participant
+log: storage.replication.records.log
+membership: storage.replication.views.membership
 memory: testing.memory
 messages: protocols.wire.messages
 metrics: base.metrics
-operations: storage.replication.operations Waiting=PendingRequest
-outputs: storage.replication.outputs storage.replication.config
+operations: storage.replication.records.operations Waiting=PendingRequest
+outputs: storage.replication.base.outputs storage.replication.base.config
 palette: console.style Palette=Style
 pcs: machine.pcs
 pcs.backups: machine.pcs.backups
@@ -300,7 +300,7 @@ pcs.restarts: machine.pcs.restarts
 pcs.servers: machine.pcs.servers
 pcs.table: machine.pcs.table
 pcs.tokens: machine.pcs.tokens
-peer_messages: storage.replication.messages storage.replication.streams
+peer_messages: protocols.replication.messages protocols.replication.records protocols.replication.peers protocols.replication.gossip protocols.replication.commit protocols.replication.pings protocols.replication.views storage.replication.base.streams Found=PreparedId
 permissions: base.permissions
 placement: base.placement
 plain:
@@ -381,48 +381,48 @@ redo: worker.core.redo protocols.wire.records
 replica: storage.replication.replica
 replicas: client.storage.replicas Replicas=ReplicaDirectory
 replication: storage.replication
-replication.batches: storage.replication.batches
-replication.changes: storage.replication.changes
-replication.concerns: storage.replication.concerns
-replication.config: storage.replication.config
-replication.context: storage.replication.context
-replication.coordinator: storage.replication.coordinator
+replication.batches: storage.replication.base.batches
+replication.changes: storage.replication.records.changes
+replication.concerns: storage.replication.clients.concerns
+replication.config: storage.replication.base.config
+replication.context: storage.replication.base.context
+replication.coordinator: storage.replication.commit.coordinator
 replication.detection: storage.replication.detection
-replication.directory: storage.replication.directory
-replication.durable: storage.replication.durable
-replication.entries: storage.replication.entries
-replication.executed: storage.replication.executed
-replication.failpoints: storage.replication.failpoints
-replication.fences: storage.replication.fences
-replication.forwarding: storage.replication.forwarding
+replication.directory: storage.replication.clients.directory
+replication.durable: storage.replication.base.durable
+replication.entries: storage.replication.base.entries
+replication.executed: storage.replication.records.executed
+replication.failpoints: protocols.replication.failpoints
+replication.fences: storage.replication.commit.fences
+replication.forwarding: storage.replication.clients.forwarding
 replication.gossip: storage.replication.gossip
-replication.joining: storage.replication.joining
-replication.keys: storage.replication.keys
-replication.leaving: storage.replication.leaving
-replication.log: storage.replication.log
-replication.losses: storage.replication.losses
-replication.membership: storage.replication.membership
-replication.messages: storage.replication.messages
-replication.next_view: storage.replication.next_view
-replication.operations: storage.replication.operations
-replication.outputs: storage.replication.outputs
-replication.parked: storage.replication.parked
-replication.participant: storage.replication.participant
+replication.joining: storage.replication.views.joining
+replication.keys: protocols.replication.keys
+replication.leaving: storage.replication.views.leaving
+replication.log: storage.replication.records.log
+replication.losses: storage.replication.views.losses
+replication.membership: storage.replication.views.membership
+replication.messages: protocols.replication.messages protocols.replication.records protocols.replication.peers protocols.replication.gossip protocols.replication.commit protocols.replication.pings protocols.replication.views Found=PreparedId
+replication.next_view: storage.replication.views.next_view
+replication.operations: storage.replication.records.operations
+replication.outputs: storage.replication.base.outputs
+replication.parked: storage.replication.clients.parked
+replication.participant: storage.replication.commit.participant
 replication.peer_replies: storage.replication.peer_replies
-replication.recovery: storage.replication.recovery
+replication.recovery: storage.replication.state.recovery
 replication.replica: storage.replication.replica
-replication.requests: storage.replication.requests
-replication.room: storage.replication.room
-replication.servers: storage.replication.servers
-replication.shrinking: storage.replication.shrinking
-replication.slow_disks: storage.replication.slow_disks
-replication.snapshot: storage.replication.snapshot
-replication.store: storage.replication.store
-replication.streams: storage.replication.streams
-replication.ticks: storage.replication.ticks
-replication.transactions: storage.replication.transactions
-replication.view_change: storage.replication.view_change
-requests: storage.replication.requests
+replication.requests: storage.replication.clients.requests
+replication.room: storage.replication.state.room
+replication.servers: storage.replication.views.servers
+replication.shrinking: storage.replication.views.shrinking
+replication.slow_disks: storage.replication.base.slow_disks
+replication.snapshot: storage.replication.state.snapshot
+replication.store: storage.replication.records.store
+replication.streams: storage.replication.base.streams
+replication.ticks: storage.replication.base.ticks
+replication.transactions: storage.replication.records.transactions
+replication.view_change: storage.replication.views.view_change
+requests: storage.replication.clients.requests
 ring: base.placement
 run_record: scheduler.runs.run_record protocols.wire.runs protocols.wire.chains SLACK=REPORT_DELAY DOUBT=LATE_REPORT_WINDOW GRACE=RECOVERY_DELAY
 runner: worker.runner
@@ -668,10 +668,52 @@ steps: worker.core.steps
 storage.disk_log: storage.server.disk_log
 storage.fast_path: storage.server.fast_path
 storage.node: storage.server.node
+storage.replication.batches: storage.replication.base.batches
+storage.replication.changes: storage.replication.records.changes
+storage.replication.concerns: storage.replication.clients.concerns
+storage.replication.config: storage.replication.base.config
+storage.replication.context: storage.replication.base.context
+storage.replication.coordinator: storage.replication.commit.coordinator
+storage.replication.directory: storage.replication.clients.directory
+storage.replication.durable: storage.replication.base.durable
+storage.replication.entries: storage.replication.base.entries
+storage.replication.executed: storage.replication.records.executed
+storage.replication.failpoints: protocols.replication.failpoints
+storage.replication.fences: storage.replication.commit.fences
+storage.replication.first_view: storage.replication.views.first_view
+storage.replication.forwarding: storage.replication.clients.forwarding
+storage.replication.joiners: storage.replication.views.joiners
+storage.replication.joining: storage.replication.views.joining
+storage.replication.keys: protocols.replication.keys
+storage.replication.leaving: storage.replication.views.leaving
+storage.replication.log: storage.replication.records.log
+storage.replication.losses: storage.replication.views.losses
+storage.replication.membership: storage.replication.views.membership
+storage.replication.messages: protocols.replication.messages protocols.replication.records protocols.replication.peers protocols.replication.gossip protocols.replication.commit protocols.replication.pings protocols.replication.views Found=PreparedId
+storage.replication.next_view: storage.replication.views.next_view
+storage.replication.operations: storage.replication.records.operations
+storage.replication.outputs: storage.replication.base.outputs
+storage.replication.parked: storage.replication.clients.parked
+storage.replication.participant: storage.replication.commit.participant
+storage.replication.quorums: protocols.replication.quorums
+storage.replication.recovery: storage.replication.state.recovery
+storage.replication.refusals: storage.replication.views.refusals
+storage.replication.requests: storage.replication.clients.requests
+storage.replication.room: storage.replication.state.room
+storage.replication.servers: storage.replication.views.servers
+storage.replication.shrinking: storage.replication.views.shrinking
+storage.replication.sides: storage.replication.views.sides
+storage.replication.slow_disks: storage.replication.base.slow_disks
+storage.replication.snapshot: storage.replication.state.snapshot
+storage.replication.store: storage.replication.records.store
+storage.replication.streams: storage.replication.base.streams
+storage.replication.ticks: storage.replication.base.ticks
+storage.replication.transactions: storage.replication.records.transactions
+storage.replication.view_change: storage.replication.views.view_change
 storage.rescue: storage.server.rescue
 storage.served: storage.server.served
 storage.snapshots: storage.server.snapshots
-store: storage.replication.store
+store: storage.replication.records.store
 story: console.run_report
 tables: console.tables
 text: base.text

@@ -34,7 +34,7 @@ import dida.errors
 from dida.base.placement import Ring
 from dida.cli.main import main
 from dida.console.puppetmaster.commands import COMMANDS as CONSOLE_COMMANDS
-from dida.storage.replication.outputs import CHANGING, OTHER_VIEW
+from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW
 from tests.support.traces import collecting
 from tools.doc_figures import FIGURE, with_figures
 from tools.doc_tables import (

@@ -103,6 +103,7 @@ def name_of(path: Path) -> str:
 PURE = (
     *("base", "errors", "interfaces", "console", "protocols.wire", "storage.replication", "worker.core"),
     *("scheduler.core", "scheduler.ledger", "scheduler.runs", "testing.simulator", "machine.cluster.standing"),
+    "protocols.replication",
 )
 """The packages and modules of `dida` that only compute."""
 NOT_PURE = ("console.puppetmaster", "console.stdio", "console.terminal")

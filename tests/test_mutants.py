@@ -34,7 +34,7 @@ def test_only_functions_whose_code_has_changed_are_mutated():
 
 
 def test_one_function_of_a_file_can_be_chosen():
-    place = "dida/storage/replication/quorums.py"
+    place = "dida/protocols/replication/quorums.py"
     assert [each.name for each in mutants.functions_at(place)] == ["Voters.has_quorum", "is_quorum"]
     for name in ("Voters", "has_quorum", "Voters.has_quorum"):
         assert [each.name for each in mutants.functions_at(f"{place}::{name}")] == ["Voters.has_quorum"]

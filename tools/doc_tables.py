@@ -26,14 +26,19 @@ from dida.console.puppetmaster.debug_port import DebugCommands
 from dida.http.api import ROUTES
 from dida.machine.pcs import messages as control_messages
 from dida.machine.pcs.node import PcsNode
+from dida.protocols.replication.commit import Ended, Grant, Wanted
+from dida.protocols.replication.messages import PEER
+from dida.protocols.replication.peers import INTRODUCTIONS, PeerMessage
+from dida.protocols.replication.pings import Heartbeat
+from dida.protocols.replication.records import Prepared, Range, Record, Row, Transaction
+from dida.protocols.replication.views import Counts, Member, View
 from dida.protocols.wire import messages, records
 from dida.protocols.wire import options as run_options
 from dida.protocols.wire.messages import NODE, Request, form_of
 from dida.scheduler.server.node import SchedulerNode
 from dida.services import http, pcs, puppetmaster, scheduler, storage, worker
 from dida.services.node import NodeOptions
-from dida.storage.replication import messages as peer_messages
-from dida.storage.replication.coordinator import TRANSITIONS
+from dida.storage.replication.commit.coordinator import TRANSITIONS
 from dida.storage.server.node import StorageNode
 from dida.worker.server.node import WorkerNode
 from tools.doc_figures import with_figures
@@ -90,17 +95,17 @@ SHAPES: dict[str, tuple[type[Any], ...]] = {
     "storage": (messages.Member, messages.Epoch, messages.Journal, messages.KnownUpdate),
     "PCS": (control_messages.NodeEntry, control_messages.Elsewhere),
     "peers": (
-        peer_messages.Wanted,
-        peer_messages.Transaction,
-        peer_messages.Row,
-        peer_messages.Prepared,
-        peer_messages.Counts,
-        peer_messages.Grant,
-        peer_messages.Ended,
-        peer_messages.Record,
-        peer_messages.Range,
-        peer_messages.Member,
-        peer_messages.View,
+        Wanted,
+        Transaction,
+        Row,
+        Prepared,
+        Counts,
+        Grant,
+        Ended,
+        Record,
+        Range,
+        Member,
+        View,
     ),
 }
 
@@ -110,8 +115,8 @@ def verbs(table: str) -> list[type[Request]]:
     if table == "every node":
         return list(NODE)
     if table == "peers":
-        return [*peer_messages.INTRODUCTIONS, *peer_messages.PEER]
-    peers = {*NODE, *peer_messages.INTRODUCTIONS, *peer_messages.PEER}
+        return [*INTRODUCTIONS, *PEER]
+    peers = {*NODE, *INTRODUCTIONS, *PEER}
     return [kind for kind in NODES[table].values() if kind not in peers]
 
 
@@ -140,6 +145,8 @@ def spelled(hint: Any) -> str:
         return f"array<{said(arguments[0])}>"
     if hint is Version:
         return VERSION
+    if hasattr(hint, "_fields"):  # a NamedTuple
+        return f"[{', '.join(map(said, get_type_hints(hint).values()))}]"
     plain = {str: "string", int: "integer", float: "number", bool: "boolean", msgspec.Raw: "object"}
     return plain.get(hint) or str(hint.__name__)
 
@@ -201,13 +208,13 @@ def common_fields(base: type[Request], example: type[Request]) -> list[str]:
 
 
 UPDATE_FIELDS = common_fields(messages.Update, messages.Write)
-PEER_FIELDS = common_fields(peer_messages.PeerMessage, peer_messages.Heartbeat)
+PEER_FIELDS = common_fields(PeerMessage, Heartbeat)
 
 
 def argument_cell(kind: type[Request], table: Iterable[type[Request]]) -> str:
     """A verb's arguments. It refers to another row for those that it inherits unchanged."""
     arguments = arguments_of(kind)
-    if issubclass(kind, peer_messages.PeerMessage):
+    if issubclass(kind, PeerMessage):
         return "; ".join(each for each in arguments if each not in PEER_FIELDS)
     parent = kind.__mro__[1]
     if parent in table:
@@ -235,7 +242,7 @@ def verb_table(name: str, old: Iterable[str]) -> list[str]:
     lines = [row("line", "permission", "arguments", "effect and reply"), "| --- " * 4 + "|"]
     kinds = verbs(name)
     for kind in kinds:
-        if kind is peer_messages.PEER[0]:
+        if kind is PEER[0]:
             line = "all of the following"
             lines.append(row(line, kind.permission, "; ".join(PEER_FIELDS), texts.get(line, "")))
         line = f"`{form_of(kind).usage}`"

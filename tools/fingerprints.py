@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,22 +14,29 @@ from tools.harness.nodes import ROOT, environment
 
 CACHE = ROOT / "build" / "fingerprints"
 """Has the fingerprints of each commit and range of seeds, since a refactoring is compared at every step."""
+TREE = CACHE / "tree"
+"""Every version runs from this one directory, because stored tracebacks contain the paths of their files."""
 
 
-def fingerprints_in(tree: Path, seeds: str) -> str:
-    """Return a line with the fingerprint of each seed, as the simulator in that source tree prints it."""
+def simulate(commit: str | None, seeds: str) -> str:
+    """Return a line with the fingerprint of each seed, at a commit or in the working tree."""
+    shutil.rmtree(TREE, ignore_errors=True)
+    with tempfile.TemporaryDirectory() as folder:
+        source = check_out(commit, Path(folder)) if commit else ROOT
+        shutil.copytree(source / "dida", TREE / "dida", ignore=shutil.ignore_patterns("__pycache__"))
+
     command = [sys.executable, "-m", "dida.testing.simulator", "--seeds", seeds, "--fingerprint"]
-    variables = environment({"PYTHONPATH": str(tree)})
-    done = subprocess.run(command, cwd=tree, env=variables, stdout=subprocess.PIPE, text=True, check=False)
+    variables = environment({"PYTHONPATH": str(TREE)})
+    done = subprocess.run(command, cwd=TREE, env=variables, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
-        sys.exit(f"the simulator in {tree} has failed, or is too old to print the fingerprints of several seeds")
+        sys.exit(f"the simulator of {commit or 'the working tree'} has failed, or is too old for this comparison")
     return done.stdout
 
 
 def fingerprints_at(commit: str | None, seeds: str) -> dict[str, str]:
     """Return the fingerprint of each seed at a commit, or without one in the working tree."""
     if commit is None:
-        return _parsed(fingerprints_in(ROOT, seeds))
+        return _parsed(simulate(None, seeds))
 
     words = ["git", "-C", str(ROOT), "rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}"]
     name = subprocess.run(words, capture_output=True, text=True, check=False).stdout.strip()
@@ -36,10 +44,7 @@ def fingerprints_at(commit: str | None, seeds: str) -> dict[str, str]:
         sys.exit(f"there is no commit {commit}")
     cached = CACHE / f"{name}-{seeds}"
     if not cached.exists():
-        with tempfile.TemporaryDirectory() as folder:
-            text = fingerprints_in(check_out(name, Path(folder)), seeds)
-        CACHE.mkdir(parents=True, exist_ok=True)
-        cached.write_text(text)
+        cached.write_text(simulate(name, seeds))
     return _parsed(cached.read_text())
 
 

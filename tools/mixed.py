@@ -23,7 +23,7 @@ from threading import Event
 
 import dida
 from benchmarks.nodes import resident
-from dida.storage.replication.executed import REMEMBERED
+from dida.storage.replication.records.executed import REMEMBERED
 from tools.bank import ACCOUNTS, TRANSFER, transfer
 from tools.harness import secured
 from tools.harness.systems import DurableSystem, despite_outages

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, TextIO
 import click
 
 from dida.protocols.wire.messages import Create, Ok, Reply
-from dida.storage.replication.config import Config
+from dida.storage.replication.base.config import Config
 from dida.storage.replication.replica import Replica
 from dida.testing.simulator.last_copies import updates_of
 from dida.testing.simulator.network import Cluster, Network, digest

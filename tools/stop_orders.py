@@ -24,7 +24,7 @@ from attrs import define, frozen
 
 from dida.storage.disk.archive import NOBODY
 from dida.storage.disk.checkpoint import recover
-from dida.storage.replication.config import Config
+from dida.storage.replication.base.config import Config
 from tools.torture import Torture
 
 STOPPED = (3, 1, 2)

@@ -12,6 +12,8 @@ from twisted.python import usage
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Shards
 from dida.protocols.clock import time_of_day
+from dida.protocols.replication import failpoints
+from dida.protocols.replication.views import Member
 from dida.services.memory import half_of_memory, memory_size, own_memory
 from dida.services.node import (
     ContradictoryUsage,
@@ -25,15 +27,13 @@ from dida.services.node import (
     number,
 )
 from dida.services.servers import following_servers
-from dida.storage.replication import failpoints
-from dida.storage.replication.changes import MEMORY
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.records.changes import MEMORY
 from dida.storage.server.node import StorageNode
 from dida.storage.server.served import ServedMark
 
 if TYPE_CHECKING:
-    from dida.storage.replication.recovery import Recovered
+    from dida.storage.replication.state.recovery import Recovered
     from dida.storage.server.disk_log import DiskLog
 
 NEVER = float("inf")

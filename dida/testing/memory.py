@@ -31,17 +31,17 @@ from dida.functions.state import AnyDeleted
 from dida.functions.storage import Storage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
 from dida.protocols.wire.journal import History
 from dida.protocols.wire.messages import ListRecords, Reply, Request, Versions
 from dida.protocols.wire.records import KnownValue, Meta
-from dida.storage.replication.config import Config
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.messages import Member
-from dida.storage.replication.outputs import Answer, Output
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Answer, Output
+from dida.storage.replication.records.store import Entry
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.store import Entry
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.worker.server.run_storage import RunStorage
 
 ADDRESS = StorageAddress(1, "memory", Address("memory", 1))

@@ -14,17 +14,17 @@ from twisted.logger import LogEvent, Logger, formatEvent
 from dida.base.addresses import StorageAddress
 from dida.cli.main import main
 from dida.errors import UserError
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.views import Member, View
 from dida.protocols.wire.durable import ChangeQueue
 from dida.services import pcs, puppetmaster
 from dida.storage.disk import archive
 from dida.storage.disk.checkpoint import recover
 from dida.storage.disk.folder import DataFolder
 from dida.storage.disk.log import path_of, segments
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Noted
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.messages import Member, View
-from dida.storage.replication.store import Entry, Store
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Noted
+from dida.storage.replication.records.store import Entry, Store
 from dida.storage.server.node import StorageNode
 from tests.scheduler.ledger.test_packed_runs import Aged
 from tests.support.ledgers import StoredLedger

@@ -115,7 +115,7 @@ def test_a_running_run_is_found_behind_ten_thousand_newer_ones(tmp_path):
 
 
 def test_a_page_of_records_is_not_empty_before_the_last(d, monkeypatch):
-    monkeypatch.setattr("dida.storage.replication.store.PAGE", 2)
+    monkeypatch.setattr("dida.storage.replication.records.store.PAGE", 2)
     for key in "abcdef":
         d.storage.write(key, "1")
     for key in "abcde":

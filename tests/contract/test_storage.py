@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.wire.grammar import quote
-from dida.storage.replication.messages import PROTOCOL
 from tools.harness.clusters import StorageCluster
 from tools.harness.netcat import Netcat, object_of
 from tools.harness.nodes import NodeProcess, free_port, until

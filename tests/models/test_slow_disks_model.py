@@ -7,8 +7,8 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from dida.storage.replication import slow_disks
-from dida.storage.replication.slow_disks import SlowDisks
+from dida.storage.replication.base import slow_disks
+from dida.storage.replication.base.slow_disks import SlowDisks
 from tests.support.examples import examples
 
 SPEEDS = (0.005, 0.02, 0.06, 0.11, 0.3, 2.0)

@@ -18,15 +18,15 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
+from dida.protocols.replication.quorums import Voters
+from dida.protocols.replication.views import View
 from dida.protocols.wire.messages import Ok, Read, UpdateIf, Write
 from dida.protocols.wire.servers import ServerList
-from dida.storage.replication import first_view
-from dida.storage.replication.config import Config
-from dida.storage.replication.first_view import FirstView
-from dida.storage.replication.membership import Membership
-from dida.storage.replication.messages import View
-from dida.storage.replication.quorums import Voters
-from dida.storage.replication.view_change import ViewChange
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.views import first_view
+from dida.storage.replication.views.first_view import FirstView
+from dida.storage.replication.views.membership import Membership
+from dida.storage.replication.views.view_change import ViewChange
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.verdict import answers
 from tests.support.examples import examples

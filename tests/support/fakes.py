@@ -41,8 +41,8 @@ from dida.protocols.wire.messages import (
     Write,
     vocabulary,
 )
-from dida.storage.replication.operations import operation, superseded
-from dida.storage.replication.store import Entry
+from dida.storage.replication.records.operations import operation, superseded
+from dida.storage.replication.records.store import Entry
 from tools.harness.nodes import free_port
 
 

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
 from dida.storage.disk.log import Log, read
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Entry
-from dida.storage.replication.messages import Member
-from dida.storage.replication.recovery import Recovered
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Entry
+from dida.storage.replication.state.recovery import Recovered
 from dida.testing.simulator.scenario import Simulation, plan_of
 
 ME = Member("1:x", 1, "s1", "http://127.0.0.1:1")

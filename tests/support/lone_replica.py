@@ -7,12 +7,13 @@ from typing import Any
 from attrs import evolve
 
 from dida.base.addresses import Address, StorageAddress
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member, Prepared, Range, Record, View
-from dida.storage.replication.outputs import Send
-from dida.storage.replication.recovery import replay
+from dida.protocols.replication.records import Prepared, Range, Record
+from dida.protocols.replication.views import Member, View
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Send
+from dida.storage.replication.base.streams import commit_stream
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.streams import commit_stream
+from dida.storage.replication.state.recovery import replay
 
 
 def member(number: int, life: int = 1, disk: bool = True) -> Member:

@@ -11,11 +11,12 @@ from typing import Any
 from attrs import define
 
 from dida.base.addresses import Address, StorageAddress
+from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Reply, Request, form_of
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member, PeerMessage
-from dida.storage.replication.outputs import Answer, FlushRequested, Left, LogMessage, Output, Send
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Answer, FlushRequested, Left, LogMessage, Output, Send
 from dida.storage.replication.replica import Replica
 
 TICK = 0.02

@@ -105,6 +105,8 @@ def _of_type(hint: Any, limits: msgspec.Meta | None = None) -> Strategy:
         return _requests(cast(Any, hint))
     if attrs.has(hint) or (isinstance(hint, type) and issubclass(hint, msgspec.Struct)):
         return _instances(hint)
+    if hasattr(hint, "_fields") and hint is not Version:
+        return st.builds(hint, *map(_of_type, get_type_hints(hint).values()))
     if hint is msgspec.Raw:
         return objects.map(lambda members: msgspec.Raw(msgspec.json.encode(members)))
     if limits.pattern is not None:

@@ -23,12 +23,12 @@ from dida.protocols import tls
 from dida.protocols.clock import utc
 from dida.protocols.gate import MAX_BYTES, MAX_STRANGERS
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.security import tokens
 from dida.protocols.security.authority import create, issue
 from dida.protocols.security.credentials import Credentials
 from dida.protocols.security.identity import Identity
 from dida.protocols.wire.messages import Write
-from dida.storage.replication.messages import PROTOCOL
 from tests.support.fakes import the_reactor
 from tools.harness.netcat import object_of
 from tools.harness.nodes import TWISTD, NodeProcess, environment, free_port, until

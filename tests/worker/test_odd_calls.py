@@ -17,7 +17,7 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import Taker
 from dida.protocols.wire.chains import Ended, Execute, Failed
 from dida.protocols.wire.messages import Epoch, Error, Note, Read, Reply, Request, Write
-from dida.storage.replication.operations import superseded
+from dida.storage.replication.records.operations import superseded
 from tests.support.fakes import until
 from tests.worker.test_executed_again import again, stage, updates, write
 from tests.worker.test_node import AMPLE, ASYNC, Stage

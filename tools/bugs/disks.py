@@ -6,21 +6,22 @@ from typing import Any
 
 from attrs import evolve
 
-from dida.storage.replication import first_view, gossip
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.durable import FOREVER, Durable
-from dida.storage.replication.entries import Noted, Promised
-from dida.storage.replication.first_view import FirstView
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.joining import Joining
-from dida.storage.replication.leaving import Leaving
-from dida.storage.replication.membership import Membership
-from dida.storage.replication.messages import View
-from dida.storage.replication.next_view import NextView
-from dida.storage.replication.outputs import Answer
-from dida.storage.replication.participant import Locks
-from dida.storage.replication.recovery import Recovery
-from dida.storage.replication.view_change import ViewChange
+from dida.protocols.replication.views import View
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.durable import FOREVER, Durable
+from dida.storage.replication.base.entries import Noted, Promised
+from dida.storage.replication.base.outputs import Answer
+from dida.storage.replication.commit.participant import Locks
+from dida.storage.replication.state import replica_state as gossip
+from dida.storage.replication.state.recovery import Recovery
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.views import first_view
+from dida.storage.replication.views.first_view import FirstView
+from dida.storage.replication.views.joining import Joining
+from dida.storage.replication.views.leaving import Leaving
+from dida.storage.replication.views.membership import Membership
+from dida.storage.replication.views.next_view import NextView
+from dida.storage.replication.views.view_change import ViewChange
 from dida.testing.simulator import network
 from tools.bugs.deliberate import Bug
 

@@ -32,7 +32,7 @@ from dida.scheduler.ledger.store.rows import CANCELLED, COMPENSATING, Postponed,
 from dida.scheduler.ledger.workflows.compensations import Compensations
 from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.runs.reservations import Reservations
-from dida.storage.replication.executed import ReplyCache
+from dida.storage.replication.records.executed import ReplyCache
 from dida.testing.simulator.plan import OBSTACLES
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.transactions import BANK

@@ -7,7 +7,7 @@ from typing import Any
 from dida import errors
 from dida.protocols.wire.messages import Error
 from dida.scheduler.core.election import Election
-from dida.storage.replication import operations
+from dida.storage.replication.records import operations
 from tools.bugs.deliberate import QUIET, Bug, around
 from tools.bugs.ledger import TASKS
 

@@ -4,7 +4,7 @@ The files in `rules` list them, one file for each page of the manual that states
 
     [[rule]]
     name = "a witness has entered no later view"
-    file = "dida/storage/replication/first_view.py"
+    file = "dida/storage/replication/views/first_view.py"
     old = " and request.last_view < view.rank"
     new = ""
     test = "tests/models/test_tie_break_model.py::test_every_rule_is_needed"

@@ -10,38 +10,39 @@ from msgspec.structs import replace
 
 from dida.base.timestamps import merged
 from dida.errors import UNAVAILABLE
+from dida.protocols.replication.commit import Forward, Prepare
+from dida.protocols.replication.quorums import Voters
+from dida.protocols.replication.views import Install, View
 from dida.protocols.wire import journal
 from dida.protocols.wire.journal import History, Kept
 from dida.protocols.wire.messages import Error, Journal, Ok
 from dida.scheduler.runs import adoption, endings
 from dida.scheduler.runs.runs import Runs
 from dida.storage.replication import replica as replica_module
-from dida.storage.replication import requests as requests_module
-from dida.storage.replication import room
-from dida.storage.replication.config import Config
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.coordinator import PREPARING, Coordinator
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.outputs import Left
+from dida.storage.replication.base.streams import commit_stream, incarnation_of
+from dida.storage.replication.clients import requests as requests_module
+from dida.storage.replication.clients.requests import Requests
+from dida.storage.replication.commit.coordinator import PREPARING, Coordinator
+from dida.storage.replication.commit.fences import Fences
+from dida.storage.replication.commit.participant import Locks
 from dida.storage.replication.detection import Detection
-from dida.storage.replication.executed import ReplyCache, answered
-from dida.storage.replication.fences import Fences
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.joiners import Joiners
-from dida.storage.replication.joining import Joining
-from dida.storage.replication.leaving import Leaving
-from dida.storage.replication.log import Log
-from dida.storage.replication.membership import Membership
-from dida.storage.replication.messages import Forward, Install, Prepare, View
-from dida.storage.replication.next_view import NextView
-from dida.storage.replication.operations import operation
-from dida.storage.replication.outputs import Left
-from dida.storage.replication.participant import Locks
 from dida.storage.replication.peer_replies import PeerReplies
-from dida.storage.replication.quorums import Voters
+from dida.storage.replication.records.executed import ReplyCache, answered
+from dida.storage.replication.records.log import Log
+from dida.storage.replication.records.operations import operation
+from dida.storage.replication.records.store import Entry, Store
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.requests import Requests
-from dida.storage.replication.store import Entry, Store
-from dida.storage.replication.streams import commit_stream, incarnation_of
-from dida.storage.replication.view_change import ViewChange
+from dida.storage.replication.state import room
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.views.joiners import Joiners
+from dida.storage.replication.views.joining import Joining
+from dida.storage.replication.views.leaving import Leaving
+from dida.storage.replication.views.membership import Membership
+from dida.storage.replication.views.next_view import NextView
+from dida.storage.replication.views.view_change import ViewChange
 from dida.testing.simulator import execution as execution_module
 from dida.testing.simulator import network
 from dida.worker.core import attempts

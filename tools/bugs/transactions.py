@@ -6,14 +6,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dida.storage.replication import coordinator, operations, participant
-from dida.storage.replication.changes import Recent
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.coordinator import Coordinator
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.participant import Locks
-from dida.storage.replication.requests import Requests
-from dida.storage.replication.transactions import validate
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.clients.requests import Requests
+from dida.storage.replication.commit import coordinator, participant
+from dida.storage.replication.commit.coordinator import Coordinator
+from dida.storage.replication.commit.participant import Locks
+from dida.storage.replication.records import operations
+from dida.storage.replication.records.changes import Recent
+from dida.storage.replication.records.transactions import validate
+from dida.storage.replication.state.replica_state import ReplicaState
 from tools.bugs.deliberate import Bug, around
 
 BANK = {

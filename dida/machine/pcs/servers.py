@@ -1,5 +1,5 @@
 """Has the storage add a server to the cluster's list, or drop one. The rules are in
-`dida.storage.replication.servers`."""
+`dida.storage.replication.views.servers`."""
 
 from __future__ import annotations
 

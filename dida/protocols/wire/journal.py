@@ -3,9 +3,9 @@
 Theory of operation. A step that is executed again must not take another way than its lost execution did, whose updates
 count. So each update carries, into the storage, what was delivered to the run since its last update of the same shard:
 reads, refusals, errors, updates of other shards, outputs of steps. A new execution first fences the older ones
-(`dida.storage.replication.fences`) and gets all that. `resume` makes of it the position from which the run goes on and
-the entries that are known; `History` answers the calls of the operator from them, one by one, and fails if a call
-differs. After the last entry all is for real.
+(`dida.storage.replication.commit.fences`) and gets all that. `resume` makes of it the position from which the run goes
+on and the entries that are known; `History` answers the calls of the operator from them, one by one, and fails if a
+call differs. After the last entry all is for real.
 
 An entry is a list; its second part is the number of the call, which contains the position of the step:
 

@@ -20,6 +20,8 @@ from attrs import frozen
 from dida.base.file_modes import PRIVATE_FILE
 from dida.base.ownership import make_directory, make_empty_file, staging_directory
 from dida.errors import Damaged, UserError
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.views import Member, View
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
 from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import (
@@ -38,14 +40,12 @@ from dida.storage.disk.folder import (
     wait_for_folder,
 )
 from dida.storage.disk.log import ALIGNMENT, Rot, path_of
-from dida.storage.replication.config import Config
-from dida.storage.replication.gossip import ReplicaState, with_found
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.messages import Member, View
-from dida.storage.replication.recovery import Recovered, Recovery
-from dida.storage.replication.shrinking import UNSHARDED, Copy
-from dida.storage.replication.snapshot import Snapshot, parts_of
-from dida.storage.replication.store import Store
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.records.store import Store
+from dida.storage.replication.state.recovery import Recovered, Recovery
+from dida.storage.replication.state.replica_state import ReplicaState, with_found
+from dida.storage.replication.state.snapshot import Snapshot, parts_of
+from dida.storage.replication.views.shrinking import UNSHARDED, Copy
 
 NOBODY = Member("", 0, "", "")
 NOWHERE = "nowhere"

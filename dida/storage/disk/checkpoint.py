@@ -25,12 +25,14 @@ from msgspec import Struct
 
 from dida.base.file_modes import prepare_private
 from dida.errors import BadRequest, UserError
+from dida.protocols.replication.records import Prepared, Range, Record
+from dida.protocols.replication.views import Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Timestamp
 from dida.storage.disk.folder import sync_folder
 from dida.storage.disk.log import Found, Rot, path_of, read, segments, survey
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import (
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import (
     Began,
     Collected,
     Copied,
@@ -41,9 +43,8 @@ from dida.storage.replication.entries import (
     Logged,
     Refused,
 )
-from dida.storage.replication.executed import REMEMBERED, split
-from dida.storage.replication.messages import Member, Prepared, Range, Record, View
-from dida.storage.replication.recovery import Recovered, Recovery
+from dida.storage.replication.records.executed import REMEMBERED, split
+from dida.storage.replication.state.recovery import Recovered, Recovery
 
 FILE = "checkpoint.sqlite"
 RECORDS = "SELECT key, number, replica, value, id FROM records"

@@ -30,7 +30,7 @@ from dida.storage.disk.folder import (
     wait_for_folder,
     write_synced,
 )
-from dida.storage.replication.shrinking import Plan, Refusal, plan_founding, plan_shrinking
+from dida.storage.replication.views.shrinking import Plan, Refusal, plan_founding, plan_shrinking
 
 FIRST = "s1"
 JOURNAL = "shrinking.json"

@@ -1,7 +1,28 @@
-"""The replicas of the storage: gossip, commit, views, joining and leaving, as pure state machines.
+"""A storage replica as pure state machines. `dida.storage.server` runs them, and so does the simulator.
 
-Inputs go in, outputs come out. Nothing here uses Twisted, a clock, a file or a socket; `dida.storage.server` runs the
-state machines.
+Inputs go in and outputs come out: nothing here uses Twisted, a clock, a file or a socket. The messages are in
+`dida.protocols.replication`. Each part imports only those below it:
 
-Read `replica` first.
+    replica      one replica, which routes every input
+    clients      the requests of clients
+    commit       two-phase commit               views    membership, and how it changes
+    detection    pings, leases and suspicion
+    state        the replicated state as a whole
+    gossip       what each member has, and when updates are sent
+    records      the store, the log and the other parts of the state
+    base         configuration, context and outputs
+
+| to learn | read |
+| --- | --- |
+| when a write is sent to a peer | `gossip` |
+| what becomes of an update that arrives too early | `records.hold_back`, `state.replica_state` |
+| when an `updateif` is committed, and who is told | `commit.coordinator`, `commit.outcomes`, `commit.participant` |
+| who decides if a coordinator dies | `views.view_change` |
+| when a silent node is removed, and why it then stops serving | `detection`, `views.membership` |
 """
+
+from functools import partial
+
+from dida.compat import former_module
+
+__getattr__ = partial(former_module, __name__)

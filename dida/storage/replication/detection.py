@@ -24,10 +24,11 @@ from attrs import Factory, define
 from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp
+from dida.protocols.replication.pings import Alive, Heartbeat, Suspect
+from dida.protocols.replication.views import Member
 from dida.protocols.wire.messages import Ok, Reply
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.messages import Alive, Heartbeat, Member, Suspect
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.state.replica_state import ReplicaState
 
 SUSPECT_AGAIN = 0.2
 WITNESSES = 3

@@ -5,39 +5,20 @@ from __future__ import annotations
 from attrs import frozen
 
 from dida import errors
+from dida.protocols.replication.commit import FenceRun, Granted, Prepare, Release
+from dida.protocols.replication.gossip import Fetch, Fetched, Gossip
+from dida.protocols.replication.peers import Has, PeerMessage
+from dida.protocols.replication.pings import Alive, Heartbeat, Silence, Suspect
+from dida.protocols.replication.views import Flush, Heard, Install, Join, Level, Load, OtherView, Promised, Stop
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Error, Ok, Reply
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.coordinator import Coordinator
-from dida.storage.replication.fences import Fences
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.membership import Membership
-from dida.storage.replication.messages import (
-    Alive,
-    FenceRun,
-    Fetch,
-    Fetched,
-    Flush,
-    Gossip,
-    Granted,
-    Has,
-    Heard,
-    Heartbeat,
-    Install,
-    Join,
-    Level,
-    Load,
-    OtherView,
-    PeerMessage,
-    Prepare,
-    Promised,
-    Release,
-    Silence,
-    Stop,
-    Suspect,
-)
-from dida.storage.replication.outputs import CHANGING, OTHER_VIEW
-from dida.storage.replication.participant import Locks
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW
+from dida.storage.replication.commit.coordinator import Coordinator
+from dida.storage.replication.commit.fences import Fences
+from dida.storage.replication.commit.participant import Locks
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.views.membership import Membership
 
 
 @frozen

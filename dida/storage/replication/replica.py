@@ -18,6 +18,13 @@ from dida import errors
 from dida.base.addresses import StorageAddress
 from dida.base.placement import Shards
 from dida.errors import DidaError
+from dida.protocols.replication.commit import FenceRun, Forward, Prepare, Release
+from dida.protocols.replication.gossip import Fetch, Gossip
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.pings import Heartbeat, Suspect
+from dida.protocols.replication.records import Record
+from dida.protocols.replication.views import Flush, Install, Join, Level, Load, Member, Stop
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import (
     DEFAULT_DEADLINE,
@@ -47,45 +54,25 @@ from dida.protocols.wire.messages import (
     verb_of,
 )
 from dida.protocols.wire.servers import ChangeServers
-from dida.storage.replication.changes import Watches
-from dida.storage.replication.config import Config
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.coordinator import Coordinator
-from dida.storage.replication.directory import Directory
-from dida.storage.replication.durable import FOREVER, Durable, says_nothing
-from dida.storage.replication.entries import Began, Complete, Noted
-from dida.storage.replication.executed import ReplyCache
-from dida.storage.replication.gossip import ReplicaState, write_answer
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.membership import Membership
-from dida.storage.replication.messages import (
-    FenceRun,
-    Fetch,
-    Flush,
-    Forward,
-    Gossip,
-    Heartbeat,
-    Install,
-    Join,
-    Level,
-    Load,
-    Member,
-    PeerMessage,
-    Prepare,
-    Record,
-    Release,
-    Stop,
-    Suspect,
-)
-from dida.storage.replication.operations import Obstacle, PendingRequest, forwarded, operation, unknown_outcome
-from dida.storage.replication.outputs import CHANGING, OTHER_VIEW, Answer, FlushRequested, Left, Output
-from dida.storage.replication.participant import Locks
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.durable import FOREVER, Durable, says_nothing
+from dida.storage.replication.base.entries import Began, Complete, Noted
+from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW, Answer, FlushRequested, Left, Output
+from dida.storage.replication.clients.directory import Directory
+from dida.storage.replication.clients.requests import Requests
+from dida.storage.replication.commit.coordinator import Coordinator
+from dida.storage.replication.commit.participant import Locks
 from dida.storage.replication.peer_replies import PeerReplies
-from dida.storage.replication.recovery import Recovered
-from dida.storage.replication.requests import Requests
-from dida.storage.replication.room import SHORTAGE, Gauge, used, warns
-from dida.storage.replication.sides import side_counts
-from dida.storage.replication.store import Entry, Store
+from dida.storage.replication.records.changes import Watches
+from dida.storage.replication.records.executed import ReplyCache
+from dida.storage.replication.records.operations import Obstacle, PendingRequest, forwarded, operation, unknown_outcome
+from dida.storage.replication.records.store import Entry, Store
+from dida.storage.replication.state.recovery import Recovered
+from dida.storage.replication.state.replica_state import ReplicaState, write_answer
+from dida.storage.replication.state.room import SHORTAGE, Gauge, used, warns
+from dida.storage.replication.views.membership import Membership
+from dida.storage.replication.views.sides import side_counts
 
 ANOTHER_GROUP = (
     "one of them was restored, forced, or began with --begin or without --data; "
@@ -385,7 +372,7 @@ class Replica:
         return self._end_turn(now)
 
     def tick(self, now: float) -> list[Output]:
-        """Let time pass. `dida.storage.replication.ticks` says when to call this."""
+        """Let time pass. `dida.storage.replication.base.ticks` says when to call this."""
         self.context.oldest = self.commit.oldest
         self.membership.leaving.busy = bool(self.requests.in_hand or self.commit.open)
         if self._is_silent:

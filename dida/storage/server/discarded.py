@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 from secrets import token_hex
@@ -22,8 +21,9 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 
 from dida.errors import UserError
-from dida.storage.replication.gossip import ReplicaState
+from dida.protocols.clock import utc
 from dida.storage.replication.replica import Replica
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.server.rescue import DISCARDED_SUFFIX, StateCopy, usual_directories
 
 if TYPE_CHECKING:
@@ -102,8 +102,7 @@ class DiscardedStates:
         return is_saved
 
     def _write(self, copy: StateCopy) -> Path:
-        moment = datetime.fromtimestamp(self._reactor.seconds(), UTC)
-        name = f"{copy.node_id}-{moment:%Y%m%dT%H%M%SZ}-{token_hex(4)}{DISCARDED_SUFFIX}"
+        name = f"{copy.node_id}-{utc():%Y%m%dT%H%M%SZ}-{token_hex(4)}{DISCARDED_SUFFIX}"
         if self._disk is None:
             return copy.write(name, usual_directories())
 

@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 import dida
 from dida.base.placement import Shards
 from dida.errors import UserError
+from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
 from dida.protocols.writing import Writer
 from dida.storage.disk.checkpoint import FILE as CHECKPOINT
@@ -42,11 +43,10 @@ from dida.storage.disk.folder import (
 )
 from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
 from dida.storage.disk.writer import FAILED, HEADER
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import GATHER, SYNCED_AT_ONCE
-from dida.storage.replication.messages import Member
-from dida.storage.replication.outputs import Persist
-from dida.storage.replication.recovery import Recovered
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
+from dida.storage.replication.base.outputs import Persist
+from dida.storage.replication.state.recovery import Recovered
 from dida.storage.server.free_memory import MIN_FREED, trim_heap
 from dida.storage.server.rescue import DISCARDED_SUFFIX
 

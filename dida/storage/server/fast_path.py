@@ -1,8 +1,8 @@
 """The fast path: a line `read KEY` or `write KEY VALUE` with plain words, executed without decoding it.
 
 Most clients send nothing else most of the time. A line that is not plain takes the general path (`Replica.on_request`),
-and so does a request that has an obstacle (`dida.storage.replication.requests`, `obstacle` and `write_obstacle`: the
-predicates of both paths). Both give the same replies.
+and so does a request that has an obstacle (`dida.storage.replication.clients.requests`, `obstacle` and
+`write_obstacle`: the predicates of both paths). Both give the same replies.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from twisted.logger import Logger
 
 from dida.base.timestamps import Timestamp
 from dida.protocols.lines import LateReply
+from dida.protocols.replication.records import Record
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Reply
-from dida.storage.replication.messages import Record
-from dida.storage.replication.outputs import Output
+from dida.storage.replication.base.outputs import Output
 from dida.storage.replication.replica import Replica
 
 Turn = Callable[[Callable[[], list[Output]]], None]

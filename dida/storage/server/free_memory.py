@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from dida.storage.replication.executed import split
+from dida.storage.replication.records.executed import split
 
 MIN_FREED = 8 * 2**20
 """The fewest bytes that are worth giving back."""

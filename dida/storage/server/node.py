@@ -25,6 +25,11 @@ from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import LinkListener, ReconnectingClient
+from dida.protocols.replication.failpoints import Failpoints
+from dida.protocols.replication.messages import PEER
+from dida.protocols.replication.peers import INTRODUCTIONS, PROTOCOL, Peer, PeerMessage, Vouch
+from dida.protocols.replication.pings import Heartbeat
+from dida.protocols.replication.views import Join, Member
 from dida.protocols.wire import grammar
 from dida.protocols.wire.backups import BackupRecords
 from dida.protocols.wire.cluster import ClusterSettings
@@ -44,20 +49,8 @@ from dida.protocols.wire.messages import (
     vocabulary,
 )
 from dida.protocols.wire.whole import Schedulers, whole
-from dida.storage.replication.config import Config
-from dida.storage.replication.failpoints import Failpoints
-from dida.storage.replication.messages import (
-    INTRODUCTIONS,
-    PEER,
-    PROTOCOL,
-    Heartbeat,
-    Join,
-    Member,
-    Peer,
-    PeerMessage,
-    Vouch,
-)
-from dida.storage.replication.outputs import (
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import (
     Answer,
     Discarded,
     FlushRequested,
@@ -67,10 +60,10 @@ from dida.storage.replication.outputs import (
     Persist,
     Send,
 )
-from dida.storage.replication.recovery import Recovered
+from dida.storage.replication.base.ticks import TickSchedule
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.room import used
-from dida.storage.replication.ticks import TickSchedule
+from dida.storage.replication.state.recovery import Recovered
+from dida.storage.replication.state.room import used
 from dida.storage.server.discarded import DiscardedStates
 from dida.storage.server.fast_path import FastPath, Token
 from dida.storage.server.free_memory import FreeMemory

@@ -11,7 +11,7 @@ from typing import Any
 from twisted.logger import Logger
 
 from dida.errors import UserError
-from dida.storage.replication.gossip import ReplicaState
+from dida.storage.replication.state.replica_state import ReplicaState
 
 DISCARDED_SUFFIX = ".discarded"
 """Marks the backup of a losing side. It is not `.backup`, which a node whose log is corrupt recommends."""

@@ -9,7 +9,7 @@ from dida.errors import Unavailable
 from dida.protocols.wire.backups import BackupRecords
 from dida.protocols.wire.messages import Ok
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.snapshot import parts_of
+from dida.storage.replication.state.snapshot import parts_of
 
 MAX_OPEN = 8
 IDLE_TIMEOUT = 120.0

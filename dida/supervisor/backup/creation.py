@@ -25,10 +25,10 @@ from dida.blobs.store import HOLD, HOLD_SECONDS, store_at
 from dida.blobs.sweep import RENEWAL
 from dida.errors import Damaged, DidaError, Unavailable, UserError
 from dida.protocols.clock import monotonic, sleep, time_of_day
+from dida.protocols.replication.keys import LEDGER
 from dida.protocols.wire.backups import BackupBlobs, Setup
 from dida.protocols.wire.history import DELETED
 from dida.protocols.wire.runs import FindBlobs
-from dida.storage.replication.keys import LEDGER
 from dida.supervisor.backup.encryption import PASSPHRASE, encrypt
 from dida.supervisor.backup.health import lost_blobs, lost_keys, possibly_unmounted
 from dida.supervisor.backup.parallel import Copiers

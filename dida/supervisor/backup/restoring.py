@@ -18,6 +18,7 @@ from dida.base.ownership import staging_directory
 from dida.blobs.references import digests_in
 from dida.blobs.store import LEASE, prepare, store_at
 from dida.errors import Damaged, Unavailable
+from dida.protocols.replication.keys import LEDGER, client_key
 from dida.protocols.wire import history
 from dida.scheduler.archive import run_table
 from dida.scheduler.archive.history import Archive
@@ -43,12 +44,11 @@ from dida.scheduler.ledger.store.table import LEADER, STAGED, Table, Writes
 from dida.scheduler.ledger.workflows.history import History
 from dida.storage.disk import archive
 from dida.storage.disk.folder import DataFolder
-from dida.storage.replication.config import Config
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.keys import LEDGER, client_key
-from dida.storage.replication.recovery import Recovered, Recovery
-from dida.storage.replication.snapshot import Snapshot
-from dida.storage.replication.store import Entry
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.records.store import Entry
+from dida.storage.replication.state.recovery import Recovered, Recovery
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.state.snapshot import Snapshot
 from dida.supervisor.backup.parallel import Copiers
 from dida.supervisor.backup.progress import Progress
 from dida.supervisor.backup.repository import Manifest, MissingFile, Repository, chunks_in, copy_checked, hash_of

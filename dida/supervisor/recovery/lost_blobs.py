@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from dida.errors import Damaged
-from dida.storage.replication.gossip import ReplicaState
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.supervisor.backup.repository import LostBlob
 from dida.supervisor.backup.restoring import blob_users
 from dida.supervisor.backup.summary import counted

@@ -33,7 +33,7 @@ from dida.protocols.wire.backups import Generation, Secrets, Setup
 from dida.storage.disk import archive
 from dida.storage.disk.copying import move_tree
 from dida.storage.disk.folder import is_still_there, owner_id, put_aside, sync_folder, sync_tree, wait_for_folder
-from dida.storage.replication.recovery import Recovered
+from dida.storage.replication.state.recovery import Recovered
 from dida.supervisor import facts, founding
 from dida.supervisor.backup import former, history_backup, restoring
 from dida.supervisor.backup.encryption import PASSPHRASE, decrypt

@@ -23,7 +23,7 @@ from types import FrameType
 from attrs import Factory, define, frozen
 
 from dida.errors import UserError
-from dida.storage.replication.failpoints import FAILPOINTS
+from dida.protocols.replication.failpoints import FAILPOINTS
 from dida.testing.simulator.durable import DurableRuns
 from dida.testing.simulator.fingerprint import Fingerprint
 from dida.testing.simulator.plan import FIELDS

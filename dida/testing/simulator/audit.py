@@ -13,6 +13,7 @@ from itertools import chain
 import msgspec
 
 from dida.base.versions import Version
+from dida.protocols.replication.keys import stored_key
 from dida.protocols.wire.chains import Execute
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.flows import Turn
@@ -34,7 +35,6 @@ from dida.scheduler.ledger.store.rows import (
     StoredResult,
 )
 from dida.scheduler.ledger.store.table import LEADER, Table
-from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.atomic import AtomicSteps
 from dida.testing.simulator.flows import FLOWS, judge_flows, root_of
 from dida.testing.simulator.losses import Losses

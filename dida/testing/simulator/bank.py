@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from dida import errors
 from dida.base.timestamps import Timestamp, merged
 from dida.base.versions import Version
+from dida.protocols.replication.keys import stored_key
 from dida.protocols.wire.messages import (
     Commit,
     Error,
@@ -33,8 +34,7 @@ from dida.protocols.wire.messages import (
     WatchKey,
     Write,
 )
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.store import Store
+from dida.storage.replication.records.store import Store
 from dida.testing.simulator.clients import DEADLINE
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node

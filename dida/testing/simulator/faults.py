@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from dida.storage.replication.messages import votes_of
-from dida.storage.replication.quorums import is_quorum
+from dida.protocols.replication.quorums import is_quorum
+from dida.protocols.replication.views import votes_of
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node, name_of
 from dida.testing.simulator.plan import NEVER, SOON, Armed, Plan

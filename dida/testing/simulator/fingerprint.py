@@ -6,7 +6,7 @@ from functools import partial
 from hashlib import blake2b
 
 from dida.protocols.wire import grammar
-from dida.storage.replication.outputs import Answer, Discarded, Output, Persist, Send
+from dida.storage.replication.base.outputs import Answer, Discarded, Output, Persist, Send
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.scenario import Simulation

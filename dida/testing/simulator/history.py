@@ -9,7 +9,7 @@ from typing import NamedTuple
 from attrs import define
 
 from dida.base.versions import Version
-from dida.storage.replication.operations import COMPARING
+from dida.storage.replication.records.operations import COMPARING
 
 OK, NO, UNKNOWN, FAILED, LOST = "ok", "no", "unknown", "failed", "lost"
 """How an operation ended: applied or answered; compared unequal, or nothing to compare with; may or may not have

@@ -11,12 +11,13 @@ from collections.abc import Iterable, Iterator
 from attrs import Factory, define
 
 from dida.base.versions import Version
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Entry, Held, Logged
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.messages import Member, Record
-from dida.storage.replication.outputs import Discarded, GivenUp
-from dida.storage.replication.recovery import replay
+from dida.protocols.replication.records import Record
+from dida.protocols.replication.views import Member
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Entry, Held, Logged
+from dida.storage.replication.base.outputs import Discarded, GivenUp
+from dida.storage.replication.state.recovery import replay
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.testing.simulator.node import Node
 
 Update = tuple[str, str | None]

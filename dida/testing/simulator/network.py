@@ -24,15 +24,15 @@ from msgspec.structs import replace
 
 from dida.base.addresses import Address, StorageAddress
 from dida.base.placement import Shards
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.messages import PEER
+from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.views import Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Fence, Ok, Read, Reply, Request, Write, verb_of, vocabulary
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import GATHER, SYNCED_AT_ONCE
-from dida.storage.replication.executed import answered
-from dida.storage.replication.gossip import write_answer
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.messages import PEER, Member, PeerMessage, View
-from dida.storage.replication.outputs import (
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
+from dida.storage.replication.base.outputs import (
     Answer,
     Discarded,
     FlushRequested,
@@ -43,9 +43,11 @@ from dida.storage.replication.outputs import (
     Persist,
     Send,
 )
-from dida.storage.replication.recovery import replay
+from dida.storage.replication.base.ticks import TICK
+from dida.storage.replication.records.executed import answered
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.ticks import TICK
+from dida.storage.replication.state.recovery import replay
+from dida.storage.replication.state.replica_state import write_answer
 from dida.testing.simulator.events import Events
 from dida.testing.simulator.last_copies import LastCopies
 from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name_of

@@ -11,9 +11,9 @@ from attrs import Factory, define
 from dida.base.addresses import Address, StorageAddress
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
-from dida.storage.replication.entries import Entered, Entry, Promised
+from dida.storage.replication.base.entries import Entered, Entry, Promised
+from dida.storage.replication.base.ticks import TickSchedule
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.ticks import TickSchedule
 
 FIRST_PORT = 5000
 

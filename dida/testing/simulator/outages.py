@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from random import Random
 
-from dida.storage.replication.entries import Complete, Entered
-from dida.storage.replication.messages import View
+from dida.protocols.replication.views import View
+from dida.storage.replication.base.entries import Complete, Entered
 from dida.testing.simulator.faults import Faults
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.verdict import answers

@@ -13,10 +13,10 @@ import attrs
 from attrs import evolve, field, fields_dict, frozen
 
 from dida.errors import UserError
+from dida.protocols.replication import failpoints
+from dida.protocols.replication.failpoints import ACTIONS, FAILPOINTS
 from dida.protocols.wire.servers import MAX_SERVERS
-from dida.storage.replication import failpoints
-from dida.storage.replication.config import Config
-from dida.storage.replication.failpoints import ACTIONS, FAILPOINTS
+from dida.storage.replication.base.config import Config
 from dida.testing.simulator.network import Network
 
 FULL = 8_000

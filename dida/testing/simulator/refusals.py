@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterable, Iterator
 from typing import Any
 
 from dida import errors
+from dida.protocols.replication.keys import stored_key
 from dida.protocols.wire.durable import Retry, Revoke
 from dida.protocols.wire.messages import (
     IN_DOUBT,
@@ -27,7 +28,6 @@ from dida.protocols.wire.messages import (
 from dida.protocols.wire.runs import Run
 from dida.scheduler.ledger.store.rows import Job, Revocation
 from dida.scheduler.ledger.store.table import Table
-from dida.storage.replication.keys import stored_key
 from dida.testing.simulator.network import Cluster
 
 NO_EFFECT = (errors.UNAVAILABLE, errors.FENCED, errors.STORAGE_FULL)

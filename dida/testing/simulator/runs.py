@@ -39,7 +39,7 @@ from dida.scheduler.core.machine import Answer
 from dida.scheduler.core.plain import UNSURE
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.runs.run_record import RunRecord
-from dida.storage.replication.store import Store
+from dida.storage.replication.records.store import Store
 from dida.testing.simulator.bank import Bank
 from dida.testing.simulator.followers import Followers
 from dida.testing.simulator.needs import RESERVED_WORKER

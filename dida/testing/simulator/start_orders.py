@@ -15,10 +15,10 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
+from dida.protocols.replication.keys import stored_key
 from dida.protocols.wire.messages import Create, Delete, LedgerCommit, Ok, Reply, Request, Write
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Copied
-from dida.storage.replication.keys import stored_key
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Copied
 from dida.storage.replication.replica import Replica
 from dida.testing.simulator.last_copies import updates_of
 from dida.testing.simulator.network import Cluster, Network, digest

@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 
 from dida.base.timestamps import covers
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.executed import reply_words, whole
-from dida.storage.replication.gossip import with_found
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.streams import commit_stream, incarnation_of, is_commit
+from dida.storage.replication.records.executed import reply_words, whole
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.streams import commit_stream, incarnation_of, is_commit
+from dida.storage.replication.state.replica_state import with_found
 from dida.testing.simulator import checkers
 from dida.testing.simulator.clients import INITIAL, Clients, is_deleted_now_and_then
 from dida.testing.simulator.history import LOST, OK, Shown, by_key

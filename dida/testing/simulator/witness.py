@@ -8,9 +8,9 @@ from functools import cache, partial
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.protocols.wire.messages import FIRST, Fence
-from dida.storage.replication.gossip import ReplicaState
-from dida.storage.replication.recovery import replay
-from dida.storage.replication.streams import incarnation_of
+from dida.storage.replication.base.streams import incarnation_of
+from dida.storage.replication.state.recovery import replay
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.testing.simulator.history import Event, Shown
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node

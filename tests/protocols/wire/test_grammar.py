@@ -18,10 +18,10 @@ from dida.base.permissions import Permission
 from dida.base.versions import Version
 from dida.errors import BAD_REQUEST, BadRequest, DidaError, UnknownVerb
 from dida.machine.pcs import messages as control_messages
+from dida.protocols.replication import messages as peer_messages
 from dida.protocols.wire import chains as chain_messages
 from dida.protocols.wire import grammar, messages, runs
 from dida.protocols.wire.messages import Debug, Error, No, Ok, Quit, Read, Request, UpdateIf, Write, form_of, vocabulary
-from dida.storage.replication import messages as peer_messages
 from tests.support import strategies
 
 KINDS = sorted(

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from dida.base.permissions import Permission
+from dida.protocols.replication.messages import PEER
+from dida.protocols.replication.peers import INTRODUCTIONS
 from dida.protocols.wire.messages import Request
-from dida.storage.replication.messages import INTRODUCTIONS, PEER
 from tools.doc_tables import NODES
 
 

@@ -14,7 +14,7 @@ from dida.scheduler.ledger.store.formats import raise_format
 from dida.scheduler.ledger.store.row_text import MAX_INPUT, from_stored, to_stored
 from dida.scheduler.ledger.store.rows import CANCELLED, Job
 from dida.scheduler.ledger.store.table import PART, Table, record_of
-from dida.storage.replication.store import bytes_of
+from dida.storage.replication.records.store import bytes_of
 from tests.support.ledgers import store
 
 BLOB = f"dida-blob:file:{'a' * 64}:5"

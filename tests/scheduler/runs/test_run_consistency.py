@@ -18,7 +18,7 @@ from dida.errors import NO_SUCH_VERSION, DidaError
 from dida.interfaces import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Journal, Read, Reply, UpdateIf, Write, vocabulary
-from dida.storage.replication.config import Config
+from dida.storage.replication.base.config import Config
 from dida.testing.simulator import checkers
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node

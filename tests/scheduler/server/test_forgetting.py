@@ -25,6 +25,7 @@ from dida.machine.pcs.tokens import TokenPort
 from dida.protocols.clock import time_of_day, utc
 from dida.protocols.lines import ok
 from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.replication.views import Member
 from dida.protocols.security import tokens
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import Leaving, Register
@@ -40,8 +41,7 @@ from dida.protocols.wire.tokens import Certify
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server.node import SchedulerNode
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member
+from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
 from tests.support.examples import examples
 from tests.support.growth import table_sizes

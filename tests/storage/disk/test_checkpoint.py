@@ -16,15 +16,16 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from dida.protocols.replication.records import Prepared, Record
+from dida.protocols.replication.views import View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import LedgerCommit
 from dida.storage.disk import archive, checkpoint
 from dida.storage.disk.checkpoint import Checkpoint, recover
 from dida.storage.disk.log import Found, Log, Rot, path_of, read, segments
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
-from dida.storage.replication.messages import Prepared, Record, View
-from dida.storage.replication.recovery import Recovered, replay
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
+from dida.storage.replication.state.recovery import Recovered, replay
 from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
 from tests.support.simnet import Hand

@@ -13,12 +13,12 @@ from unittest.mock import Mock
 import pytest
 
 from dida.errors import UserError
+from dida.protocols.replication.records import Record
 from dida.protocols.wire import grammar
 from dida.storage.disk import archive, checkpoint, log, shrinking, writer
 from dida.storage.disk.folder import IDENTITY, REFERENCES_FORMAT, DataFolder, put_aside, storage_folders
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Began, Logged
-from dida.storage.replication.messages import Record
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Began, Logged
 from tests.support.lives import ME
 from tests.support.power_cuts import Disk, Moment
 

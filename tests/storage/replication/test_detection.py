@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from dida.protocols.replication.commit import Prepare
+from dida.protocols.replication.pings import Heartbeat, Suspect
 from dida.protocols.wire.messages import Ok, Read, UpdateIf, Write
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Heartbeat, Prepare, Suspect
+from dida.storage.replication.base.config import Config
 from dida.testing.simulator.network import Cluster, Network
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.verdict import quiet

@@ -15,18 +15,20 @@ from hypothesis import strategies as st
 
 from dida.base.timestamps import Timestamp, covers
 from dida.base.versions import Version
+from dida.protocols.replication.gossip import Fetch, Gossip
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.replication.records import Prepared, Range, Record
+from dida.protocols.replication.views import Member, View
 from dida.protocols.wire.messages import Error, Journal, Ok, Read, Write
-from dida.storage.replication import log as log_module
-from dida.storage.replication.config import Config
-from dida.storage.replication.context import ReplicaContext
-from dida.storage.replication.executed import ReplyCache, not_applied
-from dida.storage.replication.gossip import ReplicaState, with_found, write_answer
-from dida.storage.replication.keys import stored_key
-from dida.storage.replication.messages import Fetch, Gossip, Member, Prepared, Range, Record, View
-from dida.storage.replication.requests import Requests
-from dida.storage.replication.snapshot import Snapshot, parts_of
-from dida.storage.replication.store import Entry, Store
-from dida.storage.replication.streams import commit_stream
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.streams import commit_stream
+from dida.storage.replication.clients.requests import Requests
+from dida.storage.replication.records import log as log_module
+from dida.storage.replication.records.executed import ReplyCache, not_applied
+from dida.storage.replication.records.store import Entry, Store
+from dida.storage.replication.state.replica_state import ReplicaState, with_found, write_answer
+from dida.storage.replication.state.snapshot import Snapshot, parts_of
 from tests.support.simnet import Hand
 
 HERE, THERE, THIRD = "1:1", "2:1", "3:1"

@@ -13,14 +13,14 @@ from dida.base.placement import Shards
 from dida.client.requests.health import health_of
 from dida.errors import UserError
 from dida.protocols.lines import LineServerFactory
+from dida.protocols.replication.views import Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Commit, Write
 from dida.storage.disk.folder import FIRST, IDENTITY, TRANSACTIONS_FORMAT, DataFolder
 from dida.storage.disk.writer import FAILED, HEADER
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Began, Forgotten, Promised
-from dida.storage.replication.messages import Member, View
-from dida.storage.replication.outputs import GivenUp, Persist
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Began, Forgotten, Promised
+from dida.storage.replication.base.outputs import GivenUp, Persist
 from dida.storage.server.disk_log import NEVER, DiskLog, open_log
 from dida.storage.server.node import StorageNode
 from tests.support.lives import write

@@ -4,6 +4,7 @@ import errno
 import os
 import re
 import shlex
+from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
@@ -12,16 +13,16 @@ from twisted.internet.task import Clock
 
 from dida.base.addresses import StorageAddress
 from dida.client.requests.health import health_of
+from dida.protocols.replication.views import Member
 from dida.protocols.wire.messages import Status, Write
 from dida.storage.disk import archive
 from dida.storage.disk.checkpoint import Checkpoint, recover
 from dida.storage.disk.folder import DataFolder
 from dida.storage.disk.log import SEGMENT, path_of
 from dida.storage.disk.writer import FAILED
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member
-from dida.storage.replication.outputs import Discarded, GivenUp
-from dida.storage.replication.room import used
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Discarded, GivenUp
+from dida.storage.replication.state.room import used
 from dida.storage.server import discarded, disk_log
 from dida.storage.server.node import StorageNode
 from tests.storage.server.test_bad_disks import ME, machine  # noqa: F401
@@ -107,7 +108,10 @@ def test_no_backup_replaces_another(diskless, tmp_path):
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_the_status_counts_the_earlier_backups_of_its_report_and_their_names_sort_by_time(diskless, tmp_path):
+def test_the_status_counts_the_earlier_backups_of_its_report_and_their_names_sort_by_time(
+    diskless, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(discarded, "utc", lambda: datetime.fromtimestamp(diskless.seconds(), UTC))
     losses, notes = diskless.node.replica.membership.losses, []
     for seconds in (1, 10, 10, 4000):
         diskless.rightNow += seconds

@@ -8,12 +8,12 @@ import pytest
 import pytest_twisted
 from twisted.internet.defer import Deferred
 
+from dida.protocols.replication.views import Member
 from dida.storage.disk.folder import DataFolder
 from dida.storage.disk.log import read
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Forgotten
-from dida.storage.replication.messages import Member
-from dida.storage.replication.outputs import Persist
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Forgotten
+from dida.storage.replication.base.outputs import Persist
 from dida.storage.server.disk_log import DiskLog
 
 pytestmark = pytest.mark.system

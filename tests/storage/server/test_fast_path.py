@@ -9,10 +9,10 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 
 from dida.protocols.lines import LineServerFactory
-from dida.storage.replication.config import Config
-from dida.storage.replication.messages import Member
-from dida.storage.replication.outputs import Persist
-from dida.storage.replication.recovery import Recovery
+from dida.protocols.replication.views import Member
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.outputs import Persist
+from dida.storage.replication.state.recovery import Recovery
 from dida.storage.server.disk_log import DiskLog
 from dida.storage.server.node import StorageNode
 

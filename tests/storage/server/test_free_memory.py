@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from twisted.internet.task import Clock
 
+from dida.protocols.replication.views import Member
 from dida.protocols.wire.messages import LedgerCommit
-from dida.storage.replication.config import Config
-from dida.storage.replication.entries import Forgotten
-from dida.storage.replication.executed import split
-from dida.storage.replication.messages import Member
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Forgotten
+from dida.storage.replication.records.executed import split
 from dida.storage.server import disk_log, free_memory
 from dida.storage.server.free_memory import FreeMemory
 from dida.storage.server.node import StorageNode

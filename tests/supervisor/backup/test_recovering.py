@@ -37,7 +37,7 @@ from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.keeping import Keeping
 from dida.storage.disk import archive
 from dida.storage.disk.folder import DataFolder
-from dida.storage.replication.snapshot import Snapshot, parts_of
+from dida.storage.replication.state.snapshot import Snapshot, parts_of
 from dida.supervisor.backup import former, restoring
 from dida.supervisor.backup.encryption import PASSPHRASE, encrypt
 from dida.supervisor.backup.repository import Group, Manifest, Repository

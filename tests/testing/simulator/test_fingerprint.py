@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from dida.storage.replication.entries import Began
-from dida.storage.replication.messages import Heartbeat
-from dida.storage.replication.outputs import Answer, Persist, Send
+from dida.protocols.replication.pings import Heartbeat
+from dida.storage.replication.base.entries import Began
+from dida.storage.replication.base.outputs import Answer, Persist, Send
 from dida.testing.simulator.fingerprint import Fingerprint
 from dida.testing.simulator.scenario import Simulation, plan_of
 

@@ -8,8 +8,8 @@ from functools import cache
 
 import pytest
 
-from dida.storage.replication.failpoints import FAILPOINTS
-from dida.storage.replication.gossip import ReplicaState
+from dida.protocols.replication.failpoints import FAILPOINTS
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.testing.simulator.__main__ import main
 from dida.testing.simulator.scenario import Simulation, plan_of
 from tools.bugs.deliberate import QUIET, Bug

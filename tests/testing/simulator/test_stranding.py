@@ -1,6 +1,6 @@
 """A paused node is removed, and resumes after all others have shut down."""
 
-from dida.storage.replication.losses import Losses
+from dida.storage.replication.views.losses import Losses
 from dida.testing.simulator.scenario import Simulation, plan_of
 
 

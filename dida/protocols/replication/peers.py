@@ -1,0 +1,74 @@
+"""What all messages between storage nodes share, and how a connection between two of them begins.
+
+A node opens its own connection to each peer, and sends `peer` with a secret word. The peer calls the given URL back and
+asks it to `vouch` for that word, so nobody can speak for a node that is elsewhere.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from msgspec import Struct
+
+from dida.base.permissions import Permission
+from dida.protocols.replication.records import PreparedId
+from dida.protocols.wire.messages import Counter, Name, Request, Timestamp
+
+PROTOCOL = 4
+"""The version of these protocols. A node works with those of this number and of the one before it."""
+
+
+class Peer(Request, frozen=True):
+    usage: ClassVar[str] = "peer URL WORD"
+    about: ClassVar[str] = "storage nodes: introduce the node at URL, which vouches for WORD; {protocol}"
+    of_connection: ClassVar[bool] = True
+    url: Name
+    word: Name
+    protocol: Counter = 1
+    permission: ClassVar[Permission] = Permission.NODE
+
+
+class Vouch(Request, frozen=True):
+    usage: ClassVar[str] = "vouch WORD"
+    about: ClassVar[str] = "storage nodes: verify an introduction"
+    word: Name
+    permission: ClassVar[Permission] = Permission.NODE
+
+
+INTRODUCTIONS = (Peer, Vouch)
+
+
+class PeerMessage(Request, frozen=True, kw_only=True):
+    """A message from one storage node to another."""
+
+    permission: ClassVar[Permission] = Permission.NODE
+    of_connection: ClassVar[bool] = True
+    cluster: str = ""
+    view: str = ""
+    """Name of the sender's view; empty when it has none."""
+    sender: Name
+    lineage: str = ""
+    """That of the sender's view."""
+    disks: bool = False
+    """True if a member of that view has a disk."""
+
+    @property
+    def soon(self) -> bool:
+        """True if somebody waits for the reply."""
+        return True
+
+
+class Has(Struct, frozen=True):
+    """Reply: what the answering node has in its log; and, when it has stopped the old view, what it has prepared."""
+
+    have: Timestamp
+    component: str = ""
+    """The incarnation that answers, where another one may have been at its URL when it was asked."""
+    prepared: tuple[PreparedId, ...] = ()
+    complete: bool = False
+    """True if it knows that all members have entered the view."""
+
+    transactions: bool = False
+    """True if its release supports `commit`."""
+    follows_list: bool = False
+    """True if it belongs to a cluster, and its release keeps the list of servers in views."""

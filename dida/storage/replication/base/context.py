@@ -1,0 +1,254 @@
+"""What the state machines of one replica share: its identity, its view, its configuration, its outputs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from attrs import Factory, define
+
+from dida.base.placement import Ring
+from dida.base.timestamps import Timestamp
+from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.views import Flush, Install, Load, Member, View
+from dida.protocols.wire.messages import Concern, Error, Reply, Request
+from dida.protocols.wire.servers import ServerList
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.durable import FOREVER, Durable, says_nothing
+from dida.storage.replication.base.outputs import OTHER_VIEW, Answer, LogMessage, Output, Send
+from dida.storage.replication.base.slow_disks import SlowDisks
+from dida.storage.replication.base.streams import COMMITS
+
+
+@define
+class ReplicaContext:
+    """The identity of one replica, its view, and the outputs of the current turn."""
+
+    config: Config
+    me: Member
+    view: View | None = None
+    base: Timestamp = Factory(dict)
+    """The state that the view began with, the same at all of its members."""
+    serving: bool = False
+    """True while the view is in force; False while it is being changed."""
+    complete: bool = False
+    """True if all members are known to have entered the view: each has answered a heartbeat in it. This node has heard
+    them all, or a member has reported it."""
+    oldest: int = 0
+    """The number below which all own transactions have ended."""
+    out: list[Output] = Factory(list)
+    disk: Durable | None = None
+    """What is not on disk yet, if the node has one."""
+    notes: list[str] = Factory(list)
+    own_ids: dict[Any, int] = Factory(dict)
+    """Unanswered updates of clients that came without an id: token to the number in the id that they were given, the
+    lowest first."""
+    stops: dict[str, float] = Factory(dict)
+    """Members that leave, perhaps with this node, and since when this node knows."""
+    full: set[str] = Factory(set)
+    """Other members whose disks are full."""
+    speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
+    log_corrupt: bool = False
+    """True if the log on disk cannot be read back."""
+    refused_for_room: bool = False
+    """True if a write was refused for lack of memory, and the log does not say so yet."""
+    outdated: set[str] = Factory(set)
+    """Members whose replies to heartbeats in this view show a release without transactions."""
+    coordinator: Member | None = None
+    """The home of all keys, in a view with transactions."""
+    ring: Ring = Ring(())
+    view_name: str = ""
+    recovered_view: str = ""
+    """Without a view: the one that this node's former life was in, for which it answers."""
+    lineage: str = ""
+    """That of its view, or of the recovered one."""
+    machine_servers: ServerList | None = None
+    """In a cluster, the list of servers as this node's machine knows it."""
+    leaver: str = ""
+    """The member whose server is being removed, if any."""
+    is_retired: bool = False
+    """True if this node was the leaver of its last view."""
+    _members: dict[str, Member] = Factory(dict)
+    _by_number: dict[str, Member] = Factory(dict)
+    """Replica number, as the ring has it, to the member."""
+    _disks: bool = False
+    """True if a member of the view has a disk."""
+    _others: tuple[Member, ...] = ()
+
+    @property
+    def incarnation(self) -> str:
+        return self.me.component
+
+    @property
+    def servers(self) -> ServerList | None:
+        """The list of servers that holds here, or None outside a cluster."""
+        return (self.view.servers if self.view is not None else None) or self.machine_servers
+
+    @property
+    def leaves(self) -> bool:
+        """True if this node is shutting down."""
+        return self.me.component in self.stops
+
+    def rank(self, incarnation: str) -> int:
+        """Return 0 for a member that stays, 1 if its disk is full or slow or it is being removed, 2 if it shuts down.
+
+        The lowest of the lowest rank leads; those of a higher rank than the leader go, if enough others stay.
+        """
+        if incarnation in self.stops:
+            return 2
+        if incarnation == self.leaver:
+            return 1
+        if incarnation == self.me.component:
+            return int(self.is_full or self.speeds.is_slow)
+        return int(incarnation in self.full or incarnation in self.speeds.slow_peers)
+
+    def is_only_slow(self, incarnation: str) -> bool:
+        """Return True if another member has no reason to leave but the speed of its disk."""
+        if incarnation == self.leaver:
+            return False
+        return incarnation in self.speeds.slow_peers and incarnation not in self.full and incarnation not in self.stops
+
+    @property
+    def is_full(self) -> bool:
+        """True if this node's disk is full."""
+        return self.disk is not None and self.disk.full
+
+    def note_full(self, incarnation: str, full: bool) -> None:
+        """Note whether the disk of another member is full, as it reports."""
+        if full:
+            self.full.add(incarnation)
+        elif self.full:
+            self.full.discard(incarnation)
+
+    @property
+    def commits(self) -> str:
+        return self.me.component + COMMITS
+
+    def enter(self, view: View | None, base: Timestamp) -> None:
+        """Take `view` as the one in force; None: there is none."""
+        self.view = view
+        self.base = dict(base)
+        self.leaver = view.leaver.component if view is not None and view.leaver is not None else ""
+        if view is not None:
+            self.is_retired = self.leaver == self.incarnation
+        self.view_name = view.name if view is not None else ""
+        self.lineage = view.lineage if view is not None else ""
+        self._disks = view is not None and view.disks > 0
+        self.complete = view is not None and len(view.members) == 1
+        members = view.members if view is not None else ()
+        self._members = {m.component: m for m in members}
+        self._others = tuple(m for m in members if m.component != self.me.component)
+        self._by_number = {str(m.replica): m for m in members}
+        self.stops = {c: since for c, since in self.stops.items() if c in self._members or c == self.me.component}
+        self.full.intersection_update(self._members)
+        self.speeds.on_view(self._members)
+        self.ring = Ring(self._by_number)
+        self.outdated.clear()
+        self.coordinator = members[0] if view is not None and view.transactions else None
+
+    def others(self) -> tuple[Member, ...]:
+        """Return the other members of the view, in its order."""
+        return self._others
+
+    def member(self, incarnation: str) -> Member | None:
+        return self._members.get(incarnation)
+
+    def home(self, key: str) -> Member:
+        """Return the member that coordinates the commits of `key`."""
+        return self.coordinator or self._by_number[self.ring.owner(key)]
+
+    def second(self, key: str) -> Member | None:
+        """Return the member that a client asks next for `key` if not this one; None if this one is alone."""
+        mine = str(self.me.replica)
+        return next((self._by_number[name] for name in self.ring.order(key) if name != mine), None)
+
+    def holders_wanted(self, concern: Concern) -> int:
+        """Return how many members, this one included, must have a write of that concern before it is answered."""
+        least = len(self._members) if concern == "all" else concern
+        return max(least, self.config.write_concern)
+
+    def cannot_meet(self, concern: Concern) -> str:
+        """Return why a write of that concern is not possible now; empty if it is possible."""
+        wanted, there = self.holders_wanted(concern), len(self._members)
+        return f"write concern {wanted} needs more members than the {there} alive" if wanted > there else ""
+
+    def other_view(self) -> Reply:
+        """Return the reply to a peer whose view is not this node's."""
+        if self.view is None:
+            return Error(OTHER_VIEW)
+        return Error(OTHER_VIEW, (), {"view": self.view, "base": self.base, **self.completeness()})
+
+    def completeness(self) -> dict[str, Any]:
+        """Return the part of replies that reports, with `majority`, that all members have entered the view."""
+        return {"complete": True} if self.complete and self.config.majority else {}
+
+    def stamp(self) -> dict[str, Any]:
+        """Return what every message to a peer carries."""
+        view = self.view_name or self.recovered_view
+        stamp = {"cluster": self.config.cluster, "view": view, "sender": self.me.component, "lineage": self.lineage}
+        return {**stamp, "disks": True} if self._disks or self.recovered_view else stamp
+
+    def is_of_another_group(self, message: PeerMessage) -> bool:
+        """Return True if the sender has the state of a group that began apart from this node's, and one of the two has
+        disks. Of two groups without any, one gives way to the other."""
+        differs = message.lineage != self.lineage and message.view != "" != (self.view_name or self.recovered_view)
+        return differs and (message.disks or self._disks or self.recovered_view != "")
+
+    @property
+    def reply_time(self) -> float:
+        """The seconds that a member may take to answer. It may have to sync first, and behind another sync."""
+        return max(self.config.call_timeout, 2.5 * self.speeds.longest_anywhere)
+
+    def send(self, to: Member, message: Request) -> None:
+        """Send a message. One that shows a promise, the whole state, or a view for which this node has all, waits until
+        that is on disk."""
+        send = Send(to.url, to.component, message, self.reply_time)
+        if self.disk is not None and isinstance(message, Flush | Load | Install):
+            self.disk.say(send, self.disk.last, self.out)
+        else:
+            self.out.append(send)
+
+    def forward(self, to: Member, message: Request, token: Any, timeout: float) -> None:
+        """Forward a client's request."""
+        self.out.append(Send(to.url, to.component, message, timeout, token))
+
+    def answer(
+        self, token: Any, reply: Reply, mark: int | None = None, deadline: float = FOREVER, soon: bool = True
+    ) -> None:
+        """Reply when all that has happened here until now is on disk, or all up to `mark`; `soon`: somebody waits.
+
+        An error waits for nothing, unless it shows the view, which others may enter, or a deletion. What is not on disk
+        by `deadline` gets `unknown-outcome`.
+        """
+        self.own_ids.pop(token, None)
+        if self.disk is not None and isinstance(reply, Error) and reply.code == OTHER_VIEW:
+            self.disk.say(Answer(token, reply), self.disk.entered, self.out)
+        elif self.disk is None or says_nothing(reply):
+            self.out.append(Answer(token, reply))
+        else:
+            mark = self.disk.last if mark is None else mark
+            self.disk.say(Answer(token, reply), mark, self.out, deadline, deadline != FOREVER, soon)
+
+    def answer_with_view(self, token: Any, reply: Reply, deadline: float) -> None:
+        """Reply when the view in force is on disk: what the reply shows beside it is synced.
+
+        By `deadline` the sender hears in any case that this node is alive: it must not remove it for a slow disk.
+        """
+        if self.disk is None or says_nothing(reply):
+            self.out.append(Answer(token, reply))
+        else:
+            self.disk.say(Answer(token, reply), self.disk.entered, self.out, deadline)
+
+    def is_synced(self, mark: int) -> bool:
+        """Return True if what was persisted up to `mark` is on disk, or there is none."""
+        return self.disk is None or mark <= self.disk.synced
+
+    def note(self, text: str) -> None:
+        """Write a line to the log, and keep the newest ones for `status`."""
+        self.out.append(LogMessage(text))
+        self.notes.append(text)
+        del self.notes[:-20]
+
+    def note_once(self, text: str) -> None:
+        """Do the same for something that recurs: not while it is among the newest."""
+        if text not in self.notes:
+            self.note(text)

@@ -1,0 +1,1 @@
+"""What a replica does with its clients' requests, and where they wait. Read `requests` first."""

@@ -1,0 +1,498 @@
+"""Requests of clients at one replica: answered, forwarded to the home of their key, or parked.
+
+A request that cannot be answered yet waits, bounded, with its deadline. One that lacks updates is tried again when they
+have come, any other whenever something has changed.
+
+The module is a little long because what each request waits for is decided in one place, for both paths.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from typing import Any
+
+from msgspec.structs import replace
+
+from dida import errors
+from dida.base.placement import Shards
+from dida.base.timestamps import Timestamp, covers, lacking, merged
+from dida.base.versions import Version
+from dida.protocols.replication.keys import LEDGER, LOCK_ONLY, client_key
+from dida.protocols.replication.records import Record, Transaction
+from dida.protocols.wire.messages import Concern, Error, Home, Journal, ListRecords, Ok, Reply, Versions
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW
+from dida.storage.replication.base.streams import commit_stream, incarnation_of, is_commit, replica_of
+from dida.storage.replication.clients.concerns import Concerns
+from dida.storage.replication.clients.forwarding import Forwards
+from dida.storage.replication.clients.parked import ParkedRequests
+from dida.storage.replication.commit.coordinator import Coordinator
+from dida.storage.replication.commit.fences import Fences
+from dida.storage.replication.commit.participant import Locks
+from dida.storage.replication.detection import FOREVER
+from dida.storage.replication.records.executed import TOO_MANY_ANSWERS, after_of, answered
+from dida.storage.replication.records.operations import (
+    Obstacle,
+    PendingRequest,
+    ReplicaRequest,
+    no_room,
+    no_such_record,
+    refused,
+    superseded,
+    too_late,
+    unknown_outcome,
+)
+from dida.storage.replication.records.store import Entry, shown
+from dida.storage.replication.records.transactions import in_the_way
+from dida.storage.replication.state.replica_state import FETCH_AGAIN, ReplicaState, write_answer
+from dida.storage.replication.state.room import refusal, with_capacity
+from dida.storage.replication.views.membership import Membership
+
+MAX_LISTED = 1000
+"""Records that one reply lists."""
+NO_QUORUM_AFTER = 1.0
+"""Time that a request waits in a minority (`--membership majority`) before it is refused, in seconds."""
+
+
+class Requests:
+    """The unanswered requests of one replica."""
+
+    state: ReplicaState
+    locks: Locks
+    commit: Coordinator
+    concerns: Concerns
+    fences: Fences
+
+    def __init__(
+        self, context: ReplicaContext, shards: Shards, shard: int, membership: Membership, secret: str
+    ) -> None:
+        self.context = context
+        self.config = context.config
+        self.shards = shards
+        self.shard = shard
+        self._sharded = len(shards) > 1
+        self.membership = membership
+        self.detection = membership.detection
+        self.parked = ParkedRequests()
+        self.forwards = Forwards(context, secret)
+        self.counts = {"reads": 0, "writes": 0, "updateifs": 0}
+        self.lease_until = 0.0
+        """The time until which this node need not ask its members, when last checked."""
+        self._all_again_at = 0.0
+        self._minority_since: float | None = None
+
+    def begin_with(self, state: ReplicaState, locks: Locks, commit: Coordinator) -> None:
+        """Use this state from now on."""
+        self.state, self.locks, self.commit = state, locks, commit
+        self.concerns = Concerns(self.context, state)
+        self.fences = Fences(self.context, state, commit, self.membership.joining.joiners.note_promise)
+
+    # --- what may be answered at once -----------------------------------------------------------
+
+    def obstacle(self, key: str | None, now: float) -> Obstacle | None:
+        """Return what keeps this node from answering a request from its own state now; None if nothing does.
+
+        Both paths ask here: the general one acts on the obstacle, the fast one leaves the request to it. `key` is that
+        of the request; None if it has none that a shard must hold.
+        """
+        if self._sharded and key is not None and self._shard_of(key) != self.shard:
+            return Obstacle.OTHER_SHARD
+        if not self.context.serving:
+            return Obstacle.VIEW_CHANGE
+        if now >= self.lease_until:
+            self.lease_until = self.detection.lease_until()
+            if now >= self.lease_until:
+                return Obstacle.NO_LEASE
+        return None
+
+    def _shard_of(self, key: str) -> int:
+        if key.startswith(LOCK_ONLY):
+            return self.shard
+        return 0 if key.startswith(LEDGER) else self.shards.of_key(client_key(key))
+
+    def write_obstacle(
+        self, key: str, value: str | None, concern: Concern = 1, id: str | None = None
+    ) -> Obstacle | None:
+        """Return what keeps this node from executing a plain write now; both paths ask here, after `obstacle`."""
+        log = self.state.log
+        if key in self.locks.keys:
+            return Obstacle.LOCKED
+        if log.size + len(self.state.prepared) >= self.config.max_log or log.bytes >= self.config.max_log_bytes:
+            return Obstacle.LOG_FULL
+        if id is not None and self.state.executed.full:
+            return Obstacle.TOO_MANY_REPLIES
+        if (concern != 1 or self.config.write_concern > 1) and self.context.cannot_meet(concern):
+            return Obstacle.TOO_FEW_MEMBERS
+        if refusal(self.state, key, value):
+            return Obstacle.NO_ROOM
+        return None
+
+    def can_answer(self, key: str, now: float) -> bool:
+        """Return True if the fast path may answer a client's plain request about `key` now."""
+        return not (self.context.stops and self.context.leaves) and self.obstacle(key, now) is None
+
+    def plain_read(self, key: str, now: float) -> tuple[Entry, Timestamp] | None:
+        """Return what `read KEY` shows, and its timestamp; None if it takes the general path."""
+        disk = self.context.disk
+        if not self.can_answer(key, now) or (disk is not None and disk.needed(key)):
+            return None
+        entry = self.state.store.current(key)
+        if entry is None or self._outruns(entry):
+            return None
+        self.counts["reads"] += 1
+        return entry, self.state.told_ts
+
+    def plain_write(self, key: str, value: str, now: float) -> Record | None:
+        """Execute `write KEY VALUE` and return its record; None if it takes the general path."""
+        if (
+            not self.can_answer(key, now)
+            or self.config.write_concern > 1
+            or self.write_obstacle(key, value) is not None
+        ):
+            return None
+        self.counts["writes"] += 1
+        record = self._next_record(key, value)
+        self.state.execute(record, now)
+        return record
+
+    # --- the general path -----------------------------------------------------------------------
+
+    def accept(self, waiting: PendingRequest, now: float) -> None:
+        """Take a new request of a client; a node that leaves refuses it."""
+        if self.context.leaves or self.context.is_retired:
+            refusal = Error(errors.UNAVAILABLE, ("this node is shutting down: send the request to another node",))
+            self.context.answer(waiting.token, refusal)
+        elif self._sharded and waiting.op.transaction and (error := self._across_shards(waiting.op.transaction)):
+            self.context.answer(waiting.token, error)
+        else:
+            self.attempt(waiting, now)
+
+    def _across_shards(self, transaction: Transaction) -> Reply | None:
+        """Return the error of a commit whose keys are in several groups, naming one key of each."""
+        examples = {self._shard_of(key): client_key(key) for key in reversed(transaction.keys)}
+        if len(examples) == 1:
+            return None
+        if transaction.ledger:
+            return in_the_way(key for key in transaction.user_keys if self._shard_of(key))
+        where = ", ".join(f"{key[:100]!r} is in group {shard + 1}" for shard, key in sorted(examples.items()))
+        return Error(errors.BAD_REQUEST, (f"all keys of a commit must be in one group: {where}",))
+
+    def attempt(self, waiting: PendingRequest, now: float) -> None:
+        """Answer the request, forward it, or park it."""
+        reply = self._try(waiting, now)
+        if reply is not None:
+            self.context.answer(waiting.token, reply, self._mark_of_read(waiting.op), waiting.deadline)
+
+    def _try(self, waiting: PendingRequest, now: float) -> Reply | None:
+        """Return the reply; None if the request waits now, here or at its home."""
+        op = waiting.op
+        obstacle = self.obstacle(op.key if op.verb not in ("list", "fence") or op.ledger else None, now)
+        if obstacle is not None:
+            return self._wait_or_refuse(waiting, obstacle, now)
+        if now > waiting.deadline:
+            return too_late(waiting)
+        if op.verb == "fence":
+            self.fences.begin(waiting, now)
+            return None
+        if op.after:
+            lost, after = self._without_dead(op.after)
+            if lost:
+                text = "updates that you have seen were lost with a crashed replica"
+                return Error(errors.LOST_UPDATE, (text,), {"lost": lost})
+            if after is not op.after:
+                op = waiting.op = replace(op, after=after)
+        if op.id is not None:
+            if by := self.state.executed.superseded(op.id, op.epoch):
+                return superseded(by)
+            known = self.state.executed.answer(op.id)
+            if known is not None:
+                if op.verb == "write" and self.context.holders_wanted(op.concern) > 1:
+                    return self._at_home(waiting, now)  # executed, but perhaps not yet held where its concern wants it
+                return with_capacity(self.state, op, known)
+            if self.state.executed.expired(op.id):
+                return Error(errors.SESSION_EXPIRED, (op.id,))
+        if op.compares or op.latest or (op.retry and op.id is not None and len(self.context.others()) > 0):
+            return self._at_home(waiting, now)
+        if not covers(self.state.value_ts, op.after):
+            self.state.fetch(op.after, now)
+            return self._park(waiting, now, lacking(self.state.value_ts, op.after)[0])
+        if op.question is not None:
+            return self._question(op)
+        return self._read(op) if op.verb == "read" else self._write(waiting, now)
+
+    def _wait_or_refuse(self, waiting: PendingRequest, obstacle: Obstacle, now: float) -> Reply | None:
+        """Return the error of a request that has no chance here; None if it waits until the obstacle is gone."""
+        op = waiting.op
+        match obstacle:
+            case Obstacle.OTHER_SHARD:
+                holders = self.shards.replicas(self._shard_of(op.key))
+                return Error(errors.NOT_HERE, (client_key(op.key),), {"replicas": holders})
+            case Obstacle.VIEW_CHANGE | Obstacle.NO_LEASE:
+                if now > waiting.deadline:
+                    return too_late(waiting)
+                if self.context.view is None and self.context.is_full:
+                    return refused(waiting, "the disk of --data is full: make room on it, or ask another node")
+                if self.context.view is None and self.context.speeds.is_slow:
+                    return refused(waiting, "the disk of --data is too slow: ask another node")
+                if obstacle is Obstacle.NO_LEASE:
+                    self.detection.ask_all(now)
+                return self._park(waiting, now)
+            case Obstacle.LOCKED:
+                self.locks.queue_write(waiting)
+                return None
+            case Obstacle.LOG_FULL:
+                return refused(waiting, "too many updates are not confirmed by all members: try again later")
+            case Obstacle.TOO_MANY_REPLIES:
+                return refused(waiting, TOO_MANY_ANSWERS)
+            case Obstacle.TOO_FEW_MEMBERS:
+                return refused(waiting, self.context.cannot_meet(op.concern))
+            case Obstacle.NO_ROOM:
+                return no_room(waiting, refusal(self.state, op.key, op.value))
+
+    def _park(self, waiting: PendingRequest, now: float, stream: str | None = None) -> Reply | None:
+        """Let a request wait until there is more of `stream`; None: until anything changes."""
+        if len(self.parked) >= self.config.max_waiting and not waiting.passed_on:
+            return refused(waiting, f"{self.config.max_waiting} requests are already queued here")
+        self.parked.add(waiting, now, stream)
+        return None
+
+    def _without_dead(self, after: Timestamp) -> tuple[Timestamp, Timestamp]:
+        """Return the entries of `after` that are lost, and `after` without the entries of removed incarnations."""
+        lost: Timestamp = {}
+        gone = set()
+        for stream, count in after.items():
+            incarnation = incarnation_of(stream)
+            # Only a member counts as living. A joiner may be a dead incarnation whose request was read late.
+            if self.context.member(incarnation) is not None or incarnation == self.context.incarnation:
+                if not self.config.majority and is_commit(stream) and self._is_from_other_side(stream, count):
+                    lost[stream] = count
+                continue
+            gone.add(stream)
+            if count == 0 or self._of_another_shard(incarnation):
+                continue
+            if count > self.state.final_counts.get(stream, 0):
+                lost[stream] = count
+        if gone:
+            after = {stream: count for stream, count in after.items() if stream not in gone}
+        return lost, after
+
+    def _is_from_other_side(self, stream: str, count: int) -> bool:
+        """Return True if a member's commit was made in a rival view, which had found it prepared.
+
+        In this view nothing is committed before it is prepared here. Its coordinator may have aborted it.
+        """
+        ahead = count - self.state.log.have.get(stream, 0)
+        return ahead > 0 and ahead > sum(commit_stream(each.home) == stream for each in self.state.prepared.values())
+
+    def _of_another_shard(self, incarnation: str) -> bool:
+        """Return True if a client has this entry from a shard whose updates this node cannot know."""
+        replica = replica_of(incarnation)
+        return replica is not None and self.shards.of_replica(replica) != self.shard
+
+    def _question(self, op: ReplicaRequest) -> Reply:
+        """Return the reply to a question about the records that is not a read."""
+        store, question = self.state.store, op.question
+        if isinstance(question, ListRecords):
+            limit = question.limit if op.ledger else min(question.limit, MAX_LISTED)
+            page, following = store.page(question.from_, limit, question.prefix, op.ledger)
+            return Ok((), {"records": page, **({"next": following} if following is not None else {})})
+        if isinstance(question, Versions):
+            return Ok((), {"versions": shown(store.versions(op.key))})
+        assert self.context.view is not None and isinstance(question, Home)
+        home = self.context.home(op.key)
+        return Ok((str(home.replica), home.id), {"members": [m.id for m in self.context.view.members]})
+
+    def _mark_of_read(self, op: ReplicaRequest) -> int | None:
+        """Return up to where the disk must be synced for a read; None if the request is none."""
+        if self.context.disk is None or op.verb != "read":
+            return None
+        entry = self.state.store.newest(op.key)
+        return (
+            self.context.disk.last if entry is not None and self._outruns(entry) else self.context.disk.needed(op.key)
+        )
+
+    def _outruns(self, entry: Entry) -> bool:
+        """Return True if an entry depends on more than what is synced: who reads it must know that."""
+        return bool(entry.ts) and self.context.disk is not None and not covers(self.state.told_ts, entry.ts or {})
+
+    def _read(self, op: ReplicaRequest) -> Reply:
+        self.counts["reads"] += 1
+        store = self.state.store
+        after = self.state.value_ts if self._mark_of_read(op) else self.state.told_ts
+        entry = store.newest(op.key) if op.version is None else store.find(op.key, op.version)
+        if entry is None:
+            if op.version is None or store.current(op.key) is None:
+                return Error(errors.NO_SUCH_RECORD, (client_key(op.key),))
+            return Error(errors.NO_SUCH_VERSION, (client_key(op.key), str(op.version)))
+        if entry.value is None:
+            return no_such_record(op.key, entry, after)
+        return answered((entry.value, str(entry.version)), after)
+
+    def _write(self, waiting: PendingRequest, now: float) -> Reply | None:
+        op = waiting.op
+        obstacle = self.write_obstacle(op.key, op.value, op.concern, op.id)
+        if obstacle is not None:
+            return self._wait_or_refuse(waiting, obstacle, now)
+        self.counts["writes"] += 1
+        record = self._next_record(op.key, op.value, op.after, op.id, op.lowest, op.journal)
+        self.state.execute(record, now)
+        if op.early and (second := self.context.second(op.key)) is not None:
+            self.state.early[second.component] = None
+        if self.context.holders_wanted(op.concern) > 1:
+            self.concerns.wait(record, op.concern, waiting.token, waiting.deadline)
+            return None
+        return write_answer(record)
+
+    def _next_record(
+        self,
+        key: str,
+        value: str | None,
+        after: Timestamp | None = None,
+        id: str | None = None,
+        lowest: int = 0,
+        journal: Journal | None = None,
+    ) -> Record:
+        newest = self.state.store.newest(key)
+        after = after or {}
+        if newest is not None and newest.ts:
+            # it follows that version: whoever logs it must have the commits that led there
+            after = merged(after, {stream: count for stream, count in newest.ts.items() if is_commit(stream)})
+        if key in self.state.checked:  # or it could overtake that commit, and end it where it is only prepared
+            after = merged(after, self.state.checked[key])
+        if newest is None or newest.number < self.state.version_floor:
+            number = self.state.next_number(key, newest.version if newest is not None else None)
+        else:
+            number = newest.number + 1
+        return self.state.next_record(
+            self.context.incarnation,
+            after,
+            key,
+            number,
+            self.context.me.replica,
+            value,
+            id,
+            lowest,
+            journal,
+        )
+
+    def _at_home(self, waiting: PendingRequest, now: float) -> Reply | None:
+        """Have the request executed in the queue of its key."""
+        op = waiting.op
+        home = self.context.home(op.key)
+        if op.transaction is not None and self.context.coordinator is None:
+            assert self.context.view is not None
+            home = self.context.view.members[0]  # it hears all members, and leads the view change
+            if old := ", ".join(m.id for m in self.context.others() if m.component in self.context.outdated):
+                text = f"commit needs transaction support on every storage node of the group: upgrade {old}"
+                return Error(errors.BAD_REQUEST, (text,))
+            if home.component == self.context.incarnation:
+                self.membership.wants_transactions = True
+                return self._park(waiting, now)
+        if home.component == self.context.incarnation:
+            if op.compares and not op.read_only:
+                self.counts["updateifs"] += 1
+                self.forwards.give_id(waiting, now)
+            self.commit.begin(waiting, now)
+            return None
+        if op.forwarded:
+            return Error(OTHER_VIEW)
+        self.forwards.send(waiting, home, now)
+        return None
+
+    def on_forwarded(self, number: int, reply: Reply | None, now: float) -> None:
+        """Process the home's reply to a forwarded request; None: none came."""
+        waiting = self.forwards.take(number)
+        if waiting is None:
+            return
+        if reply is None or (isinstance(reply, Error) and reply.code in (OTHER_VIEW, CHANGING, errors.FENCED)):
+            reply = too_late(waiting) if now >= waiting.deadline else self._park(waiting, now)
+        elif isinstance(reply, Error) and reply.code == errors.STORAGE_FULL and waiting.repeated:
+            reply = unknown_outcome()
+        if reply is not None:
+            self._take_commit(waiting.op, reply, now)
+            self.context.answer(waiting.token, reply, deadline=waiting.deadline)
+
+    def _take_commit(self, op: ReplicaRequest, reply: Reply, now: float) -> None:
+        """Log the commit that a reply shows, because the home's message with it, on another connection, may come later.
+
+        Not without a lease: the home may answer from a view that this node is no longer in.
+        """
+        updated = isinstance(reply, Ok) and not op.read_only
+        if updated and op.key in self.state.prepared and self.context.serving and now < self.detection.lease_until():
+            home = self.context.home(op.key).component
+            seq = after_of(reply).get(commit_stream(home), 0)
+            number = Version.parse(reply.words[0]).number if reply.words else 0
+            self.locks.on_committed(home, op.key, op.id, number, seq, now)
+
+    def give_up_without_quorum(self, now: float) -> None:
+        """In a minority, answer what was begun before as at its deadline, too: it cannot be completed."""
+        if not self.config.majority or now < self.detection.lease_until():
+            self._minority_since = None
+            return
+        if self._minority_since is None:
+            self._minority_since = now
+        if now - self._minority_since < NO_QUORUM_AFTER:
+            return
+        for waiting in (*self.commit.waiting(), *self.locks.waiting(), *self.fences.waiting()):
+            waiting.deadline = min(now, waiting.deadline)
+        self.concerns.expire(now)
+        for waiting in self.forwards.take_all():
+            self.context.answer(waiting.token, too_late(waiting))
+
+    def give_up_late(self, now: float) -> None:
+        """Answer the requests whose deadline is over."""
+        minority = self.config.majority and now >= self.detection.lease_until()
+        for waiting in self.parked.take_late(now, NO_QUORUM_AFTER if minority else FOREVER):
+            self.context.answer(waiting.token, too_late(waiting))
+
+    def give_up(self, tokens: Set[Any], now: float) -> None:
+        """End the requests under these tokens, whose clients are gone: what was not begun by now is not begun."""
+        held = (*self.commit.waiting(), *self.locks.waiting(), *self.fences.waiting())
+        for waiting in (*self.parked.requests.values(), *held):
+            if waiting.token in tokens:
+                waiting.deadline = min(now, waiting.deadline)
+        for waiting in self.forwards.take_of(tokens):
+            self.context.answer(waiting.token, too_late(waiting))
+        self.concerns.give_up(tokens, now)
+
+    def run_waiting(self, now: float, everything: bool = False) -> None:
+        """Try again those that may have what they wait for; now and then, or with `everything`, all of them.
+
+        That fetches again what they lack, and the reply to an update may be known by now.
+        """
+        if not (self.parked and self.context.serving):
+            return
+        if everything or now >= self._all_again_at:
+            self._all_again_at = now + FETCH_AGAIN
+            again = self.parked.take_all()
+        else:
+            again = self.parked.take_supplied(self.state.value_ts)
+        for waiting in again:
+            self.attempt(waiting, now)
+        self.parked.forget_others(again)
+
+    def give_back(self) -> list[PendingRequest]:
+        """Stop what all members take part in: another view begins. The requests are given back."""
+        return [*self.commit.give_back(), *self.fences.give_back()]
+
+    def run_resumed(self, now: float) -> None:
+        """Try the writes again whose keys were unlocked."""
+        while self.locks.resumed:
+            resumed, self.locks.resumed = self.locks.resumed, []
+            for waiting in resumed:
+                self.attempt(waiting, now)
+            self.commit.after_writes(now)
+
+    def refuse_all(self, refusal: Error) -> None:
+        """Refuse everything that waits."""
+        for one in (*self.parked.requests.values(), *self.give_back(), *self.forwards.take_all()):
+            self.context.answer(one.token, unknown_outcome() if one.passed_on else refusal)
+        for token in self.concerns.tokens():
+            self.context.answer(token, unknown_outcome())
+        self.parked.clear()
+        self.context.own_ids.clear()
+
+    @property
+    def in_hand(self) -> int:
+        """The number of requests that are parked here, or forwarded, or that fence a run."""
+        return len(self.parked) + len(self.forwards) + len(self.fences)

@@ -1,0 +1,272 @@
+"""A client's request on its way through a replica, and the errors that it can end with."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Any
+
+from attrs import define
+from msgspec import Struct
+
+from dida import errors
+from dida.base.timestamps import Timestamp
+from dida.base.versions import Version
+from dida.errors import BadRequest
+from dida.protocols.replication.commit import Forward
+from dida.protocols.replication.keys import LEDGER, LOCK_ONLY, client_key, stored_key
+from dida.protocols.replication.records import Transaction
+from dida.protocols.wire.messages import (
+    FIRST,
+    Commit,
+    Concern,
+    Create,
+    Delete,
+    Epoch,
+    Error,
+    Fence,
+    Home,
+    Journal,
+    LedgerCommit,
+    LedgerList,
+    LedgerRead,
+    ListRecords,
+    Note,
+    Read,
+    Replace,
+    Request,
+    UpdateIf,
+    Versions,
+    Write,
+    verb_of,
+)
+from dida.storage.replication.records.store import Entry
+
+Question = ListRecords | Versions | Home | Fence
+COMPARING = ("updateif", "replace", "create", "delete", "commit")
+"""The verbs of updates that depend on the newest version: the home of their key executes them."""
+
+
+class ReplicaRequest(Struct, frozen=True, kw_only=True, gc=False):
+    """A request of a client, from the client or forwarded by another replica."""
+
+    verb: str
+    key: str
+    """As it is stored; of a commit, its first key."""
+    version: Version | None = None
+    """What is to be read, replaced or deleted; None: the newest one."""
+    latest: bool = False
+    value: str | None = ""
+    """What is written; None: a tombstone."""
+    old: str = ""
+    id: str | None = None
+    lowest: int = 0
+    retry: bool = False
+    concern: Concern = 1
+    early: bool = False
+    """True if another member is to have the write at once."""
+    after: Timestamp = {}
+    forwarded: bool = False
+    journal: Journal | None = None
+    question: Question | None = None
+    """A question about the records that is not a read; then `verb` and `key` describe it."""
+    transaction: Transaction | None = None
+
+    @property
+    def ledger(self) -> bool:
+        return self.key.startswith(LEDGER)
+
+    @property
+    def read_only(self) -> bool:
+        """True for a read, and for a commit with nothing to log."""
+        if self.transaction is not None:
+            return not self.transaction.writes and self.journal is None
+        return self.verb == "read"
+
+    @property
+    def epoch(self) -> Epoch:
+        """The execution that an update of a run belongs to."""
+        return self.journal.epoch if self.journal is not None else FIRST
+
+    @property
+    def compares(self) -> bool:
+        """True if it is an update that depends on the newest version."""
+        return self.verb in COMPARING
+
+    def applies_to(self, newest: Entry | None) -> bool:
+        """Return True if it may replace this version, the newest one of all; None: there is none."""
+        value = newest.value if newest is not None else None
+        if self.verb == "create":
+            return value is None
+        if self.verb == "updateif":
+            return value == self.old
+        return newest is not None and value is not None and self.version in (None, newest.version)
+
+
+class Obstacle(Enum):
+    """What keeps a replica from answering a request of a client from its own state now."""
+
+    OTHER_SHARD = auto()
+    VIEW_CHANGE = auto()
+    NO_LEASE = auto()
+    LOCKED = auto()
+    """A transaction has locked the key."""
+    LOG_FULL = auto()
+    TOO_MANY_REPLIES = auto()
+    """The reply cache is full."""
+    TOO_FEW_MEMBERS = auto()
+    """Fewer than the write concern wants."""
+    NO_ROOM = auto()
+    """No memory for another version."""
+
+
+@define(eq=False)
+class PendingRequest:
+    """A request that is not answered yet. `deadline` and `parked_at` are times of the replica's clock."""
+
+    token: Any
+    op: ReplicaRequest
+    deadline: float
+    passed_on: bool = False
+    """True if it was forwarded to the key's home at least once: its outcome may be unknown."""
+    repeated: bool = False
+    """True if it had been forwarded before it was forwarded last."""
+    parked_at: float | None = None
+    """When it began to wait for what it lacks, if it does."""
+
+
+def operation(request: Request) -> ReplicaRequest | None:
+    """Return the request of a replica that a message stands for; None if it reads or changes no record."""
+    match request:
+        case Read():
+            return ReplicaRequest(
+                verb="read",
+                key=stored_key(request.key, isinstance(request, LedgerRead)),
+                version=request.version,
+                latest=request.latest and request.version is None,
+                after=request.after,
+            )
+        case Write():
+            return _update(request, "write", request.value, concern=request.concern, early=request.early)
+        case UpdateIf():
+            return _update(request, "updateif", request.new, old=request.old)
+        case Replace():
+            return _update(request, "replace", request.new, version=request.version)
+        case Create():
+            return _update(request, "create", request.value)
+        case Delete():
+            return _update(request, "delete", None, version=request.version)
+        case Commit():
+            return _commit(request)
+        case Note():
+            note = request.journal
+            if note.verb != "n":
+                raise BadRequest(f'the journal of a note has the verb "n", not "{note.verb}"')
+            key = stored_key(request.key)
+            return ReplicaRequest(verb="write", key=key, id=request.id, journal=note, after=request.after)
+        case Fence():
+            return ReplicaRequest(verb="fence", key=stored_key(request.run), question=request)
+        case ListRecords():
+            key = stored_key(request.from_, isinstance(request, LedgerList))
+            return ReplicaRequest(verb="list", key=key, question=request, after=request.after)
+        case Versions() | Home():
+            return ReplicaRequest(verb=verb_of(type(request)), key=stored_key(request.key), question=request)
+    return None
+
+
+def _commit(request: Commit) -> ReplicaRequest:
+    ledger = isinstance(request, LedgerCommit)
+    count = len(request.checks.keys() | request.writes.keys())
+    if count > request.max_keys:
+        raise BadRequest(f"too many keys: a commit can check and write at most {request.max_keys}, not {count}")
+    checks = {stored_key(key, ledger): version for key, version in request.checks.items()}
+    writes = {LEDGER + key if ledger else stored_key(key): value for key, value in request.writes.items()}
+    earlier = {}
+    if isinstance(request, LedgerCommit) and count and (request.user_checks or request.user_writes):
+        checks |= {stored_key(key): version for key, version in request.user_checks.items()}
+        writes |= {stored_key(key): values[-1] for key, values in request.user_writes.items()}
+        earlier = {stored_key(key): values[:-1] for key, values in request.user_writes.items() if len(values) > 1}
+    if not count:  # it still needs a queue and a lock, which no other update shares
+        checks[(LEDGER if ledger else "") + LOCK_ONLY + (request.id or "")] = None
+    transaction = Transaction(checks, writes, earlier)
+    if not writes and request.journal is None:  # like a read, it is safe to repeat and needs no id
+        return ReplicaRequest(verb="commit", key=transaction.first_key, after=request.after, transaction=transaction)
+    return _update(request, "commit", None, transaction=transaction)
+
+
+def _update(
+    request: Write | UpdateIf | Replace | Create | Delete | Commit, verb: str, value: str | None, **rest: Any
+) -> ReplicaRequest:
+    if request.journal is not None and request.journal.verb == "n":
+        raise BadRequest('the verb "n" is for the journal of a note: expected "w" or "c"')
+    return ReplicaRequest(
+        verb=verb,
+        key=rest["transaction"].first_key if isinstance(request, Commit) else stored_key(request.key),
+        value=value,
+        id=request.id,
+        lowest=request.lowest,
+        retry=request.retry,
+        after=request.after,
+        journal=request.journal,
+        **rest,
+    )
+
+
+def forwarded(message: Forward) -> ReplicaRequest:
+    """Return the request that another replica forwards to the home of its key.
+
+    DidaError if it is of a verb that is not forwarded.
+    """
+    if message.verb not in ("read", "write", *COMPARING):
+        raise BadRequest(f"{message.verb} cannot be forwarded: expected read, write, {', '.join(COMPARING)}")
+    return ReplicaRequest(
+        verb=message.verb,
+        key=message.key,
+        latest=message.verb == "read",
+        value=message.value,
+        old=message.old,
+        version=message.version,
+        id=message.id,
+        lowest=message.lowest,
+        retry=message.retry or message.verb == "write",
+        concern=message.concern,
+        after=message.after,
+        journal=message.journal,
+        transaction=message.transaction,
+        forwarded=True,
+    )
+
+
+def no_such_record(key: str, deleted: Entry, after: Timestamp) -> Error:
+    """Return the reply to a read of a deleted record; `after` shows the deletion."""
+    return Error(errors.NO_SUCH_RECORD, (client_key(key),), {"deleted": str(deleted.version), "after": after})
+
+
+def too_late(waiting: PendingRequest) -> Error:
+    """Return the reply at the deadline."""
+    return refused(waiting, "not possible within the deadline; nothing was changed, try again")
+
+
+def refused(waiting: PendingRequest, why: str) -> Error:
+    """Return the error of a request that was not executed.
+
+    It says that nothing was changed only where that is sure: an earlier try may take effect.
+    """
+    if waiting.passed_on or (waiting.op.id is not None and waiting.op.retry):
+        return unknown_outcome()
+    return Error(errors.UNAVAILABLE, (why,))
+
+
+def no_room(waiting: PendingRequest, why: str) -> Error:
+    """Return the error of an update for which there is no room: not if this node has passed it on before, as that copy
+    may find some. A client that sends an update again knows that itself."""
+    return unknown_outcome() if waiting.passed_on else Error(errors.STORAGE_FULL, (why,))
+
+
+def superseded(by: Epoch) -> Error:
+    """Return the error of an update of a run that goes on in a higher epoch."""
+    return Error(errors.SUPERSEDED, (str(by), "a newer execution has taken over the run"), {"epoch": by})
+
+
+def unknown_outcome() -> Error:
+    """Return the error of an update that may or may not take effect."""
+    return Error(errors.UNKNOWN_OUTCOME, ("not known within the deadline; ask again with the same id",))

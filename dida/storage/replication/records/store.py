@@ -1,0 +1,308 @@
+"""The records of a replica: per key the newest versions, newest first.
+
+What is kept is a pure function of the set of updates seen (the newest `max_versions` in the one total order), so
+putting is associative, commutative and idempotent.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, takewhile
+from typing import Any
+
+from msgspec import Struct
+from sortedcontainers import SortedList
+
+from dida.base.versions import Version
+from dida.protocols.replication.keys import AFTER_LEDGER, LEDGER, client_key, stored_key
+from dida.storage.replication.base.batches import batches
+
+PAGE = 512 * 1024
+"""Characters of keys and values in one page, about; a single record may be larger."""
+
+STRING = 56
+"""Bytes that a string takes beside its characters."""
+VERSION = 72
+"""Bytes that a version takes beside its strings: the entry, and its place among the key's."""
+KEY = 110
+"""Bytes that a key takes beside its characters and its versions."""
+
+MANY = 64
+"""Versions of one key from which on another one is inserted in place."""
+
+
+class Entry(Struct, gc=False):
+    """A version of a record. `ts` is what it depends on, None once every member holds it; `encoded` is room for its
+    part of a reply, as bytes. A `value` that is None is a tombstone: the record is deleted.
+
+    No entry refers back to itself, so Python's garbage collector, which would take seconds for a million of them, need
+    not track them.
+    """
+
+    number: int
+    replica: int
+    value: str | None
+    id: str | None
+    ts: dict[str, int] | None
+    encoded: bytes | None = None
+
+    @property
+    def bytes(self) -> int:
+        """Memory that it takes, about."""
+        encoded = len(self.encoded) + STRING if self.encoded is not None else 0
+        return VERSION + bytes_of(self.value) + (0 if self.id is None else bytes_of(self.id)) + encoded
+
+    @property
+    def version(self) -> Version:
+        return Version(self.number, self.replica)
+
+    def is_newer(self, than: Entry) -> bool:
+        """Return True if it is newer than the other, by the order of `Version`."""
+        return self.number > than.number or (self.number == than.number and self.replica < than.replica)
+
+
+def bytes_of(text: str | None) -> int:
+    """Return how much memory a string takes, about: all characters count as the widest, for it is not inspected."""
+    if text is None:
+        return 0
+    return STRING + (len(text) if text.isascii() else 4 * len(text))
+
+
+class Store:
+    """Key to entries, newest first, at most `max_versions`; one of a ledger row. Its length counts users' records.
+
+    They are a tuple, which a dump shares; more than `MANY` are a list, into which another one is inserted at once.
+    """
+
+    def __init__(self, max_versions: int = 10) -> None:
+        self.max_versions = max_versions
+        self.bytes = 0
+        """Memory that the records take, about."""
+        self.deleted = 0
+        """Records whose newest version is a tombstone."""
+        self.deleted_lately: list[str] = []
+        """Keys of tombstones that the owner has not taken note of."""
+        self.ledger_rows = 0
+        """Keys of the ledger, deleted ones included."""
+        self.ledger_tombstones: dict[str, None] = {}
+        """The deleted ones, oldest first."""
+        self._records: dict[str, tuple[Entry, ...] | list[Entry]] = {}
+        self._long: dict[str, list[Entry]] = {}
+        self._keys: SortedList[str] = SortedList()
+
+    def __len__(self) -> int:
+        return len(self._records) - self.deleted - self.ledger_rows
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._records)
+
+    def newest(self, key: str) -> Entry | None:
+        """Return the newest version, which may be a tombstone."""
+        entries = self._records.get(key)
+        return entries[0] if entries else None
+
+    def newest_of(self, keys: Iterable[str]) -> dict[str, Entry]:
+        """Return the same for each of these keys that has a version."""
+        records = self._records
+        return {key: records[key][0] for key in keys if key in records}
+
+    def current(self, key: str) -> Entry | None:
+        """Return the newest version; None if there is no record, or it is deleted."""
+        entries = self._records.get(key)
+        return entries[0] if entries and entries[0].value is not None else None
+
+    def find(self, key: str, version: Version) -> Entry | None:
+        number, replica = version.number, version.replica
+        return next((e for e in self._records.get(key, ()) if e.number == number and e.replica == replica), None)
+
+    def versions(self, key: str) -> Sequence[Entry]:
+        return self._records.get(key, ())
+
+    def put(self, key: str, entry: Entry) -> bool:
+        """Return True if the entry was stored, False if it is a duplicate or older than all of a full list."""
+        if key.startswith(LEDGER):
+            return self.put_row(key, entry)
+        entries = self._records.get(key)
+        if entries is None:
+            self._records[key] = (entry,)
+            self._keys.add(key)
+            self.bytes += KEY + bytes_of(key) + entry.bytes
+            if entry.value is None:
+                self._note_newest(key, None, entry)
+            return True
+        at = _place(entries, entry) if entries[0].is_newer(entry) else 0
+        if at < len(entries) and not entry.is_newer(entries[at]):
+            held = entries[at]
+            assert held.value == entry.value and held.id == entry.id, f"two updates are {key} {entry.version}"
+            return False
+        if at >= self.max_versions:
+            return False
+        self.bytes += entry.bytes - (entries[-1].bytes if len(entries) >= self.max_versions else 0)
+        if at == 0 and (self.deleted or entry.value is None):
+            self._note_newest(key, entries[0], entry)
+        if len(entries) < MANY:
+            self._records[key] = (*entries[:at], entry, *entries[at : self.max_versions - 1])
+            return True
+        if key not in self._long:
+            self._long[key] = self._records[key] = list(entries)
+        self._long[key].insert(at, entry)
+        del self._long[key][self.max_versions :]
+        return True
+
+    def put_row(self, key: str, entry: Entry) -> bool:
+        """Do the same as `put` for a key of the ledger, which keeps one version."""
+        if key not in self._records:
+            self._keys.add(key)
+            self.ledger_rows += 1
+            self.bytes += KEY + bytes_of(key) + entry.bytes
+        elif entry.is_newer(old := self._records[key][0]):
+            self.bytes += entry.bytes - old.bytes
+            self.ledger_tombstones.pop(key, None)
+        else:
+            return False
+        self._records[key] = (entry,)
+        if entry.value is None:
+            self.ledger_tombstones[key] = None
+        return True
+
+    def keep(self, most: int) -> None:
+        """Keep at most so many versions of each record from now on."""
+        if most < self.max_versions:
+            self._long.clear()
+            for key, entries in self._records.items():
+                if len(entries) > most:
+                    self.bytes -= sum(entry.bytes for entry in entries[most:])
+                if len(entries) > min(most, MANY - 1):
+                    self._records[key] = tuple(entries[:most])
+        self.max_versions = most
+
+    def _note_newest(self, key: str, before: Entry | None, entry: Entry) -> None:
+        """Count the records that are deleted."""
+        if before is not None and before.value is None:
+            self.deleted -= 1
+        if entry.value is None:
+            self.deleted += 1
+            self.deleted_lately.append(key)
+
+    def remove(self, key: str) -> None:
+        """Remove a record with all its versions, if it is here."""
+        entries = self._records.pop(key, None)
+        if entries is not None:
+            if key.startswith(LEDGER):
+                self.ledger_rows -= 1
+                self.ledger_tombstones.pop(key, None)
+            else:
+                self.deleted -= entries[0].value is None
+            self._long.pop(key, None)
+            self._keys.remove(key)
+            self.bytes -= KEY + bytes_of(key)
+            for entry in entries:
+                self.bytes -= entry.bytes
+
+    def copy(self) -> Store:
+        """Return another store with the same entries."""
+        made = Store(self.max_versions)
+        made.bytes = self.bytes
+        made._records = {key: tuple(entries) for key, entries in self._records.items()}
+        made._keys = self._keys.copy()
+        made.deleted, made.deleted_lately = self.deleted, list(self.deleted_lately)
+        made.ledger_rows, made.ledger_tombstones = self.ledger_rows, dict(self.ledger_tombstones)
+        return made
+
+    def grows(self, key: str, value: str | None) -> bool:
+        """Return True if another version with that value takes more memory than the one that it pushes out, if any."""
+        entries = self._records.get(key, ())
+        return len(entries) < self.max_versions or bytes_of(value) > bytes_of(entries[-1].value)
+
+    def keep_encoded(self, entry: Entry, encoded: bytes) -> None:
+        """Keep the encoded form of an entry that is here."""
+        entry.encoded = encoded
+        self.bytes += len(encoded) + STRING
+
+    def page(
+        self, start: str, limit: int, prefix: str = "", ledger: bool = False
+    ) -> tuple[dict[str, list[list[str]]], str | None]:
+        """Return up to `limit` records from key `start` on, as many as fit a reply, and the key to go on with.
+
+        All have keys that begin with `prefix`. Where many are deleted the page may be short, and even empty. Keys are
+        given and returned as clients know them.
+        """
+        found: dict[str, list[list[str]]] = {}
+        room = PAGE
+        start, prefix = stored_key(max(start, prefix), ledger), stored_key(prefix, ledger)
+        keys = self._keys.irange(start)
+        if start < LEDGER:
+            keys = chain(self._keys.irange(start, LEDGER, (True, False)), self._keys.irange(AFTER_LEDGER))
+        for key in keys:
+            if not key.startswith(prefix):
+                break
+            if len(found) == limit or room <= 0:
+                return found, client_key(key)
+            versions = shown(self._records[key])
+            room -= len(key) + sum(40 + len(value) for _, value in versions)
+            if versions:
+                found[client_key(key)] = versions
+        return found, None
+
+    def dump(self, keys: Iterable[str] | None = None) -> Iterator[list[Any]]:
+        """Return everything as it is now, for a node that joins, a key in as many pieces as its versions need; or only
+        what is here of some `keys`.
+
+        Entries that are put meanwhile are not in it.
+        """
+        if keys is None:
+            records = self._records.copy()
+            records.update((key, tuple(entries)) for key, entries in self._long.items())
+        else:
+            records = {key: tuple(self._records[key]) for key in keys if key in self._records}
+        return (
+            [key, [[e.number, e.replica, e.value, e.id] for e in some]]
+            for key, entries in records.items()
+            for some in batches(entries, lambda entry: 60 + len(entry.value or ""))
+        )
+
+    def fill(self, rows: Iterable[tuple[str, int, int, str | None, str | None]]) -> None:
+        """Fill an empty store: a row for each version, those of a key together, the newest first.
+
+        For many keys this takes half the time of `put`.
+        """
+        taken = 0
+        last: str | None = None
+        entries: list[Entry] = []
+        for key, number, replica, value, id in rows:
+            if key != last:
+                if last is not None:
+                    self._records[last] = tuple(entries)
+                taken += KEY + bytes_of(key)
+                last, entries = key, []
+                if key.startswith(LEDGER):
+                    self.ledger_rows += 1
+                    if value is None:
+                        self.ledger_tombstones[key] = None
+                elif value is None:
+                    self.deleted += 1
+                    self.deleted_lately.append(key)
+            entry = Entry(number, replica, value, id, None)
+            taken += entry.bytes
+            entries.append(entry)
+        if last is not None:
+            self._records[last] = tuple(entries)
+        self.bytes += taken
+        self._keys.update(self._records)
+
+    def load(self, dumped: list[Any]) -> None:
+        """Add a part of a dump."""
+        for key, entries in dumped:
+            for number, replica, value, id in entries:
+                self.put(key, Entry(number, replica, value, id, None))
+
+
+def _place(entries: Sequence[Entry], entry: Entry) -> int:
+    """Return how many of the entries, newest first, are newer than `entry`."""
+    return bisect_left(entries, True, key=lambda each: not each.is_newer(entry))
+
+
+def shown(entries: Sequence[Entry]) -> list[list[str]]:
+    """Return versions as replies show them: `[[VERSION, VALUE], …]`, newest first; those since the last deletion."""
+    return [[str(entry.version), entry.value] for entry in takewhile(lambda entry: entry.value is not None, entries)]  # type: ignore[list-item]

@@ -1,0 +1,177 @@
+"""The state that a replica recovers from its disk.
+
+The entries are replayed by the same state machine that made them. A restarted node is a new incarnation, which asks to
+join. Until it is in a view, it uses the recovered state to vote in changes of the view that it was in last. So a group
+that has stopped as a whole goes on from its disks, and a member that was away gets only what it missed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from attrs import Factory, define
+from msgspec.structs import replace
+
+from dida.base.timestamps import Timestamp
+from dida.protocols.replication.records import Range
+from dida.protocols.replication.views import Member, View
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.entries import (
+    Began,
+    Collected,
+    Committed,
+    Complete,
+    Copied,
+    Dropped,
+    Entered,
+    Entry,
+    FencedRun,
+    Forgotten,
+    Held,
+    Logged,
+    Noted,
+    Promised,
+    Refused,
+    Truncated,
+)
+from dida.storage.replication.records.executed import ReplyCache, not_applied
+from dida.storage.replication.records.store import Store
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.state.snapshot import Snapshot
+
+
+@define
+class Recovered:
+    """What a restarted node has of its former life."""
+
+    state: ReplicaState
+    component: str = ""
+    """Its incarnation in that view; empty if it was in none."""
+    view: View | None = None
+    """The view that it was in last; None if it was in none."""
+    base: Timestamp = Factory(dict)
+    """The state with which that view began."""
+    complete: bool = False
+    """True if all members of that view are known to have entered it."""
+    promised: tuple[int, str] = (0, "")
+    noted: View | None = None
+    """The view that began without it when it shut down in order."""
+    copy: ReplicaState | None = None
+    """The state of others, with which a view may have begun that this node did not hear of."""
+    copied: str = ""
+    """The view whose state that is."""
+
+
+class Recovery:
+    """A former life, as its entries are replayed one by one; ages begin at 0 again."""
+
+    def __init__(self, config: Config, me: Member, now: float) -> None:
+        self._config = config
+        self._me = me
+        self._now = now
+        self._context = ReplicaContext(config, me)
+        self.recovered = Recovered(ReplicaState(self._context, Store(0), ReplyCache(config.session_ttl)))
+        self.life = ""
+        """The incarnation that wrote the latest entries, if that is known."""
+        self._coming: Snapshot | None = None
+        """A snapshot of others of which parts are missing yet."""
+        self._copy: ReplicaState | None = None
+        """Their state, which a view may begin with: it replaces the recovered state when that view is entered."""
+        self._whole = False
+        """True if that has all records, not only those that had changed."""
+        self.replaced = False
+        """True if the recovered records were replaced as a whole."""
+
+    @property
+    def copying(self) -> bool:
+        """True while there is a copy of others' state, or a part of it, that no view has begun with."""
+        return self._coming is not None or self._copy is not None or self.recovered.copy is not None
+
+    def go_on(self) -> None:
+        """Go on in the recovered view."""
+        view = self.recovered.view
+        if view is not None:
+            self._context.me = view.member(self.recovered.component) or self._me
+            self._context.enter(view, self.recovered.base)
+
+    def take(self, entry: Entry) -> None:
+        """Replay the next entry."""
+        recovered, now = self.recovered, self._now
+        state = self._copy or recovered.state
+        match entry:
+            case Logged():
+                state.accept([Range(r.stream, r.seq - 1, (r,)) for r in entry.records], now)
+            case Committed():
+                records = [replace(state.prepared[key].record, seq=seq) for key, seq in entry.places]
+                state.accept([Range(r.stream, r.seq - 1, (r,)) for r in records], now)
+            case Truncated():
+                state.truncate_again(entry.upto)
+            case Held():
+                state.prepare(entry.prepared)
+            case Dropped():
+                state.drop_prepared(*entry.keys)
+            case Refused():
+                state.refuse(entry.id, entry.lowest, not_applied(entry.words, entry.after), now)
+            case FencedRun():
+                state.fence(entry.run, entry.epoch, now)
+            case Forgotten():
+                for name in entry.sessions:
+                    state.executed.forget(name, entry.ended)
+            case Collected():
+                state.collect(entry.keys)
+            case Began():
+                self.end()
+                self.life = entry.component
+                recovered.state.store.keep(entry.versions)
+            case Promised():
+                recovered.promised = max(recovered.promised, (entry.number, entry.leader))
+            case Complete():
+                recovered.complete = recovered.view is not None and recovered.view.name == entry.view
+            case Noted():
+                recovered.noted = entry.view
+            case Copied():
+                if self._coming is None or entry.first:
+                    self._coming = Snapshot.for_state(recovered.state)
+                self._coming.take(entry.part, entry.held, now)
+                if entry.view:
+                    self._whole = self._coming.changed is None
+                    self._copy = self._coming.install_beside(recovered.state, now)
+                    self._coming = None
+                    recovered.copied = entry.view
+            case Entered():
+                self._enter(entry)
+        state.committed.clear()
+
+    def end(self) -> Recovered:
+        """End this life, and return what it has left; there may be another one."""
+        if self._copy is not None:
+            self.recovered.copy = self._copy
+        self._coming = self._copy = None
+        return self.recovered
+
+    def _enter(self, entry: Entered) -> None:
+        recovered, view = self.recovered, entry.view
+        copy = self._copy or recovered.copy
+        if copy is not None and entry.copied == recovered.copied:  # else it began with what it had itself
+            recovered.state = copy
+            self.replaced = self.replaced or self._whole
+        if entry.component == self.life:
+            self._coming = None  # else the life before has entered a view, and the parts go on to come
+        self._copy = recovered.copy = None
+        recovered.component, recovered.view, recovered.base, recovered.noted = entry.component, view, entry.base, None
+        recovered.complete = len(view.members) == 1
+        recovered.promised = max(recovered.promised, (view.number, view.leader))
+        self.go_on()
+        live = [member.component for member in view.members]
+        recovered.state.transactions |= view.transactions
+        recovered.state.settle(entry.base, entry.found, live, (), self._now, keep=entry.keep)
+        recovered.state.committed.clear()
+
+
+def replay(entries: Iterable[Entry], config: Config, me: Member, now: float) -> Recovered:
+    """Return the former life that wrote these entries."""
+    recovery = Recovery(config, me, now)
+    for entry in entries:
+        recovery.take(entry)
+    return recovery.end()

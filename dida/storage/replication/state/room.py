@@ -1,0 +1,128 @@
+"""How much memory the state of a replica takes, about, and whether there is room for a write.
+
+It is computed from the counts and sizes of records, log and remembered replies, and from what their objects take in
+this Python: that costs nothing, and the same writes are refused wherever they come from. The service measures what a
+node takes before it has a record (`Config.own_memory`). Replication goes on however much is used: a member that refused
+what the others have would not be a member.
+"""
+
+from __future__ import annotations
+
+from attrs import define
+
+from dida.protocols.wire.messages import Ok, Reply
+from dida.storage.replication.records.operations import ReplicaRequest
+from dida.storage.replication.records.store import Store, bytes_of
+from dida.storage.replication.state.replica_state import ReplicaState
+
+MIB = 2**20
+WARN_AT = 0.8
+"""Share of the limit from which on the node warns."""
+CALM_AT = 0.7
+"""Share of the limit below which it may warn again."""
+OVERWRITING = 1.05
+"""Share of the limit up to which writes go on that only replace a version: the log has both for a while."""
+LEDGER_RESERVE = 1.15
+"""Share of the limit up to which the ledger may grow, so that accepted runs can finish in a full store."""
+LEDGER_BRAKE = 1.1
+"""Share of the limit above which the ledger starts nothing, so that it can still record outcomes and cancellations."""
+SHORTAGE = 60.0
+"""Seconds that memory still counts as short after it was above `WARN_AT`, so that a bulk delete frees all of it."""
+LOGGED = 500
+"""Bytes that a record in the log takes beside its key, its value and the 100 bytes that the log counts."""
+ANSWERED = 600
+"""Bytes that the reply to an update takes beside its words."""
+SESSION = 450
+"""Bytes of a session of update ids, beside its replies; and of the name of an expired one, at most."""
+
+
+def used(state: ReplicaState) -> int:
+    """Return how many bytes this node takes, about."""
+    log, executed = state.log, state.executed
+    records = state.store.bytes + log.bytes + LOGGED * log.size
+    answers = executed.bytes + ANSWERED * executed.size + SESSION * executed.sessions
+    return state.context.config.own_memory + records + answers
+
+
+def refusal(state: ReplicaState, key: str, value: str | None) -> str:
+    """Return why there is no room for another version of a record; empty if there is."""
+    if state.context.log_corrupt:
+        return "the log in --data is corrupt, so this node is read-only: see its output for how to recover"
+    if state.context.is_full:
+        return "the disk of --data is full: make room on it"
+    most = state.context.config.max_memory
+    if most is None or value is None:  # a delete is the only way to free memory
+        return ""
+    taken = used(state)
+    if taken < most or (taken < OVERWRITING * most and not state.store.grows(key, value)):
+        return ""
+    return _out_of_memory(state, taken, most)
+
+
+def update_refusal(state: ReplicaState, op: ReplicaRequest) -> str:
+    """Return why there is no room for all that an update writes; empty if there is."""
+    why, most = refusal(state, op.key, op.value), state.context.config.max_memory
+    if why or op.transaction is None or most is None or (taken := used(state)) < most:
+        return why
+    writes = op.transaction.writes
+    if not op.ledger:
+        return next(filter(None, (refusal(state, key, value) for key, value in writes.items())), "")
+    if taken < LEDGER_RESERVE * most or sum(_growth(state.store, key, value) for key, value in writes.items()) <= 0:
+        return ""
+    return _out_of_memory(state, taken, most)
+
+
+def _growth(store: Store, key: str, value: str | None) -> int:
+    old = store.newest(key)
+    return bytes_of(value) - bytes_of(old.value if old is not None else None)
+
+
+def with_capacity(state: ReplicaState, op: ReplicaRequest, reply: Reply) -> Reply:
+    """Return the reply; the `ok` of a ledger commit also says whether the store is full, and whether it lacks disks."""
+    if op.transaction is None or not op.ledger or not isinstance(reply, Ok):
+        return reply
+    most, view = state.context.config.max_memory, state.context.view
+    flags: dict[str, object] = {}
+    if view is not None and not view.disks:
+        flags["memory"] = True
+    if most is not None and (taken := used(state)) >= most:
+        flags |= {"crowded": True, "limit": most}
+        if taken >= LEDGER_BRAKE * most:
+            flags["brimming"] = True
+    return Ok((), {**reply.object, **flags}) if flags else reply
+
+
+def _out_of_memory(state: ReplicaState, taken: int, most: int) -> str:
+    state.context.refused_for_room = True
+    return f"{taken // MIB} of {most // MIB} MiB are used: give the storage nodes more (--max-memory), or add nodes"
+
+
+@define
+class Gauge:
+    """The lines for the log as memory fills."""
+
+    _level: float = 0.0
+
+    def look(self, state: ReplicaState) -> str:
+        """Return a line for the log if the node comes near its limit, or reaches it; else an empty string."""
+        most = state.context.config.max_memory
+        if most is None:
+            return ""
+        taken = used(state)
+        share = taken / most
+        if share < CALM_AT:
+            self._level = 0.0
+        refused, state.context.refused_for_room = state.context.refused_for_room, False
+        # a log that was cut since the refusal may have brought it below the limit again
+        level = 1.0 if refused or share >= 1.0 else WARN_AT if share >= WARN_AT else 0.0
+        if level <= self._level:
+            return ""
+        self._level = level
+        text = f"memory: {taken // MIB} of {most // MIB} MiB (--max-memory) are used"
+        return f"{text}: writes that need more are refused (storage-full)" if level == 1.0 else text
+
+
+def warns(state: ReplicaState) -> bool:
+    """Return True if the node is near its limit, or above."""
+    most = state.context.config.max_memory
+    return most is not None and used(state) >= WARN_AT * most

@@ -1,0 +1,157 @@
+"""Snapshots: the state of a replica as one atomic copy for a node that joins, in parts that fit on a line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from attrs import define, field
+
+from dida.base.timestamps import Timestamp, merged
+from dida.protocols.replication.records import Record
+from dida.protocols.replication.views import Counts
+from dida.storage.replication.base.batches import batches
+from dida.storage.replication.records.changes import Recent
+from dida.storage.replication.records.executed import ReplyCache, bytes_of_dumped
+from dida.storage.replication.records.log import Place, bytes_of
+from dida.storage.replication.records.store import Entry, Store
+from dida.storage.replication.state.replica_state import ReplicaState
+
+NOT_STORED = ("before_heartbeats", "certain", "last_ids")
+"""The members of the last part that the receiver keeps only in memory."""
+
+
+def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = None) -> Iterator[dict[str, Any]]:
+    """Return the parts of a snapshot taken now; each is made when it is asked for.
+
+    `changed`: the keys of the records that are not as the receiver has them from its disk; None: all.
+    """
+    dropped: Iterator[dict[str, Any]] = iter(())
+    if changed is not None:
+        changed = sorted(changed)
+        dropped = iter([{"changed": some} for some in batches(changed, len)] or [{"changed": []}])
+    held = [state.held[place] for place in sorted(state.held)]
+    end = {
+        "value_ts": state.value_ts,
+        "have": state.log.have,
+        "cuts": dict(state.final_counts),
+        "before_heartbeats": dict(state.before_heartbeats),
+        "certain": dict(state.certain),
+        "last_ids": dict(state.last_ids),
+        "deleted": state.highest_deleted,
+        "deleted_row": state.highest_deleted_row,
+        "transactions": state.transactions,
+    }
+    if state.version_floor:
+        end["version_floor"] = state.version_floor
+    return chain(
+        dropped,
+        ({"records": some} for some in batches(state.store.dump(changed), _bytes_of_versions)),
+        ({"executed": some} for some in batches(state.executed.dump(now), _bytes_of_answers)),
+        ({"expired": some} for some in batches(state.executed.expired_sessions, len)),
+        ({"held": some} for some in batches(held, bytes_of)),
+        (end,),
+    )
+
+
+@define
+class Snapshot:
+    """The snapshot of another replica as it comes in, part by part."""
+
+    store: Store
+    executed: ReplyCache
+    held: dict[Place, Record] = field(factory=dict)
+    final_counts: dict[str, int] = field(factory=dict)
+    before_heartbeats: Timestamp = field(factory=dict)
+    certain: Timestamp = field(factory=dict)
+    last_ids: dict[str, str] = field(factory=dict)
+    value_ts: Timestamp = field(factory=dict)
+    have: Timestamp = field(factory=dict)
+    changed: set[str] | None = None
+    """The keys whose records it replaces; None: all."""
+    highest_deleted: int = 0
+    highest_deleted_row: int = 0
+    transactions: bool = False
+    version_floor: int = 0
+
+    @classmethod
+    def for_state(cls, state: ReplicaState) -> Snapshot:
+        """Return an empty snapshot with the limits of `state`."""
+        return cls(Store(state.store.max_versions), ReplyCache(state.executed.ttl))
+
+    def take(self, part: Mapping[str, Any], held: Iterable[Record], now: float) -> None:
+        """Add the next part; `held` are the records that it has under that name."""
+        if "changed" in part:
+            self.changed = (self.changed or set()).union(part["changed"])
+        self.store.load(part.get("records", []))
+        self.executed.load(part.get("executed", []), part.get("expired", []), now)
+        self.held.update({(record.stream, record.seq): record for record in held})
+        if "have" in part:
+            self.value_ts, self.have = dict(part["value_ts"]), dict(part["have"])
+            self.final_counts = dict(part["cuts"])
+            self.before_heartbeats = dict(part.get("before_heartbeats", {}))
+            self.certain = dict(part.get("certain", {}))
+            self.last_ids = dict(part.get("last_ids", {}))
+            self.highest_deleted = part.get("deleted", 0)
+            self.highest_deleted_row = part.get("deleted_row", 0)
+            self.transactions = part.get("transactions", False)
+            self.version_floor = part.get("version_floor", 0)
+
+    @property
+    def counts(self) -> Counts:
+        return Counts(merged(self.final_counts, self.have), self.before_heartbeats, self.certain, self.last_ids)
+
+    def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
+        """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
+        keys = state.store if self.changed is None else sorted(self.changed)
+        stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
+        unapplied = (*state.held.values(), *(each.record for each in state.prepared.values()))
+        held = ((w.key, Entry(w.number, r.replica, w.value, r.id, None)) for r in unapplied for w in r.writes)
+        last, there = None, set()
+        for key, mine in chain(stored, held):
+            if key != last:
+                last, there = key, {(each.number, each.replica, each.value) for each in self.store.versions(key)}
+            if (mine.number, mine.replica, mine.value) not in there:
+                yield {"key": key, "version": str(mine.version), "value": mine.value}
+
+    def install(self, state: ReplicaState, now: float) -> None:
+        """Replace whatever is in `state` by this snapshot, which is complete."""
+        if self.changed is None:
+            state.store = self.store
+        else:
+            for key in self.changed:
+                state.store.remove(key)
+            state.store.load(list(self.store.dump()))
+        state.forget_dependencies()
+        state.executed, state.held = self.executed, self.held
+        state.away.clear()
+        state.value_ts, state.final_counts = self.value_ts, self.final_counts
+        state.before_heartbeats = self.before_heartbeats
+        state.certain = self.certain
+        state.last_ids = self.last_ids
+        state.highest_deleted = max(state.highest_deleted, self.highest_deleted)
+        state.recent = Recent(before=dict(self.value_ts))
+        state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)
+        state.transactions = self.transactions
+        state.version_floor = max(state.version_floor, self.version_floor)
+        state.set_prepared(())
+        state.log.restart(self.have)
+        state.apply_held(now)
+
+    def install_beside(self, state: ReplicaState, now: float) -> ReplicaState:
+        """Return what `install` would make of `state`, which keeps its records."""
+        new = ReplicaState(state.context, self.store, self.executed)
+        if self.changed is not None:
+            new.store = state.store.copy()
+            new.unsettled = dict(state.unsettled)
+        self.install(new, now)
+        return new
+
+
+def _bytes_of_versions(item: list[Any]) -> int:
+    return len(item[0]) + sum(60 + len(entry[2] or "") for entry in item[1])
+
+
+def _bytes_of_answers(item: list[Any]) -> int:
+    return len(item[0]) + sum(map(bytes_of_dumped, item[4]))

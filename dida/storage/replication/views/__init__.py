@@ -1,0 +1,1 @@
+"""Who the members are: changes of the view, joining, leaving and rival sides. Read `membership` first."""

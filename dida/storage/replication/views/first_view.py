@@ -1,0 +1,351 @@
+"""How nodes that are in no view begin one: a new group, or one that goes on from its disks.
+
+A new group waits for all named nodes until the start deadline. A group that has stopped goes on from the last view that
+its nodes have recovered, which is an ordinary change of that view. In a cluster, witnesses can break a tie
+(`dida.protocols.replication.quorums`). They get a snapshot first and become members of the new view, which serves only
+once they have entered it. Like other joiners, they have no say in which prepared records are committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import define
+
+from dida.protocols.replication.quorums import Voters, is_quorum
+from dida.protocols.replication.views import Join, Member, View, votes_of
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.detection import FOREVER
+from dida.storage.replication.views.joining import Joining
+from dida.storage.replication.views.sides import gives_way
+
+PATIENCE = 2.0
+"""Seconds after which a node reports which others it waits for."""
+LOOK_AROUND = 1.0
+"""Seconds that a node looks for named nodes that are not there before it begins without them."""
+ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
+ON_THEIR_VOLUMES = "they may have the latest records (if their data is gone for good, see dida recover)"
+DAMAGED = (
+    "its folder was damaged, and it waits for a node that has the records; if there is none, "
+    "begin with a backup (dida restore), or without records by removing the new folder"
+)
+NEVER_EMPTY = (
+    "it has no records, and a cluster's server never starts an empty group: it waits for the other servers "
+    "(if its disk is not mounted, mount it; if all records are lost, see dida recover)"
+)
+
+
+@define
+class FirstView:
+    """One replica's choice of the members of the view that it begins."""
+
+    context: ReplicaContext
+    joining: Joining
+    era: int = 0
+    """That of the view whose members were chosen last."""
+    awaited: tuple[str, ...] = ()
+    """The ids of the nodes without which this one does not begin yet."""
+    _holders: tuple[Member, ...] = ()
+    """The chosen members that have recovered the view which is changed."""
+    _is_complete: bool = False
+    """True if one of them knows that this view was complete."""
+    _outranked: float = -FOREVER
+    """When a node with a newer view on its disk was last present."""
+
+    def returning(self) -> frozenset[str]:
+        """Return the incarnations of the chosen members that were members of the view which is changed."""
+        return frozenset(member.component for member in self._holders)
+
+    def voters(self) -> tuple[Voters, ...]:
+        """Return whose quorums the change needs. Before the first view, any incarnation of a named node counts."""
+        if not self.context.config.majority:
+            return ()
+        if (view := self._recovered_view) is not None:
+            return view.voters(self._is_complete)
+        return (Voters(tuple(map(str, sorted({self.context.me.replica, *self._others_named})))),)
+
+    def members(self, started: float, fenced: bool, now: float) -> tuple[Member, ...] | None:
+        """Return the members of the view that this node begins, or None if it has to wait or another one begins it.
+
+        `started` is when this incarnation began to ask, and `fenced` is True if an earlier one was in this process.
+        """
+        config = self.context.config
+        self.joining.witnesses = self._holders = ()
+        if now - self.joining.view_met < 2 * config.ping_timeout:
+            self.awaited = ()
+            return None
+        waited = now - max(started, self.joining.view_met)
+        others = self.joining.present(now)
+        if self._is_outranked(others):
+            self._outranked = now
+        elif not config.majority:  # the node with the newer view may only be restarting
+            waited = min(waited, now - self._outranked)
+        if self._recovered_view is None:
+            return self._new_group(others, waited, fenced)
+        requests = [self.joining.request(), *others]
+        if config.majority:
+            return self._go_on_with_quorum(requests, waited, now)
+        return self._go_on_with_any(requests, waited, now)
+
+    @property
+    def _recovered_view(self) -> View | None:
+        recovered = self.joining.recovered_in_use
+        return recovered.view if recovered is not None else None
+
+    @property
+    def _others_named(self) -> set[int]:
+        return {named.replica for named in self.joining.named if str(named.address) != self.context.me.url}
+
+    def _is_outranked(self, others: Sequence[Join]) -> bool:
+        """Return True if another node has recovered a newer view than this one, and does not give way."""
+        mine = self._recovered_view
+        if any(each.counts is not None for each in others):
+            others = _contenders([self.joining.request(), *others])
+        return any(mine is None or view.rank > mine.rank for view in _views_of(others))
+
+    # --- a new group ----------------------------------------------------------------------------
+
+    def _new_group(self, others: Sequence[Join], waited: float, fenced: bool) -> tuple[Member, ...] | None:
+        """Choose all named nodes, or those that are present at the start deadline.
+
+        A fenced node waits for the deadline. A node with a disk waits for all whose disks may have a state.
+        """
+        context, joining = self.context, self.joining
+        present = {request.member.replica: request.member for request in others}
+        named = self._others_named
+        absent = [each.id for each in joining.named if each.replica in named - set(present)]
+        if context.servers is not None:
+            self.awaited = tuple(absent)
+        if context.servers is not None or joining.damaged:
+            if waited >= PATIENCE and not joining.loaded:
+                context.note_once(NEVER_EMPTY if context.servers is not None else DAMAGED)
+            return None
+        is_late = waited >= context.config.start_deadline
+        if context.disk is not None and not context.config.begin:
+            is_late = joining.loaded != "" and waited >= context.config.older_deadline
+        if not is_late and (fenced or absent or joining.loaded):
+            if context.disk is not None and not joining.loaded:
+                why = "a group begins when all nodes of --storage are there (--begin: without them)"
+                self._wait_for(absent, why, waited)
+            return None
+        self.awaited = ()
+        if having := [each.member.id for each in others if each.recovered is not None or each.has_unloaded_state]:
+            self._wait_for(having, "the state of the last view is on their disks", waited)
+            return None
+        if joining.loaded:
+            present.clear()  # the giver of its snapshot is gone, and the others get that state when they join
+        members = _in_order([context.me, *(m for m in present.values() if m.replica in named or is_late)])
+        if members[0] is not context.me or not is_quorum(votes_of(members), self.voters()):
+            return None
+        return members
+
+    # --- going on from the disks ----------------------------------------------------------------
+
+    def _go_on_with_any(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
+        """With `available`: go on from the newest view that is present and gives way to no other.
+
+        It begins a new era if some members are missing, or if a higher view gives way.
+        """
+        contenders = _contenders(requests)
+        newest = _views_of(contenders)[0]
+        highest = _views_of(requests)[0]
+        is_takeover = highest.rank > newest.rank
+
+        # A node that gives way cannot speak for the absent members of its side, which may have later updates. Only
+        # a view that has stepped down shortens the wait, since it would otherwise be serving by now.
+        has_stepped_down = any(each.kept_running for each in requests if each not in contenders)
+        sides = [contenders] if has_stepped_down else [contenders, requests]
+        views = []
+        for nodes in sides:
+            view, wait, why = self._last_view(nodes)
+            if has_stepped_down:
+                wait = min(wait, self._start_wait)
+            if not self._has_waited(view, requests, waited, wait, why):
+                return None
+            views.append(view)
+
+        self.era = max(view.era for view in views)
+        missing = dict.fromkeys(member.id for view in views for member in _members_without_state(view, requests))
+        if missing or is_takeover:
+            self.era = max(self.era, highest.era, int(self.context.config.day + now)) + 1
+        if missing:
+            risk = "once this group takes an update, those that only they have are lost"
+            self.context.note_once(f"forced start without {', '.join(missing)}: {risk}")
+
+        holders = _holders_of(newest, requests)
+        if is_takeover:  # an older release would not lead this change, so it joins afterwards
+            holders = [each for each in holders if each.counts is not None] or holders
+        return self._lead(holders)
+
+    def _last_view(self, requests: Sequence[Join]) -> tuple[View, float, str]:
+        """Return the newest view that these nodes know of, the seconds to wait for its members, and the reason."""
+        newest = _views_of(requests)[0]
+        noted = max((each.noted for each in requests if each.noted), key=lambda view: view.rank, default=newest)
+        if noted.rank > newest.rank:
+            return noted, self.context.config.older_deadline, "they kept running after this node shut down"
+        return newest, self._start_wait, "they were in the last view"
+
+    @property
+    def _start_wait(self) -> float:
+        return max(self.context.config.start_deadline, self.context.config.ping_timeout)
+
+    def _go_on_with_quorum(self, requests: Sequence[Join], waited: float, now: float) -> tuple[Member, ...] | None:
+        """With `majority`: go on from the newest view whose quorum is present.
+
+        An older view may be chosen, since its quorum shows that no later one has served: a member of such a view would
+        be among the voters, and would have recovered that view instead.
+        """
+        config = self.context.config
+        views = _views_of(requests)
+        view = next((each for each in views if _has_quorum(each, requests, ())), views[0])
+        witnesses = [] if _has_quorum(view, requests, ()) else _witnesses_of(view, requests)
+        full = ", ".join(each.member.id for each in witnesses if each.full)
+        witnesses = [each for each in witnesses if not each.full]
+        if not _has_quorum(view, requests, [each.member for each in witnesses]):
+            newest = _holders_of(view, requests)[0].member.id
+            why = ON_THEIR_DISKS.format(newest=newest) if self.context.servers is None else ON_THEIR_VOLUMES
+            if full:
+                why = f"{full} cannot step in until there is room on the full disk"
+            self._wait_for(_missing(view, requests) or self._absent(requests), why, waited)
+            return None
+        self.context.speeds.allow_for(each.sync for each in requests)
+        # A member that cannot be heard may hold a lease for one timeout after this node last answered it. After a stop
+        # of the whole group, the missing members also get time to return, since they may have the latest plain writes.
+        wait = config.ping_timeout
+        if not any(each.kept_running for each in requests):
+            wait = max(wait, config.start_deadline)
+        if not self._has_waited(view, requests, waited, wait, "they were in the last view"):
+            return None
+        holders = _holders_of(view, requests)
+        self.era = view.era
+        self._is_complete = any(each.complete for each in holders)
+        members = self._lead(holders)
+        if members is None or not witnesses:
+            return members
+        loaded = self._load(witnesses, now)
+        return _in_order([*members, *loaded]) if _has_quorum(view, requests, loaded) else None
+
+    def _load(self, witnesses: Sequence[Join], now: float) -> list[Member]:
+        """Give the witnesses their snapshots, and return those that have theirs."""
+        joiners = self.joining.joiners
+        ids = ", ".join(each.member.id for each in witnesses)
+        self.context.note_once(f"goes on without the other half of its view once {ids} has a copy of the records")
+        self.joining.witnesses = tuple(each.sender for each in witnesses)
+        for request in witnesses:
+            joiner = joiners.by_replica.get(request.member.replica)
+            if joiner is None or joiner.request is not request:
+                joiner = joiners.add(request, now)
+            joiners.give_snapshot(joiner, now)
+        return [member for member in joiners.ready() if member.component in self.joining.witnesses]
+
+    def _lead(self, holders: Sequence[Join]) -> tuple[Member, ...] | None:
+        """Return these nodes if this one is the lowest of them, and so leads the change."""
+        members = _in_order([each.member for each in holders])
+        if members[0] is not self.context.me:
+            return None
+        self._holders = members
+        return members
+
+    def _has_waited(self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str) -> bool:
+        """Return True if this node has waited long enough for the members of a view. If not, report for whom."""
+        lacking = _members_without_state(view, requests)
+        gone = [member.id for member in lacking if self._cannot_return(member, view, requests)]
+        awaited = [id for id in _missing(view, requests) if id not in gone]
+        if not lacking:
+            # Other nodes may be serving, or may have gone on without these. They are heard by then.
+            wait = LOOK_AROUND if self._absent(requests) else 0.0
+        elif len(gone) == len(lacking):
+            # Before they ended, they may have passed their state on to a node that is not in that view.
+            awaited = self._absent(requests)
+            wait = min(wait, self._start_wait if awaited else LOOK_AROUND)
+            why = "they may have later updates"
+        if waited >= wait:
+            self.awaited = ()
+            return True
+        then = f"it begins without them after {wait:g} s" if wait < FOREVER else "lost for good: dida data force"
+        self._wait_for(awaited, f"{why} ({then})", waited)
+        return False
+
+    def _cannot_return(self, member: Member, view: View, requests: Sequence[Join]) -> bool:
+        """With `available`: return True if a member's state of that view no longer exists."""
+        if self.context.config.majority:
+            return False
+        if not member.folder:
+            is_back = any(each.member.replica == member.replica for each in requests)
+            return is_back or member.url in self.joining.stopped
+        on_its_disk = _views_of([each for each in requests if each.member.folder == member.folder])
+        return any(each.rank > view.rank for each in on_its_disk)
+
+    def _absent(self, requests: Sequence[Join]) -> list[str]:
+        """Return the ids of the named nodes that are not among these."""
+        absent = self._others_named - {each.member.replica for each in requests}
+        return [named.id for named in self.joining.named if named.replica in absent]
+
+    def _wait_for(self, missing: Sequence[str], why: str, waited: float) -> None:
+        """Report which nodes this one waits for, once that takes a while."""
+        self.awaited = tuple(missing)
+        if missing and waited >= PATIENCE:
+            self.context.note_once(f"waits for {', '.join(missing)}: {why}")
+
+
+def _in_order(members: Sequence[Member]) -> tuple[Member, ...]:
+    return tuple(sorted(members, key=lambda member: member.replica))
+
+
+def _views_of(requests: Sequence[Join]) -> list[View]:
+    """Return the views that these nodes have recovered, the newest first."""
+    views = {each.recovered.name: each.recovered for each in requests if each.recovered is not None}
+    return sorted(views.values(), key=lambda view: view.rank, reverse=True)
+
+
+def _contenders(requests: Sequence[Join]) -> list[Join]:
+    """Return the nodes that have recovered a view, except those that must give way to another of them."""
+    recovered = [each for each in requests if each.recovered is not None]
+    return [each for each in recovered if not gives_way(each, recovered)] or recovered
+
+
+def _members_without_state(view: View, requests: Sequence[Join]) -> list[Member]:
+    """Return the members of a view that have not come back with its state."""
+    votes = votes_of(each.member for each in _holders_of(view, requests))
+    return [member for member in view.members if member.vote not in votes]
+
+
+def _holders_of(view: View, requests: Sequence[Join]) -> list[Join]:
+    """Return the nodes that have recovered a view. A snapshot of it does not count, since it has nothing prepared."""
+    return [each for each in requests if each.recovered is not None and each.recovered.name == view.name]
+
+
+def _has_quorum(view: View, requests: Sequence[Join], witnesses: Sequence[Member]) -> bool:
+    holders = _holders_of(view, requests)
+    votes = votes_of([*(each.member for each in holders), *witnesses])
+    return is_quorum(votes, view.voters(any(each.complete for each in holders)))
+
+
+def _witnesses_of(view: View, requests: Sequence[Join]) -> list[Join]:
+    """Return the nodes that may vote on a change of the view although they have not entered it."""
+    if any(_may_lack_updates(each, view) for each in _holders_of(view, requests)):
+        return []
+    return [each for each in requests if _may_witness(each, view)]
+
+
+def _may_lack_updates(holder: Join, view: View) -> bool:
+    """Return True if a member may have lost updates that it had confirmed. No other member is there to supply them."""
+    former_self = view.life_of(holder.member.folder)
+    return not holder.kept_running and (former_self is None or former_self.lazy)
+
+
+def _may_witness(request: Join, view: View) -> bool:
+    """Return True if a node remembers that it has helped no later view, so that the view is still the latest.
+
+    Only the folder that the view records can know that. An emptied volume has another name. A release that knows
+    nothing of witnesses does not report its last view.
+    """
+    if request.member.folder not in view.tie_breakers:
+        return False
+    return request.last_view is not None and request.last_view < view.rank
+
+
+def _missing(view: View, requests: Sequence[Join]) -> list[str]:
+    """Return the ids of the members of a view that are not among these nodes."""
+    present = {each.member.vote for each in requests}
+    return [member.id for member in view.members if member.vote not in present]

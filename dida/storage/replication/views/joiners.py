@@ -1,0 +1,249 @@
+"""The nodes that this replica brings up to date, so that they can be members of its next view.
+
+A joiner gets a snapshot: one atomic copy of the state, sent in parts. From then on the giver keeps new updates for it
+as for a member, and the change of the view levels it like the others. Only the giver has kept those updates, so a
+snapshot is of no use to any other leader. `dida.storage.replication.views.joining` is the receiving side.
+
+Nothing is committed during a change, and a large snapshot takes so long that levelling the joiner would take seconds.
+So it first catches up by gossip, while the view still serves. Its state is then that of a later snapshot of the same
+giver. It does so in rounds, each with the updates that came during the one before (Ongaro, "Consensus", 2014, 4.2.1).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from attrs import Factory, define
+
+from dida.base.timestamps import Timestamp, covers
+from dida.protocols.replication.gossip import Gossip
+from dida.protocols.replication.views import Join, Load, Member
+from dida.protocols.wire.messages import Epoch
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.detection import FOREVER
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.state.snapshot import parts_of
+from dida.storage.replication.views.losses import beyond
+from dida.storage.replication.views.sides import are_unrelated
+
+MAX_PROMISES = 500
+"""The most promises that are kept for a joiner. Beyond that it gets another snapshot."""
+SMALL_LAG = 4
+"""The most updates that a joiner may lack without catching up first."""
+
+
+@define
+class Round:
+    """One round of a joiner's catching up."""
+
+    goal: Timestamp = Factory(dict)
+    """What the giver had when the round began."""
+    lag: float = FOREVER
+    """How many of those updates the joiner lacked."""
+    is_sending: bool = False
+    """True while gossip is on its way."""
+
+
+@define(eq=False)
+class Joiner:
+    """A node that wants to be a member."""
+
+    request: Join
+    """Its latest request."""
+    heard: float
+    loaded: str = ""
+    """The view whose state it has, once this node can level it."""
+    returns: bool = False
+    """True if it was a member of this view and has recovered that state, so that it needs no snapshot."""
+    copy: int = 0
+    """The number of its snapshot. Parts of two snapshots must never be mixed."""
+    part: dict[str, Any] = Factory(dict)
+    """The part that is on its way."""
+    number: int = 0
+    """The number of that part."""
+    following: dict[str, Any] | None = None
+    """The next part, or None if that one is the last."""
+    parts: Iterator[dict[str, Any]] | None = None
+    """The parts after those two. None while no snapshot is being sent."""
+    asked: float = -FOREVER
+    promises: dict[str, Epoch] = Factory(dict)
+    """The epochs to which runs were fenced since the snapshot was taken."""
+    round: Round | None = None
+    """None if it need not catch up before the view is changed."""
+
+    @property
+    def member(self) -> Member:
+        return self.request.member
+
+
+@define
+class Joiners:
+    """The joiners of one replica, and their snapshots."""
+
+    context: ReplicaContext
+    state: ReplicaState
+    by_replica: dict[int, Joiner] = Factory(dict)
+    _copies: int = 0
+
+    def __iter__(self) -> Iterator[Joiner]:
+        return iter(self.by_replica.values())
+
+    def __len__(self) -> int:
+        return len(self.by_replica)
+
+    @property
+    def _view(self) -> str:
+        """The view whose state this node gives."""
+        return self.context.view_name or self.context.recovered_view
+
+    def add(self, request: Join, now: float) -> Joiner:
+        """Return the joiner for a request, brought up to date with what the request says."""
+        member = request.member
+        joiner = self.by_replica.get(member.replica)
+        if joiner is None or joiner.member.component != member.component:
+            joiner = self.by_replica[member.replica] = Joiner(request, now)
+        joiner.request = request
+        joiner.heard = now
+        has_this_copy = (request.giver, request.copy) == (self.context.incarnation, joiner.copy)
+        joiner.loaded = request.loaded if has_this_copy and member.component in self.state.table else ""
+        return joiner
+
+    def ready(self) -> list[Member]:
+        """Return the joiners that can be levelled."""
+        return [joiner.member for joiner in self if joiner.loaded == self._view and joiner.round is None]
+
+    def returning(self) -> list[Member]:
+        """Return the members that were restarted, and still have this view's state and their vote."""
+        return [joiner.member for joiner in self if joiner.returns]
+
+    def drop(self, url: str) -> None:
+        """Forget the joiner at that address, if there is one."""
+        self.by_replica = {joiner.member.replica: joiner for joiner in self if joiner.member.url != url}
+
+    def drop_silent(self, now: float) -> None:
+        """Forget the joiners that have stopped asking, and keep no more updates for them."""
+        if self.by_replica:
+            timeout = self.context.config.ping_timeout
+            self.by_replica = {joiner.member.replica: joiner for joiner in self if now - joiner.heard < timeout}
+        joining = {joiner.member.component for joiner in self}
+        for incarnation in list(self.state.table):
+            if self.context.member(incarnation) is None and incarnation not in joining:
+                del self.state.table[incarnation]
+
+    def clear(self) -> None:
+        self.by_replica.clear()
+
+    # --- snapshots ------------------------------------------------------------------------------
+
+    def give_snapshot(self, joiner: Joiner, now: float) -> None:
+        """Begin a snapshot for a joiner that lacks the state, or repeat the part that it has not confirmed."""
+        if joiner.loaded == self._view or now - joiner.asked < self.context.reply_time:
+            return
+        if joiner.parts is None:
+            self._copies += 1
+            joiner.copy = self._copies
+            joiner.parts = parts_of(self.state, now, self._changed_keys(joiner.request))
+            joiner.promises.clear()
+            joiner.round = Round() if self.context.view is not None else None
+            self.state.table[joiner.member.component] = dict(self.state.log.have)
+            joiner.part = next(joiner.parts)
+            joiner.following = next(joiner.parts, None)
+            joiner.number = 0
+        self._send_part(joiner, now)
+
+    def _changed_keys(self, request: Join) -> set[str] | None:
+        """Return the keys whose records may differ on the joiner's disk, or None if that is not known."""
+        view, keys = self.state.away.get(request.member.folder, ("", set[str]()))
+        if request.recovered is None or request.recovered.name != view or request.unsure is None:
+            return None
+        return keys.union(request.unsure)
+
+    def _send_part(self, joiner: Joiner, now: float) -> None:
+        joiner.asked = now
+        load = Load(
+            **self.context.stamp(),
+            copy=joiner.copy,
+            part=joiner.number,
+            last=joiner.following is None,
+            state=joiner.part,
+            last_view=joiner.request.last_view,
+            for_witness=self.context.view is None,
+            unrelated=self._is_unrelated(joiner.request),
+        )
+        self.context.send(joiner.member, load)
+
+    def _is_unrelated(self, request: Join) -> bool:
+        view = self.context.view
+        if view is None or request.recovered is None:
+            return False
+        return are_unrelated(view, request.recovered)
+
+    def on_loaded(self, peer: str, message: Load, arrived: bool, now: float) -> None:
+        """Process the reply to a part of a snapshot."""
+        joiner = self._find(peer)
+        if joiner is None or joiner.parts is None or (message.copy, message.part) != (joiner.copy, joiner.number):
+            return
+        if not arrived or message.view != self._view:
+            joiner.parts = None  # it gets another snapshot
+            return
+        joiner.heard = now
+        if joiner.following is None:
+            joiner.loaded = self._view
+            joiner.parts = None
+        else:
+            joiner.part = joiner.following
+            joiner.following = next(joiner.parts, None)
+            joiner.number += 1
+            self._send_part(joiner, now)
+
+    # --- catching up ----------------------------------------------------------------------------
+
+    def catch_up(self, joiner: Joiner) -> None:
+        """Send a joiner that has its snapshot the next of the updates since then, or find that it is ready."""
+        if joiner.round is None or joiner.round.is_sending or joiner.loaded != self._view:
+            return
+        log, known = self.state.log, self.state.table[joiner.member.component]
+        if covers(known, joiner.round.goal):
+            lag = beyond(log.have, known)
+            # A joiner that gains no ground can only be levelled while nothing is committed.
+            if lag <= SMALL_LAG or lag >= joiner.round.lag:
+                joiner.round = None
+                return
+            joiner.round = Round(log.have, lag)
+        joiner.round.is_sending = True
+        ranges = log.since(known, joiner.round.goal)
+        self.context.send(joiner.member, Gossip(**self.context.stamp(), ranges=ranges, hurry=True))
+
+    def on_gossiped(self, peer: str, message: Gossip, have: Timestamp | None, refused: bool) -> None:
+        """Process the reply to such updates. `have` is None if they were refused, or did not get through."""
+        joiner = self._find(peer)
+        if joiner is None or joiner.round is None or not joiner.round.is_sending or message.view != self._view:
+            return
+        joiner.round.is_sending = False
+        if have is None and not refused:
+            return  # the next tick sends them again
+        before = self.state.table[peer]
+        self.state.confirm(peer, have or {})
+        if self.state.table[peer] == before:
+            joiner.round = None  # earlier releases take updates only during the change
+        self.catch_up(joiner)
+
+    def _find(self, incarnation: str) -> Joiner | None:
+        return next((joiner for joiner in self if joiner.member.component == incarnation), None)
+
+    # --- fences of runs -------------------------------------------------------------------------
+
+    def note_promise(self, run: str, epoch: Epoch) -> None:
+        """Keep a promise for the joiners. Their snapshots may lack it, and it is not in the log that levels them."""
+        for joiner in self:
+            if joiner.copy == 0:
+                continue
+            joiner.promises[run] = epoch
+            if len(joiner.promises) > MAX_PROMISES:
+                joiner.parts, joiner.loaded, joiner.copy = None, "", 0
+                joiner.promises.clear()
+
+    def promises(self) -> dict[str, dict[str, Epoch]]:
+        """Return what `note_promise` has kept, by the joiner's incarnation."""
+        return {joiner.member.component: joiner.promises for joiner in self}

@@ -1,0 +1,522 @@
+"""Joining a view: finding the other nodes, asking to be taken in, answering such requests, and taking a snapshot.
+
+A node without a view repeats JOIN to all nodes that it knows. If one of them is in a view, its leader gives the node a
+snapshot (`dida.storage.replication.views.joiners`) and changes the view. If none is, the nodes learn of each other from
+these requests, and `dida.storage.replication.views.first_view` decides who begins.
+
+A node with a disk keeps what it has recovered until it enters a view. A snapshot only sets that state aside, just as it
+does on the disk, because the view that the snapshot is meant for may never begin.
+"""
+
+from __future__ import annotations
+
+from attrs import Factory, define, evolve, field
+from msgspec.structs import replace
+
+from dida.base.addresses import Address, StorageAddress
+from dida.base.timestamps import covers
+from dida.errors import BAD_REQUEST, UNAVAILABLE, UserError
+from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.pings import Heartbeat
+from dida.protocols.replication.records import Record
+from dida.protocols.replication.views import NO_VIEW, Heard, Install, Join, Load, Member, Rank, View
+from dida.protocols.wire.messages import Error, Ok, Reply
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.entries import Copied
+from dida.storage.replication.base.outputs import Discarded, GivenUp, Send
+from dida.storage.replication.base.streams import replica_of
+from dida.storage.replication.detection import FOREVER, Detection
+from dida.storage.replication.state.recovery import Recovered
+from dida.storage.replication.state.replica_state import ReplicaState
+from dida.storage.replication.state.snapshot import NOT_STORED, Snapshot
+from dida.storage.replication.views import sides
+from dida.storage.replication.views.joiners import Joiners
+from dida.storage.replication.views.losses import Losses
+from dida.storage.replication.views.servers import refusal_of_joiner
+
+JOIN_AGAIN = 0.1
+PROBE_AGAIN = 1.0
+FRESH = 1.0
+"""Seconds for which a node that has asked to join counts as present."""
+MAX_UNSURE = 1000
+"""The most keys that a node names when it asks to be taken in again."""
+MAX_ADDRESSES = 1000
+
+
+@define
+class Joining:
+    """One replica's share in joining, as a node that asks and as one that is asked."""
+
+    context: ReplicaContext
+    state: ReplicaState
+    detection: Detection
+    named: tuple[StorageAddress, ...]
+    losses: Losses
+    joiners: Joiners = field(init=False)
+    recovered: Recovered | None = None
+    """What the disk has. None in a view, and without a disk."""
+    loaded: str = ""
+    """Without a view: the view whose state is in use, whether it is recovered or a snapshot."""
+    snapshot_state: ReplicaState | None = None
+    """A snapshot that has set the recovered state aside. The owner uses it from now on, and resets this."""
+    kept_running: bool = False
+    """True if this process has been in a view, so that its recovered state comes from memory and lacks nothing."""
+    witnesses: tuple[str, ...] = ()
+    """The incarnations that this node needs as witnesses."""
+    is_stalled: bool = False
+    """True while too few members of this node's view answer for it to be changed."""
+    remembered: tuple[int, int] = (0, 0)
+    """The highest era and number of the views that joiners have recovered. The next view is higher, so that none of
+    those counts as the newer one after a restart of all nodes."""
+    stopped: set[str] = Factory(set)
+    """URLs of nodes that have announced their shutdown or refused a connection, and have not come back."""
+    asked_at: float = -FOREVER
+    """In a view: when a joiner last asked to be taken in, perhaps before the view began."""
+    view_met: float = -FOREVER
+    """When this node last heard of a view that may take it in."""
+    wanted_at: float = -FOREVER
+    """When the giver of a snapshot last showed that it still needs this node."""
+    entering: float = -FOREVER
+    """When a node outside the view last replied that it is alive, but not in which view, because its disk is slow."""
+    _requests: dict[int, tuple[Join, float]] = Factory(dict)
+    """Without a view: the latest request of each other node without one, and when it came."""
+    _unsure: tuple[str, ...] | None = None
+    """The keys of recovered updates that no other node may have, or None if there are many."""
+    _urls: dict[str, str] = Factory(dict)
+    """The nodes that this one has met, each with the view from which it last sent a probe, if any."""
+    _probed: float = -FOREVER
+    _told: str = ""
+    """The view in force at the node that answered last."""
+    _given: Load | None = None
+    """The last part of the snapshot that is in use, without its content."""
+    _incoming: Snapshot | None = None
+    _parts: int = 0
+    """How many parts of the incoming snapshot have arrived."""
+    _transfer: tuple[str, str, int] = ("", "", 0)
+    """The view, the giver and the number of that snapshot."""
+
+    def __attrs_post_init__(self) -> None:
+        self.joiners = Joiners(self.context, self.state)
+
+    # --- what this node has ---------------------------------------------------------------------
+
+    @property
+    def recovered_in_use(self) -> Recovered | None:
+        """What the disk has, unless a snapshot has set it aside."""
+        return self.recovered if self._given is None else None
+
+    @property
+    def last_view(self) -> Rank:
+        """Without a view: the rank of the last one that the disk has."""
+        view = self.recovered.view if self.recovered is not None else None
+        return view.rank if view is not None else NO_VIEW
+
+    @property
+    def has_unloaded_state(self) -> bool:
+        """True if a snapshot is in use in place of the state of a view that the disk has."""
+        return self._given is not None and self.last_view != NO_VIEW
+
+    @property
+    def is_witness(self) -> bool:
+        """True if the snapshot in use was given for a tie-break."""
+        return self._given is not None and self._given.for_witness
+
+    @property
+    def damaged(self) -> bool:
+        """True if this node has nothing because its folder was damaged."""
+        return self.context.config.damaged and not self.loaded
+
+    def has_snapshot_of_another(self, leader: str) -> bool:
+        """Return True if the state in use is a snapshot that this leader did not give."""
+        return self._given is not None and self._given.sender != leader
+
+    def has_snapshot_of(self, giver: str, view: str) -> bool:
+        """Return True if the state in use is a snapshot that this node gave in that view."""
+        return self._given is not None and (self._given.sender, self._given.view) == (giver, view)
+
+    def on_disk(self) -> Recovered | None:
+        """Without a view: return what a restart would recover now."""
+        if self.recovered is None or self._given is None:
+            return self.recovered
+        return evolve(self.recovered, copy=self.state, copied=self.loaded)
+
+    def restore(self, recovered: Recovered) -> None:
+        """Use a recovered state, and vote with it in changes of its view."""
+        self.recovered = recovered
+        self.joiners.clear()
+        view = recovered.view
+        if view is None:
+            return
+        self.loaded = self.context.recovered_view = view.name
+        self.context.lineage = view.lineage
+        named = {self.context.me.replica, *(each.replica for each in self.named)}
+        for member in (*view.members, *(recovered.noted.members if recovered.noted is not None else ())):
+            if member.replica not in named:
+                self.remember(member)
+        unsure = recovered.state.unsure()
+        self._unsure = tuple(sorted(unsure)) if len(unsure) <= MAX_UNSURE else None
+
+    def enter(self) -> None:
+        """Forget what was recovered and who was joining, because a view begins."""
+        self.recovered = self._given = self._incoming = None
+        self.loaded = self.context.recovered_view = ""
+        self.witnesses = ()
+        self.is_stalled = False
+        self.joiners.clear()
+        self._requests.clear()
+
+    def forget(self) -> None:
+        """Begin again as a new incarnation, in no view."""
+        self.enter()
+        self.probe_at_once()
+
+    # --- finding others -------------------------------------------------------------------------
+
+    def _addresses(self) -> list[str]:
+        """Return the URLs of the named storage nodes, and of those met since."""
+        known = [str(named.address) for named in self.named]
+        if self.context.view is None or self.context.view.servers is None:
+            known += self._urls
+        return [url for url in dict.fromkeys(known) if url != self.context.me.url]
+
+    @property
+    def knows_others(self) -> bool:
+        """True if there is, or was, any other storage node."""
+        return bool(self._addresses())
+
+    @property
+    def expects_others(self) -> bool:
+        """True if another storage node may still be running, however slow or silent it is."""
+        return not self.stopped.issuperset(self._addresses())
+
+    @property
+    def majority(self) -> int:
+        """The fewest members that are more than half of the listed ones. A new server counts once it has the data."""
+        servers = self.context.servers
+        if servers is not None:
+            return (len(servers.names) - len(servers.joining)) // 2 + 1
+        members = self.context.view.members if self.context.view is not None else ()
+        return len({each.replica for each in self.named} | {each.replica for each in members}) // 2 + 1
+
+    def present(self, now: float) -> list[Join]:
+        """Without a view: return the requests of the other nodes that have none, and are still asking."""
+        return [request for request, at in self._requests.values() if now - at < FRESH]
+
+    def request(self) -> Join:
+        """Return this node's request to be taken in."""
+        context = self.context
+        request = Join(
+            **context.stamp(),
+            member=context.me,
+            heard=self._waiting(),
+            loaded=self.loaded,
+            told=self._told,
+            damaged=self.damaged,
+            has_unloaded_state=self.has_unloaded_state,
+            full=context.is_full,
+            slow=context.speeds.worst if context.speeds.is_slow else None,
+            transactions=True,
+            follows_list=context.servers is not None,
+            last_view=self.last_view if self.recovered is not None else None,
+            kept_running=self.kept_running,
+            sync=context.speeds.longest,
+            witnesses=self.witnesses,
+        )
+        if self._given is not None:
+            return replace(request, giver=self._given.sender, copy=self._given.copy)
+        mine = self.recovered
+        if mine is not None and mine.copy is not None:
+            request = replace(request, copied=mine.copied)
+        if mine is not None and mine.view is not None:
+            request = replace(request, recovered=mine.view, complete=mine.complete, noted=mine.noted)
+            request = replace(request, unsure=self._unsure)
+            if not context.config.majority:
+                request = replace(request, counts=sides.own_counts(mine.state))
+        return request
+
+    def _waiting(self) -> tuple[Member, ...]:
+        return tuple(request.member for request, _ in self._requests.values())
+
+    def seek(self, now: float) -> None:
+        """Without a view: ask all known nodes to be taken in."""
+        if now - self._probed >= JOIN_AGAIN:
+            self._probed = now
+            request = self.request()
+            urls, present = self._addresses(), self.present(now)
+            if self.kept_running and sides.gives_way(request, present):
+                urls = [each.member.url for each in present]  # the rest of its view would take it in again
+            for url in urls:
+                self.context.out.append(Send(url, "", request, self.context.config.call_timeout))
+
+    def probe(self, now: float) -> None:
+        """In a view: find out whether nodes outside it have another."""
+        if now - self._probed >= PROBE_AGAIN:
+            self._probed = now
+            inside = {m.url for m in self.context.view.members} if self.context.view is not None else set()
+            own_url = "" if self.context.config.majority else self.context.me.url
+            for url in self._addresses():
+                if url not in inside:
+                    message = Heartbeat(**self.context.stamp(), url=own_url)
+                    self.context.out.append(Send(url, "", message, self.context.config.call_timeout))
+
+    def on_probe(self, probe: Heartbeat) -> None:
+        """Probe the sender in turn. Each side gives way only by itself, and this one may not know of the other."""
+        if not self.context.config.majority and self._urls.get(probe.url) != probe.view:
+            self._remember_url(probe.url, probe.view)
+            self.probe_at_once()
+
+    def next_due(self, now: float) -> float:
+        """In a view: return when the next probe is due, or `now` while a node is joining."""
+        if self.joiners:
+            return now
+        return self._probed + PROBE_AGAIN if self.knows_others else FOREVER
+
+    def remember(self, member: Member) -> None:
+        if member.url not in self._urls:
+            self._remember_url(member.url, "")
+
+    def _remember_url(self, url: str, view: str) -> None:
+        self._urls[url] = view
+        if len(self._urls) > MAX_ADDRESSES:
+            del self._urls[next(iter(self._urls))]
+
+    def probe_at_once(self) -> None:
+        """Probe with the next tick."""
+        self._probed = -FOREVER
+
+    def on_slow(self, now: float) -> None:
+        """Note that a node outside the view is alive, and will say later which view it is in."""
+        self.entering = now
+        self.probe_at_once()
+
+    def drop(self, url: str) -> None:
+        """Forget nodes at `url`, where nobody listens."""
+        self.stopped = {url, *self.stopped}.intersection(self._addresses())
+        self._requests = {number: each for number, each in self._requests.items() if each[0].member.url != url}
+        self.joiners.drop(url)
+
+    def on_joined(self, reply: Heard, now: float) -> None:
+        """Process the reply to a JOIN: other nodes to ask, and the view that they are in, if any."""
+        if reply.view:
+            self._told = reply.view
+            # A stalled view takes nobody in, so nodes with a recovered view need not wait for it. They could not hear
+            # it during a partition either, so their quorum is safe without this wait. Empty nodes have no such quorum.
+            if not reply.stalled or self.last_view == NO_VIEW:
+                self.view_met = now
+        for member in reply.heard:
+            self.remember(member)
+
+    # --- being asked ----------------------------------------------------------------------------
+
+    def on_join(self, request: Join, now: float) -> Reply:
+        """Let a node without a view become a member. Without a view here, note that it is present."""
+        member = request.member
+        for other in (member, *request.heard):
+            try:
+                Address.parse(other.url)
+            except UserError as problem:
+                return Error(BAD_REQUEST, (str(problem),))
+        if self.state.transactions and not request.transactions:
+            text = f"the group uses transactions, which the release of {member.id} does not support: upgrade it"
+            self.context.note_once(text)
+            return Error(BAD_REQUEST, (text,), {"view": self.context.view_name or self.loaded})
+        self.stopped.discard(member.url)
+        view = self.context.view
+        if view is None:
+            return self._meet(request, now)
+        if view.member(member.component) is not None:
+            return self.context.other_view()
+        if refusal := self._refusal(request, view):
+            return Error(BAD_REQUEST, (refusal,), {"view": view.name})
+        is_in_force = self.context.serving and now < self.detection.lease_until()
+        if request.recovered is not None and request.recovered.rank > view.rank and not is_in_force:
+            # This view may be long over. The node need not wait for it, and must not set its later state aside.
+            return Ok((), {"heard": list(view.members)})
+        self._admit(request, view, now)
+        stalled = {"stalled": True} if self.is_stalled else {}
+        return Ok((), {"heard": list(view.members), "view": view.name, **stalled})
+
+    def must_step_down_for(self, request: Join) -> bool:
+        """Return True if the view in force has no updates of its own, and this joiner would lose some to it."""
+        view = self.context.view
+        if view is None or request.counts is None or self.context.config.majority:
+            return False
+        return sides.joiner_prevails(request, view, sides.side_counts(self.state)) and not self._refusal(request, view)
+
+    def _meet(self, request: Join, now: float) -> Reply:
+        """Answer a JOIN while this node has no view either."""
+        member, me = request.member, self.context.me
+        if member.replica == me.replica and member.url != me.url:
+            return Error(BAD_REQUEST, (self._same_number(member, me),), {"view": ""})
+        for other in (member, *request.heard):
+            self.remember(other)
+        if request.damaged:
+            self._requests.pop(member.replica, None)
+        else:
+            self._requests[member.replica] = (request, now)
+        self._repeat_install(request)
+        return Ok((), {"heard": list(self._waiting())})
+
+    def _repeat_install(self, request: Join) -> None:
+        """Send the recovered view to a node that was to enter it too, but stopped before it heard of that."""
+        mine = self.recovered_in_use
+        if mine is None or mine.view is None:
+            return
+        is_behind = request.recovered is None or request.recovered.rank < mine.view.rank
+        if is_behind and mine.view.life_of(request.member.folder) is not None:
+            self.context.send(request.member, Install(**self.context.stamp(), installs=mine.view, base=mine.base))
+
+    def _refusal(self, request: Join, view: View) -> str:
+        """Return why a node cannot be a member of the next view, or nothing if it can."""
+        member = request.member
+        if refusal := refusal_of_joiner(view, request):
+            return refusal
+        for other in view.members:
+            if other.replica == member.replica and other.url != member.url:
+                return self._same_number(member, other)
+        for other in view.members:
+            if other.id == member.id and other.replica != member.replica:
+                owner = f"replica {other.replica} at {other.url}"
+                self.context.note_once(f"{member.url} wants the id {member.id}, which {owner} has")
+                return f"{other.id} is already {owner}: give this node another id"
+        return ""
+
+    def _same_number(self, member: Member, old: Member) -> str:
+        self.context.note_once(f"{member.id} at {member.url} wants replica number {old.replica}, which {old.id} has")
+        return f"replica {old.replica} is already {old.id} at {old.url}: give this node another number"
+
+    def _admit(self, request: Join, view: View, now: float) -> None:
+        """Make a node a joiner of the view in force, unless it has to wait."""
+        member = request.member
+        predecessor = next((each for each in view.members if each.replica == member.replica), None)
+        # A request may be read late, when a later incarnation is the member. Only one that has heard of this view
+        # proves that the member at its address is dead.
+        if predecessor and request.told == view.name and not self.detection.bury(predecessor.component, now):
+            self.probe_at_once()
+        self.remember(member)
+        if request.recovered is not None:
+            self.remembered = max(self.remembered, request.recovered.rank[:2])
+        former_self = view.life_of(member.folder)
+        if former_self is not None and not self.context.complete and _missed_install(request, view):
+            self.context.send(member, Install(**self.context.stamp(), installs=view, base=self.context.base))
+            return
+        returns = request.recovered is not None and request.recovered.name == view.name
+        if (request.full or self._is_too_slow(request, view)) and not (returns and former_self):
+            self.joiners.drop(member.url)
+            return
+        joiner = self.joiners.add(request, now)
+        self.asked_at = now
+        self.context.speeds.on_peer(member.component, request.slow, False)  # its replies will take that long
+        if returns and former_self is not None:
+            # What a restarted member lacks is still in the log, which is kept until every member has it.
+            joiner.loaded, joiner.returns = view.name, True
+            self.state.table.setdefault(member.component, dict(self.state.lasting_of(former_self.component)))
+
+    def _is_too_slow(self, request: Join, view: View) -> bool:
+        staying = sum(not self.context.rank(member.component) for member in view.members)
+        return request.slow is not None and not self.context.speeds.admits(request.slow, staying, self.majority)
+
+    def load_joiners(self, now: float) -> None:
+        """As the leader of a view, give the joiners their snapshots, and the updates since then."""
+        self.joiners.drop_silent(now)
+        for joiner in self.joiners:
+            self.joiners.catch_up(joiner)
+        if not self.joiners or not self.detection.leads(now):
+            return
+        majority = self.context.config.majority
+        if majority and now >= self.detection.lease_until():
+            return  # the others may have gone on and levelled the joiners, which a snapshot would undo
+        for joiner in self.joiners:
+            # Until this view is complete it may come to nothing, and the joiner's own state may then be needed.
+            if not majority or self.context.complete or joiner.request.recovered is None:
+                self.joiners.give_snapshot(joiner, now)
+
+    # --- taking a snapshot ----------------------------------------------------------------------
+
+    def hear(self, message: PeerMessage, now: float) -> None:
+        """Without a view: note whether a message shows that the giver of the latest snapshot still needs this node."""
+        is_needed = not isinstance(message, Join) or self.context.incarnation in message.witnesses
+        if is_needed and message.sender == self._transfer[1]:
+            self.wanted_at = now
+
+    def on_load(self, message: Load, held: tuple[Record, ...], now: float) -> Reply:
+        """Take a part of a snapshot. The last one replaces the state at once."""
+        if self.context.view is not None:
+            return self.context.other_view()
+        # The giver chose this node for the view that it had then. A witness that has entered a later one meanwhile
+        # must not vote on an earlier one, whatever the ballot.
+        if message.last_view not in (None, self.last_view):
+            return Error(BAD_REQUEST, ("this node has entered another view since it asked",))
+        if message.for_witness and self._is_taken(message.sender, now):
+            return Error(UNAVAILABLE, ("this node is the witness of another",))
+        self.view_met = now
+        transfer = (message.view, message.sender, message.copy)
+        if message.part == 0 and (transfer[:2] != self._transfer[:2] or transfer > self._transfer):
+            self._incoming, self._parts = Snapshot.for_state(self.state), 0
+            self._transfer = transfer
+        snapshot = self._incoming
+        if snapshot is None or message.part != self._parts or transfer != self._transfer:
+            return Error(BAD_REQUEST, (f"unexpected part {message.part}: {self._parts} is next",))
+        if not self.context.recovered_view and ("changed" in message.state or snapshot.changed is not None):
+            self._incoming = None
+            return Error(BAD_REQUEST, ("what has changed is not enough: this node has been given another state",))
+        self.wanted_at = now
+        if self.context.disk is not None:
+            view = message.view if message.last else ""
+            stored = {name: value for name, value in message.state.items() if name not in NOT_STORED}
+            self.context.disk.put(Copied(stored, held, message.part == 0, view))
+        snapshot.take(message.state, held, now)
+        self._parts += 1
+        if message.last:
+            self._use(snapshot, message, now)
+        return Ok()
+
+    def _is_taken(self, giver: str, now: float) -> bool:
+        """Return True if a node with a lower number than this giver needs this one as its witness.
+
+        Both halves may ask. If all witnesses prefer the same one, they neither split up nor change sides for ever.
+        """
+        is_wanted = now - self.wanted_at < self.context.config.ping_timeout
+        return is_wanted and (replica_of(self._transfer[1]) or 0) < (replica_of(giver) or 0)
+
+    def _use(self, snapshot: Snapshot, last_part: Load, now: float) -> None:
+        self._save_what_is_lost(snapshot, last_part.unrelated, now)
+        if self.recovered_in_use is not None:
+            self.snapshot_state = snapshot.install_beside(self.state, now)
+        else:
+            snapshot.install(self.state, now)
+        self._given = replace(last_part, state={})
+        self._incoming = None  # further parts are refused
+        self.loaded = last_part.view
+        self.context.recovered_view = ""
+        self.context.lineage = last_part.lineage
+        self.joiners.clear()
+
+    def _save_what_is_lost(self, snapshot: Snapshot, is_unrelated: bool, now: float) -> None:
+        """Save and report the recovered updates that a snapshot lacks. They are dropped when its view begins."""
+        if self.recovered is None or self.recovered.view is None:
+            return
+        theirs, state = snapshot.counts, self.recovered.state
+        if self._given is not None and covers(theirs.total, sides.logged_counts(self.state).total):
+            return  # it has all that the snapshot before it had, and the rest was saved then
+
+        is_apart = is_unrelated or sides.has_gone_on_apart(state, theirs)
+        if is_apart and not self.context.config.majority:  # a majority has decided every commit that was open
+            lost = sides.possibly_missing_from(theirs, sides.own_counts(state))
+        else:
+            lost = sides.missing_from(theirs, sides.logged_counts(state))
+        if not lost:
+            return
+
+        self.losses.discard(lost, now)
+        self.context.note(f"the group continued without {lost} updates that this node had: they are discarded")
+        if is_apart or self.context.disk is None:
+            self.context.out.append(Discarded(state))
+        if self.context.disk is not None:
+            self.context.out.append(GivenUp(tuple(snapshot.lacks(state))))
+
+
+def _missed_install(request: Join, view: View) -> bool:
+    """Return True if a restarted node has the state that the view began from, so that it can still enter it."""
+    recovered = request.recovered.name if request.recovered is not None else ""
+    return view.previous in (recovered, request.copied) and not request.has_unloaded_state

@@ -1,0 +1,112 @@
+"""Which members the view after the one in force should have, by what one replica knows.
+
+It has the members that are alive and do not leave, and the nodes that have joined. With `majority`, they must be a
+quorum (`dida.protocols.replication.quorums`). `dida.storage.replication.views.first_view` chooses for a node without a
+view.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import define
+
+from dida.protocols.replication.quorums import Voters, is_quorum
+from dida.protocols.replication.views import Member, votes_of
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.detection import Detection
+from dida.storage.replication.views.joining import Joining
+from dida.storage.replication.views.leaving import Leaving
+
+
+@define
+class NextView:
+    """One replica's choice of the next view's members."""
+
+    context: ReplicaContext
+    detection: Detection
+    joining: Joining
+    leaving: Leaving
+    era: int = 0
+    """That of the view whose members were chosen last."""
+    least_era: int = 0
+    """The era that the next view needs in order to outrank a rival that must give way."""
+
+    def members(self, needed: bool, now: float) -> tuple[Member, ...] | None:
+        """Return the members of the view after the one in force.
+
+        None if this node does not lead, cannot change the view, or would change nothing; with `needed` the view is
+        changed even if its members stay the same.
+        """
+        view = self.context.view
+        assert view is not None
+        if not self.detection.leads(now) or now - self.joining.entering < self.context.config.ping_timeout:
+            return None
+        self.era = max(view.era, self.joining.remembered[0], self.least_era)
+        dead = self.detection.dead(now)
+        ready = self.joining.joiners.ready()
+        returning = self.joining.joiners.returning()
+        living = tuple(m for m in view.members if m.component not in dead)
+        if self.context.leaves and self.context.disk is not None:
+            back = {m.vote for m in returning}
+            missing = [m for m in view.members if m not in living and m.vote not in back]
+            if missing and not (ready and all(map(self.leaving.stays, missing))):
+                return None  # what it has is on its disk: after a restart all go on from this view, or from a later one
+        # the memory of a node that joins anew is gone, even if nobody has noticed its death
+        replaced = {m.replica for m in ready}
+        living_on = tuple(m for m in living if m.replica not in replaced)
+        stay = self._who_stay(living_on, returning)
+        goes = len(stay) < len(living_on) and (not self.context.stops or self.leaving.due(living, now))
+        if len(living) == len(view.members) and not (ready or needed or goes or self.least_era):
+            return None
+        if not self.may_change((*stay, *returning)):
+            return None
+        return tuple(sorted([*stay, *ready], key=lambda m: m.replica))
+
+    def leavers(self, wanted: tuple[Member, ...], now: float) -> tuple[Member, ...]:
+        """Return the living members that leave with the change to `wanted`."""
+        going = [m for m in self.context.others() if m not in wanted and self.context.rank(m.component)]
+        dead = self.detection.dead(now) if going else ()
+        return tuple(m for m in going if m.component not in dead)
+
+    def returning(self) -> frozenset[str]:
+        """Return the nodes that have the state of the view that is changed from their disks, by incarnation."""
+        return frozenset(member.component for member in self.joining.joiners.returning())
+
+    def _who_stay(self, living: tuple[Member, ...], returning: Sequence[Member]) -> tuple[Member, ...]:
+        """Return those of the living members that do not leave, and have room on their disks, if there are any.
+
+        Where they cannot make the next view, as few of the others as are needed stay, too: they go when others have
+        come, or with the change after it. A slow member goes only if more than half of the listed ones stay.
+        """
+        rank = self.context.rank
+        leavers = [m for m in living if rank(m.component) > rank(self.context.incarnation)]
+        if slow := [m for m in leavers if self.context.is_only_slow(m.component)]:
+            leavers = [m for m in leavers if m not in slow]
+            leavers += slow[: max(0, len(living) - len(leavers) - self.joining.majority)]
+        leavers.sort(key=lambda m: m.component != self.context.leaver)
+        for go in range(len(leavers), 0, -1):
+            stay = tuple(m for m in living if m not in leavers[:go])
+            if self.may_change((*stay, *returning)):
+                return stay
+        return living
+
+    def may_change(self, stay: tuple[Member, ...]) -> bool:
+        """Return True if these members can make the next view."""
+        if not self.context.config.majority:
+            return bool(stay)
+        return is_quorum(votes_of(stay), self.voters())
+
+    def voters(self) -> tuple[Voters, ...]:
+        """Return whose quorums a change of the view in force needs."""
+        assert self.context.view is not None
+        return self.context.view.voters(self.context.complete) if self.context.config.majority else ()
+
+    def lacking(self, now: float) -> list[Member]:
+        """Return the members that do not answer, if the others are too few to change the view without them."""
+        assert self.context.view is not None
+        members, dead = self.context.view.members, self.detection.dead(now)
+        voting = (*(m for m in members if m.component not in dead), *self.joining.joiners.returning())
+        if self.may_change(voting):
+            return []
+        return [m for m in members if m.vote not in votes_of(voting)]

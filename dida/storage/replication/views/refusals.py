@@ -1,0 +1,53 @@
+"""Storage nodes that reach each other but cannot be one group, and what both of them report."""
+
+from __future__ import annotations
+
+from attrs import Factory, define
+
+from dida.protocols.replication.views import Member, View
+from dida.storage.replication.base.context import ReplicaContext
+
+REPORTED_SECONDS = 5.0
+"""For how long a refusal stays in the status. While its cause lasts, a probe repeats it every second."""
+MAX_REPORTED = 10
+
+
+@define
+class Refusals:
+    """The recent refusals between this node and others."""
+
+    context: ReplicaContext
+    _last_seen: dict[str, float] = Factory(dict)
+
+    def report(self, text: str, now: float) -> None:
+        """Log a refusal. Under `available` both sides may be serving, so it is also a problem in the status."""
+        self.context.note_once(text)
+        if self.context.config.majority:
+            return
+        self._last_seen.pop(text, None)
+        self._last_seen[text] = now
+        if len(self._last_seen) > MAX_REPORTED:
+            del self._last_seen[next(iter(self._last_seen))]
+
+    def problems(self, now: float) -> list[str]:
+        """Return the refusals that are still being repeated."""
+        return sorted(text for text, seen in self._last_seen.items() if now - seen < REPORTED_SECONDS)
+
+
+def name_clash(mine: View, other: View) -> str:
+    """Return why the members of two groups that began apart could not be in one view, or "" if they could."""
+    if mine.lineage == other.lineage:
+        return ""
+    for ours in mine.members:
+        for theirs in other.members:
+            if shared := _shared_name(ours, theirs):
+                return f"{theirs.url} is in another group, and has the same {shared} as {ours.url}: change one of them"
+    return ""
+
+
+def _shared_name(one: Member, other: Member) -> str:
+    if one.url == other.url:
+        return ""
+    if one.replica == other.replica:
+        return "--replica"
+    return "--id" if one.id == other.id else ""

@@ -1,0 +1,134 @@
+"""Which of two sides keeps its state when they meet under `available`.
+
+A side that has no updates of its own gives way, whatever its rank. Rank decides only if both have some, or neither.
+A scheduler's heartbeats are not updates, since it writes them to whichever side it reaches. Between groups that began
+apart, whose ranks say nothing about each other, the one with more updates wins. A loser saves what it gives up.
+
+Everything else relies on rank, also after a restart. So the side that prevails moves to a higher era, and the other
+then gives way like any lower view. Since ranks only rise, two sides never give way to each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dida.base.timestamps import Timestamp, covers, merge_into, merged
+from dida.protocols.replication.views import Counts, Join, View
+from dida.storage.replication.base.streams import commit_stream, is_commit
+from dida.storage.replication.state.replica_state import KEPT_FINAL_COUNTS, ReplicaState
+from dida.storage.replication.views.losses import beyond
+
+NOTHING, DOUBTFUL, CERTAIN = range(3)
+"""What a side has that the other lacks. A commit is doubtful if only its absent coordinator knows the outcome."""
+
+
+def are_rivals(one: View, other: View) -> bool:
+    """Return True if two views have gone on apart.
+
+    A member that has merely missed changes of its group is no rival, even with a write that was never gossiped. Clients
+    may have been told that this write is lost.
+    """
+    if any(other.member(each.component) is not None for each in one.members):
+        return False
+    return one.era != other.era or are_unrelated(one, other)
+
+
+def are_unrelated(one: View, other: View) -> bool:
+    """Return True if neither view follows the other, and they share no process and no data directory."""
+    if one.name == other.previous or other.name == one.previous:
+        return False
+    return {each.vote for each in one.members}.isdisjoint(each.vote for each in other.members)
+
+
+def logged_counts(state: ReplicaState) -> Counts:
+    """Return the counts of all updates that a state has logged."""
+    total = merged(state.final_counts, state.log.have)
+    return Counts(total, dict(state.before_heartbeats), dict(state.certain), dict(state.last_ids))
+
+
+def own_counts(state: ReplicaState) -> Counts:
+    """Return the counts of a state with its prepared records, which their coordinators may have acknowledged."""
+    counts = logged_counts(state)
+    for prepared in state.prepared.values():
+        if prepared.record.is_heartbeat:
+            continue
+        stream = commit_stream(prepared.home)
+        logged = counts.total.get(stream, 0)
+        counts.total[stream] = logged + 1
+        counts.certain.setdefault(stream, logged)
+        counts.before_heartbeats.pop(stream, None)
+        counts.last_ids[stream] = prepared.record.id or ""
+    return counts
+
+
+def side_counts(state: ReplicaState) -> Counts:
+    """Return the counts of a member's whole view, including the plain writes that others have not gossiped yet."""
+    counts = own_counts(state)
+    for member in state.context.others():
+        reported = state.table[member.component]
+        merge_into(counts.total, {stream: count for stream, count in reported.items() if not is_commit(stream)})
+    return counts
+
+
+def missing_from(other: Counts, mine: Counts) -> int:
+    """Return how many of my updates the other side lacks, at most."""
+    return beyond(_updates(mine), other.total)
+
+
+def possibly_missing_from(other: Counts, mine: Counts) -> int:
+    """Return how many of my updates the other side may lack, if its doubtful commits differ from mine."""
+    known = dict(other.total)
+    for stream, count in other.certain.items():
+        last_id = mine.last_ids.get(stream)
+        if not last_id or last_id != other.last_ids.get(stream):
+            known[stream] = count
+    return missing_from(other, mine) or beyond(_certain_updates(mine), known)
+
+
+def prevails(mine: Counts, other: Counts) -> bool:
+    """Return True if the other side must give way to mine, whatever their ranks."""
+    return _stake(mine, other) > _stake(other, mine)
+
+
+def has_more(mine: Counts, other: Counts) -> bool:
+    """Return True if my side has more updates of its own than the other, and need not give way to it."""
+    return missing_from(other, mine) > missing_from(mine, other) and not prevails(other, mine)
+
+
+def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
+    """Return True if the other side lacks an update that every member of this state's view had.
+
+    A group that has only gone on without this node has all of those, since they were at the members that stayed.
+    """
+    stable = merged(state.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
+    if len(other.total) >= KEPT_FINAL_COUNTS:  # it may have forgotten the oldest streams
+        stable = {stream: count for stream, count in stable.items() if stream in other.total}
+    return not covers(other.total, stable)
+
+
+def joiner_prevails(request: Join, view: View, counts: Counts) -> bool:
+    """Return True if a view with these counts must give way to the state that a joiner has recovered."""
+    if request.recovered is None or request.counts is None:
+        return False
+    return are_rivals(request.recovered, view) and prevails(request.counts, counts)
+
+
+def gives_way(request: Join, others: Iterable[Join]) -> bool:
+    """Return True if the state that one node has recovered must give way to that of another."""
+    if request.recovered is None or request.counts is None:
+        return False
+    return any(joiner_prevails(other, request.recovered, request.counts) for other in others)
+
+
+def _stake(mine: Counts, other: Counts) -> int:
+    if not covers(other.total, _certain_updates(mine)):
+        return CERTAIN
+    return DOUBTFUL if possibly_missing_from(other, mine) else NOTHING
+
+
+def _updates(counts: Counts) -> Timestamp:
+    return counts.total | counts.before_heartbeats
+
+
+def _certain_updates(counts: Counts) -> Timestamp:
+    return {stream: min(count, counts.certain.get(stream, count)) for stream, count in _updates(counts).items()}
