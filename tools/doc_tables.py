@@ -38,7 +38,7 @@ from dida.protocols.wire.messages import NODE, Request, form_of
 from dida.scheduler.server.node import SchedulerNode
 from dida.services import http, pcs, puppetmaster, scheduler, storage, worker
 from dida.services.node import NodeOptions
-from dida.storage.replication.commit.coordinator import TRANSITIONS
+from dida.storage.replication.commit.transaction import TRANSITIONS
 from dida.storage.server.node import StorageNode
 from dida.worker.server.node import WorkerNode
 from tools.doc_figures import with_figures

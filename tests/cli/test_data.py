@@ -55,7 +55,7 @@ def test_a_backup_has_all_that_was_logged(folder: Path, tmp_path: Path) -> None:
     assert dida("backup", folder, file).output == f"saved {len(before.state.store)} records of s1 in {file}\n"
     assert dida("restore", file, again).exit_code == 0
     after, _ = recover(again, Config(), ME, 0.0)
-    before.state.settle(before.state.log.have, (), (), (), 0.0)
+    before.state.install_view(before.state.log.have, (), (), (), 0.0)
     kept = records_of(after)
     assert all(versions in (kept[key], kept[key][1:]) for key, versions in records_of(before).items())  # prepared ones
     assert after.view is not None

@@ -153,7 +153,7 @@ class Model(Cluster):
         """Return what tells this state from others, with ballots as their places in the order of all."""
         nodes = [(node.replica.context, node.replica.membership) for node in self.all.values()]
         held = [context.view or membership.joining.recovered.view for context, membership in nodes]
-        ballots = sorted({view.rank[1:] for view in held} | {membership.promised for _, membership in nodes})
+        ballots = sorted({view.rank[1:] for view in held} | {membership.promise.ballot for _, membership in nodes})
         return tuple(
             (
                 tuple(member.replica for member in view.members),
@@ -162,7 +162,7 @@ class Model(Cluster):
                 context.view is None,
                 membership.joining.has_unloaded_state,
                 ballots.index(view.rank[1:]),
-                ballots.index(membership.promised),
+                ballots.index(membership.promise.ballot),
             )
             for view, (context, membership) in zip(held, nodes, strict=True)
         )
@@ -230,8 +230,8 @@ def test_long_histories_of_five_servers_keep_them(seed):
 
 def _forgets_its_promise(start_over, self, *arguments):
     text = start_over(self, *arguments)
-    self.promised = (0, "")
-    self.to_restore = evolve(self.to_restore, promised=(0, ""))
+    self.promise.forget()
+    self.to_restore = evolve(self.to_restore, promised=self.promise.ballot)
     return text
 
 

@@ -210,8 +210,8 @@ class Hand:
         """Return True if nothing is under way, held back or locked."""
         return not self.letters and all(
             not (
-                r.state.held
-                or r.state.prepared
+                r.state.held.records
+                or r.state.prepared.by_key
                 or r.state.log.size
                 or r.locks.keys
                 or r.commit.open

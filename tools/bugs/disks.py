@@ -12,7 +12,8 @@ from dida.storage.replication.base.durable import FOREVER, Durable
 from dida.storage.replication.base.entries import Noted, Promised
 from dida.storage.replication.base.outputs import Answer
 from dida.storage.replication.commit.participant import Locks
-from dida.storage.replication.state import replica_state as gossip
+from dida.storage.replication.gossip import TimestampTable
+from dida.storage.replication.state import replica_state
 from dida.storage.replication.state.recovery import Recovery
 from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.replication.views import first_view
@@ -136,7 +137,7 @@ DISK_BUGS = (
     Bug("answered before it is on disk", ((Durable, "say", _replies_do_not_wait),), ALONE),
     Bug(
         "reports what is not on disk",
-        ((ReplicaState, "told_have", property(lambda self: self.log.have)), (gossip, "TRUNCATED", 1)),
+        ((TimestampTable, "advertised_ts", property(lambda self: self._log.have)), (replica_state, "TRUNCATED", 1)),
         ALONE | {"sync": "0.2"},
     ),
     Bug(
@@ -159,7 +160,7 @@ DISK_BUGS = (
     Bug("a promise is forgotten at a restart", ((Recovery, "take", _promises_are_forgotten),), OFTEN),
     Bug(
         "a reply depends on what is not on disk",
-        ((ReplicaState, "told_ts", property(lambda self: self.value_ts)),),
+        ((ReplicaState, "reply_ts", property(lambda self: self.value_ts)),),
         READS | {"gossip_delay": "0.3", "faults": "10"},
     ),
     Bug("a view is in force before it is on disk", ((Durable, "put", _no_output_waits_for_the_view),), MAJORITY),

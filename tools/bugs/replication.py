@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
@@ -24,16 +24,21 @@ from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.outputs import Left
 from dida.storage.replication.base.streams import commit_stream, incarnation_of
 from dida.storage.replication.clients import requests as requests_module
+from dida.storage.replication.clients.concerns import Concerns
 from dida.storage.replication.clients.requests import Requests
 from dida.storage.replication.commit.coordinator import PREPARING, Coordinator
 from dida.storage.replication.commit.fences import Fences
+from dida.storage.replication.commit.outcomes import CommitNotices
 from dida.storage.replication.commit.participant import Locks
 from dida.storage.replication.detection import Detection
+from dida.storage.replication.gossip import GossipSender, TimestampTable
 from dida.storage.replication.peer_replies import PeerReplies
 from dida.storage.replication.records.executed import ReplyCache, answered
 from dida.storage.replication.records.log import Log
 from dida.storage.replication.records.operations import operation
+from dida.storage.replication.records.prepared import PreparedTable
 from dida.storage.replication.records.store import Entry, Store
+from dida.storage.replication.records.tombstones import Tombstones
 from dida.storage.replication.replica import Replica
 from dida.storage.replication.state import room
 from dida.storage.replication.state.replica_state import ReplicaState
@@ -96,19 +101,19 @@ ON_GOSSIP = ReplicaState.on_gossip
 
 def _answers_before_applying(self: ReplicaState, ranges: Any, now: float) -> None:
     ACCEPT_ALL(self, ranges, now)
-    for record in self.held.values():
+    for record in self.held.records.values():
         self.value_ts = merged(self.value_ts, record.ts)
 
 
 ACCEPT_ALL = ReplicaState.accept
 
 
-def _table_says_what_was_sent(self: ReplicaState, peer: str, hurry: bool = False) -> None:
+def _table_says_what_was_sent(self: GossipSender, peer: str, hurry: bool = False) -> None:
     PUSH(self, peer, hurry)
-    self.table[peer] = merged(self.table[peer], self.log.have)
+    self._table._known[peer] = merged(self._table.known[peer], self._log.have)
 
 
-PUSH = ReplicaState.push
+PUSH = GossipSender.push
 
 
 def _old_versions_come_back(self: Store, key: str, entry: Any) -> bool:
@@ -153,7 +158,7 @@ ADVANCE = Coordinator._advance
 
 
 def _read_though_only_prepared(self: Requests, op: Any) -> Any:
-    prepared = self.state.prepared.get(op.key)
+    prepared = self.state.prepared.by_key.get(op.key)
     if prepared is None or op.version is not None:
         return READ(self, op)
     return answered((prepared.record.value or "", str(prepared.record.version)), self.state.value_ts)
@@ -163,7 +168,7 @@ READ = Requests._read
 
 
 def _plain_read_though_only_prepared(self: Requests, key: str, now: float) -> Any:
-    prepared, found = self.state.prepared.get(key), PLAIN_READ(self, key, now)
+    prepared, found = self.state.prepared.by_key.get(key), PLAIN_READ(self, key, now)
     if prepared is None or found is None:
         return found
     record = prepared.record
@@ -180,19 +185,25 @@ def _what_the_leader_has_prepared(self: ViewChange, others: Any, again: float, n
     return LEVEL(self, others, again, now)
 
 
-def _ended_by_newer_while_serving(self: ReplicaState, record: Any) -> None:
-    prepared = self.prepared.get(record.key)
-    if prepared is None or self.context.serving or prepared.record.version == record.version:
-        END_PREPARED(self, record)
-    elif prepared.base is None or prepared.base < record.version:
-        self.prepared[record.key] = replace(prepared, base=record.version)
+def _ended_by_newer_while_serving(self: ReplicaState, records: Any) -> Any:
+    prepared = self.prepared._by_first_key
+    kept = {} if self.context.serving else dict(prepared)
+    places = HOLD(self, records)
+    for record in records:
+        if (was := kept.pop(record.key, None)) is not None and was.record.version != record.version:
+            is_newer = was.base is None or was.base < record.version
+            prepared[record.key] = kept[record.key] = replace(was, base=record.version) if is_newer else was
+        elif was is not None:
+            self.prepared.on_logged(record)
+    return places
 
 
-END_PREPARED = ReplicaState._end_prepared
+HOLD = ReplicaState._hold
+END_PREPARED = PreparedTable.on_logged
 
 
-def _ended_by_its_commit_alone(self: ReplicaState, record: Any) -> None:
-    prepared = self.prepared.get(record.key)
+def _ended_by_its_commit_alone(self: PreparedTable, record: Any) -> None:
+    prepared = self.by_key.get(record.key)
     if prepared is not None and prepared.record.version == record.version:
         END_PREPARED(self, record)
 
@@ -206,7 +217,7 @@ GRANT_LOCK = Locks._grant
 
 def _prepared_is_not_locked(self: Requests, *write: Any) -> Any:
     keys = self.locks.keys
-    self.locks.keys = {key: lock for key, lock in keys.items() if key not in self.state.prepared}
+    self.locks.keys = {key: lock for key, lock in keys.items() if key not in self.state.prepared.by_key}
     try:
         return WRITE_OBSTACLE(self, *write)
     finally:
@@ -216,7 +227,7 @@ def _prepared_is_not_locked(self: Requests, *write: Any) -> Any:
 def _queued_writes_go_first(self: Replica, token: Any, message: Any, now: float) -> Any:
     if isinstance(message, Prepare):
         for key, lock in list(self.locks.keys.items()):
-            prepared = self.state.prepared.get(key)
+            prepared = self.state.prepared.by_key.get(key)
             if prepared is not None and prepared.home == message.sender and prepared.txn in message.commits:
                 del self.locks.keys[key]
                 queue, lock.queue = lock.queue, []
@@ -230,11 +241,11 @@ IN_VIEW = Replica._in_view
 
 
 def _records_before_commits(self: Coordinator, member: Any, keys: Any, ranges: Any = ()) -> None:
-    outcomes = self._outcomes
+    notices = self._notices
     if keys:
-        self._outcomes = deque()
+        self._notices = CommitNotices(self.context, self.state.table)
     SEND_PREPARE(self, member, keys, ranges)
-    self._outcomes = outcomes
+    self._notices = notices
 
 
 SEND_PREPARE = Coordinator._send_prepare
@@ -245,21 +256,21 @@ def _records_alone(self: Coordinator, member: Any, keys: Any, ranges: Any = ()) 
 
 
 def _given_up_though_out(self: Coordinator, txn: Any, now: float) -> None:
-    out, txn.out = txn.out, False
+    out, txn.was_sent = txn.was_sent, False
     GIVE_UP_LATE(self, txn, now)
-    txn.out = out
+    txn.was_sent = out
 
 
 GIVE_UP_LATE = Coordinator._give_up_late
 
 
 def _refused_though_out(self: Coordinator, now: float) -> None:
-    out = [txn for queue in self._queues.values() for txn in queue if txn.out]
+    out = [txn for txn in self._queues.open if txn.was_sent]
     for txn in out:
-        txn.out = False
+        txn.was_sent = False
     TICK_STOPPED(self, now)
     for txn in out:
-        txn.out = True
+        txn.was_sent = True
 
 
 TICK_STOPPED = Coordinator.tick_stopped
@@ -360,7 +371,7 @@ COMPARE = Coordinator._compare
 
 
 def _own_record_only(self: Coordinator, txn: Any) -> bool:
-    mine = self.state.prepared.get(txn.op.key)
+    mine = self.state.prepared.by_key.get(txn.op.key)
     return mine is not None and mine.record is txn.record
 
 
@@ -416,7 +427,7 @@ ON_REFUSED = Membership.on_refused
 
 
 def _any_ballot_is_obeyed(self: Membership, message: Any, now: float) -> Any:
-    self.promised = (0, "")
+    self.promise.forget()
     return ON_FLUSH(self, message, now)
 
 
@@ -424,9 +435,9 @@ ON_FLUSH = Membership.on_flush
 
 
 def _joiners_hold_nothing_up(self: ReplicaState) -> None:
-    joining = {c: self.table.pop(c) for c in list(self.table) if self.context.member(c) is None}
+    joining = {c: self.table._known.pop(c) for c in list(self.table.known) if self.context.member(c) is None}
     TRUNCATE(self)
-    self.table.update(joining)
+    self.table._known.update(joining)
 
 
 TRUNCATE = ReplicaState.truncate
@@ -466,15 +477,20 @@ def _any_join_is_evidence(self: Joining, message: Any, now: float) -> Any:
 ON_JOIN = Joining.on_join
 
 
-def _what_anybody_has(self: ReplicaState) -> Any:
-    return merged(self.log.have, *self.table.values())
+def _what_anybody_has(self: TimestampTable) -> Any:
+    return merged(self._log.have, *self.known.values())
 
 
-def _who_was_sent_it_counts(self: ReplicaState, record: Any) -> int:
-    return min(len(self.context.others()), HOLDERS(self, record) + len(self._gossiping))
+def _who_was_sent_it_counts(self: Concerns, now: float, may_answer: bool) -> None:
+    def count_holders(table: TimestampTable, record: Any) -> int:
+        return min(len(self.context.others()), HOLDERS(table, record) + len(self.state.sender._in_flight))
+
+    with mock.patch.object(TimestampTable, "count_holders", count_holders) if self.is_busy else nullcontext():
+        CHECK_CONCERNS(self, now, may_answer)
 
 
-HOLDERS = ReplicaState.holders
+HOLDERS = TimestampTable.count_holders
+CHECK_CONCERNS = Concerns.check
 
 
 def _all_but_one_are_all(self: ReplicaContext, concern: Any) -> int:
@@ -514,7 +530,7 @@ def _flush_stops_nothing(self: Membership, message: Any, now: float) -> Any:
     return reply
 
 
-SETTLE = ReplicaState.settle
+SETTLE = ReplicaState.install_view
 
 
 def _the_dead_stay(self: ReplicaState, base: Any, found: Any, live: Any, *rest: Any, **more: Any) -> None:
@@ -546,16 +562,16 @@ ENTERED: dict[tuple[str, str], set[str]] = {}
 
 def _nobody_is_bound(self: Membership, message: Any, now: float) -> Any:
     reply = ON_FLUSH(self, message, now)
-    self._bound.clear()
+    self.promise.on_view_left()
     return reply
 
 
 def _its_vote_goes_with_it(self: Membership, *rest: Any) -> None:
-    bound, self._bound = self._bound, set()
+    bound, self.promise._bound = self.promise._bound, set()
     try:
         GIVE_WAY(self, *rest)
     finally:
-        self._bound = bound
+        self.promise._bound = bound
 
 
 GIVE_WAY = Membership._give_way
@@ -830,10 +846,10 @@ SLOW_STEPS = QUIET | {"replicas": "1", "disks": "yes", "power": "100", "pause": 
 """Workers and the scheduler fail while steps wait for a disk."""
 
 
-def _collected_at_once(self: ReplicaState, now: float) -> None:
+def _collected_at_once(self: Tombstones, store: Store, *rest: Any) -> Any:
     """Forget deleted records though members may not have the tombstone, or may have older versions."""
-    keys, self.store.deleted_lately = self.store.deleted_lately, []
-    self.collect(tuple(key for key in keys if self.store.current(key) is None))
+    keys, store.deleted_lately = store.deleted_lately, []
+    return tuple(key for key in keys if store.current(key) is None)
 
 
 def _numbers_begin_again(self: ReplicaState, keys: Any) -> None:
@@ -849,7 +865,7 @@ REPLICATION_BUGS = (
     Bug("replica_ts merged from a partial message", ((ReplicaState, "on_gossip", _have_is_merged_from_gossip),)),
     Bug("a restart under the old component", ((network, "incarnation_name", _same_incarnation),)),
     Bug("answers between merging and applying", ((ReplicaState, "accept", _answers_before_applying),)),
-    Bug("timestamp table says what was sent", ((ReplicaState, "push", _table_says_what_was_sent),)),
+    Bug("timestamp table says what was sent", ((GossipSender, "push", _table_says_what_was_sent),)),
     Bug("a discarded version comes back", ((Store, "put", _old_versions_come_back),), FEW),
     Bug("ties broken by arrival", ((Store, "put", _ties_by_arrival),)),
     Bug("unbounded waiting requests", ((Requests, "_park", _park_without_a_bound),)),
@@ -857,7 +873,7 @@ REPLICATION_BUGS = (
     Bug(
         "as proposed: newer versions may come in later",
         (
-            (ReplicaState, "_end_prepared", _ended_by_its_commit_alone),
+            (PreparedTable, "on_logged", _ended_by_its_commit_alone),
             (Log, "_has_commits", lambda self, record: True),
             (Coordinator, "_send_prepare", _records_before_commits),
         ),
@@ -866,7 +882,7 @@ REPLICATION_BUGS = (
         "committed if any survivor has it",
         (
             (ViewChange, "_level", _what_the_leader_has_prepared),
-            (ReplicaState, "_end_prepared", _ended_by_newer_while_serving),
+            (ReplicaState, "_hold", _ended_by_newer_while_serving),
         ),
         KILLS | {"clients": "9", "gossip_delay": "0.05", "replicas": "4"},
     ),
@@ -890,7 +906,7 @@ REPLICATION_BUGS = (
     Bug("queued write numbered before the record", ((Replica, "_in_view", _queued_writes_go_first),)),
     Bug(
         "newer version does not end what is prepared",
-        ((ReplicaState, "_end_prepared", _ended_by_its_commit_alone),),
+        ((PreparedTable, "on_logged", _ended_by_its_commit_alone),),
     ),
     Bug("newer version logged before its commit", ((Log, "_has_commits", lambda self, record: True),), LATE),
     Bug("PREPARE without the outcome before it", ((Coordinator, "_send_prepare", _records_before_commits),)),
@@ -939,7 +955,7 @@ REPLICATION_BUGS = (
     Bug("executed table not given to a joiner", ((ReplyCache, "load", lambda self, *rest: None),)),
     # Without chains, whose operators would raise on a missing record before a checker sees it.
     Bug("a joiner counts before it has the records", ((Joining, "on_load", _joins_empty),), {"runs": "0"}),
-    Bug("held-back updates never tried again", ((ReplicaState, "apply_held", lambda self, now, places=None: None),)),
+    Bug("held-back updates never tried again", ((ReplicaState, "_apply_ready", lambda self, now: None),)),
     Bug("who is asked coordinates, not the home", ((Requests, "_at_home", _who_is_asked_coordinates),)),
     Bug(
         "locks in arrival order at each participant",
@@ -961,14 +977,14 @@ REPLICATION_BUGS = (
         | {"crash": "0.7", "pause": "1", "clog": "0.5", "late": "0", "clients": "1"}
         | {"disks": "no", "session_ttl": "3600", "partitions": "no", "membership": "available"},
     ),
-    Bug("the hub says that all have what one has", ((ReplicaState, "held_everywhere", _what_anybody_has),)),
+    Bug("the hub says that all have what one has", ((TimestampTable, "logged_everywhere", _what_anybody_has),)),
     Bug(
         "a release is lost, and nobody asks but the hub",
         ((Coordinator, "_release", _release_is_lost), (Detection, "wait_for", lambda self, *rest: None)),
     ),
     Bug(
         "stale evidence of a death is believed",
-        ((Detection, "bury", _any_evidence_counts_at_once), (Membership, "on_refused", _news_is_never_old)),
+        ((Detection, "mark_dead", _any_evidence_counts_at_once), (Membership, "on_refused", _news_is_never_old)),
         OUTLIVED,
     ),
     Bug(
@@ -980,15 +996,15 @@ REPLICATION_BUGS = (
     Bug("any ballot is obeyed", ((Membership, "on_flush", _any_ballot_is_obeyed),)),
     Bug("truncation does not wait for joiners", ((ReplicaState, "truncate", _joiners_hold_nothing_up),)),
     Bug("waiting requests dropped when the view changes", ((Coordinator, "give_back", lambda self: []),)),
-    Bug("the dead stay in the timestamps", ((ReplicaState, "settle", _the_dead_stay),)),
+    Bug("the dead stay in the timestamps", ((ReplicaState, "install_view", _the_dead_stay),)),
     Bug("lost updates are not reported", ((Requests, "_without_dead", _losses_are_not_told),)),
     Bug("a joiner does not know what was cut", ((Joining, "on_load", _final_counts_are_not_given),)),
     Bug("a joiner does not know the expired sessions", ((ReplyCache, "load", _expired_names_are_not_given),)),
     Bug("an expired session's retry is executed", ((ReplyCache, "expired", lambda self, id: False),)),
-    Bug("a write answered before its concern is met", ((ReplicaState, "holders", lambda self, record: 99),)),
+    Bug("a write answered before its concern is met", ((TimestampTable, "count_holders", lambda self, record: 99),)),
     Bug("a write is refused for want of memory, and done", ((Requests, "_write", _refused_and_written),)),
     Bug("want of memory stops replication", ((ReplicaState, "accept", _replication_is_refused),)),
-    Bug("a write for all: who was sent it counts", ((ReplicaState, "holders", _who_was_sent_it_counts),)),
+    Bug("a write for all: who was sent it counts", ((Concerns, "check", _who_was_sent_it_counts),)),
     Bug("a write for all: as if one were removed", ((ReplicaContext, "holders_wanted", _all_but_one_are_all),)),
     Bug("more than half of the view alone changes it", ((View, "voters", _half_of_the_view_alone),), TURNS),
     Bug("complete when all have installed it", ((PeerReplies, "take", _complete_when_installed),), TURNS),
@@ -1075,7 +1091,11 @@ REPLICATION_BUGS = (
         # The faults end early, because a later loss of the same worker would recover the step.
         SLOW_STEPS | {"runs": "30", "faults": "2.5", "sync": "0.1"},
     ),
-    Bug("a tombstone is collected too early", ((ReplicaState, "_collect_deleted", _collected_at_once),), DELETIONS),
+    Bug(
+        "a tombstone is collected too early",
+        ((Tombstones, "choose", lambda *rest: None), (Tombstones, "take_safe", _collected_at_once)),
+        DELETIONS,
+    ),
     Bug(
         "the numbers of a deleted record are used again", ((ReplicaState, "collect", _numbers_begin_again),), DELETIONS
     ),

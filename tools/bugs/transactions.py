@@ -13,6 +13,7 @@ from dida.storage.replication.commit.coordinator import Coordinator
 from dida.storage.replication.commit.participant import Locks
 from dida.storage.replication.records import operations
 from dida.storage.replication.records.changes import Recent
+from dida.storage.replication.records.prepared import PreparedTable
 from dida.storage.replication.records.transactions import validate
 from dida.storage.replication.state.replica_state import ReplicaState
 from tools.bugs.deliberate import Bug, around
@@ -63,9 +64,9 @@ def _first_key_is_tested(can_prepare: Any, wanted: Any, newest: Any) -> Any:
     return can_prepare(wanted, {key: version for key, version in newest.items() if key == wanted.key})
 
 
-def _first_key_ends_it(end: Any, state: ReplicaState, key: str, version: Any) -> None:
-    if key in state.prepared:
-        end(state, key, version)
+def _first_key_ends_it(end: Any, prepared: PreparedTable, key: str, version: Any) -> None:
+    if key in prepared.by_key:
+        end(prepared, key, version)
 
 
 def _first_key_is_freed(free: Any, locks: Locks, lock: Any) -> None:
@@ -85,7 +86,7 @@ def _validated_locally(at_home: Any, requests: Requests, waiting: Any, now: floa
 
 
 def _all_keys_count_as_locked(answer_next: Any, self: Coordinator, ready: Any, locked: Any, *rest: Any) -> Any:
-    return answer_next(self, ready, set(self._queues), *rest)
+    return answer_next(self, ready, set(self._queues._queues), *rest)
 
 
 def _first_key_is_reported(note: Any, recent: Recent, record: Any, writes: Any, applied: Any) -> None:
@@ -100,7 +101,7 @@ def _first_key_has_changed(apply: Any, state: ReplicaState, record: Any) -> None
 
 
 def _first_keys_are_unsure(state: ReplicaState) -> set[str]:
-    return {*state.prepared, *(record.key for given in state.log.dump() for record in given.records)}
+    return {*state.prepared.by_key, *(record.key for given in state.log.dump() for record in given.records)}
 
 
 def _first_entry_settles(apply: Any, state: ReplicaState, record: Any) -> None:
@@ -130,14 +131,14 @@ TRANSACTION_BUGS = tuple(
             OVERTAKING,
         ),
         ("members test one key", around(participant, "_can_prepare", _first_key_is_tested), BANK),
-        ("only one key ends a prepared record", around(ReplicaState, "_end_outdated", _first_key_ends_it), BANK),
+        ("only one key ends a prepared record", around(PreparedTable, "_drop_outdated", _first_key_ends_it), BANK),
         ("writes resume on one key", around(Locks, "_free", _first_key_is_freed), BANK),
         ("reads are validated locally", around(Requests, "_at_home", _validated_locally), BANK),
         ("refused without locking all keys", around(Coordinator, "_answer_next", _all_keys_count_as_locked), BANK),
         ("watches see one key", around(Recent, "note", _first_key_is_reported), BANK),
         ("one key settles", around(ReplicaState, "_apply_rows", _first_entry_settles), BANK),
         ("a returning member gets one key", around(ReplicaState, "_apply_rows", _first_key_has_changed), RESTARTS),
-        ("one key counts as unconfirmed", ((ReplicaState, "unsure", _first_keys_are_unsure),), KILLS),
+        ("one key counts as unconfirmed", ((ReplicaState, "unstable_keys", _first_keys_are_unsure),), KILLS),
         ("a retry runs again", around(operations, "_commit", _retried_without_id), BANK | {"stray": "0.1"}),
     )
 )

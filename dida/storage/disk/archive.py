@@ -21,7 +21,7 @@ from dida.base.file_modes import PRIVATE_FILE
 from dida.base.ownership import make_directory, make_empty_file, staging_directory
 from dida.errors import Damaged, UserError
 from dida.protocols.replication.keys import stored_key
-from dida.protocols.replication.views import Member, View
+from dida.protocols.replication.views import NO_BALLOT, Ballot, Member, View
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
 from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import (
@@ -42,6 +42,7 @@ from dida.storage.disk.folder import (
 from dida.storage.disk.log import ALIGNMENT, Rot, path_of
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.records.store import Store
+from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.recovery import Recovered, Recovery
 from dida.storage.replication.state.replica_state import ReplicaState, with_found
 from dida.storage.replication.state.snapshot import Snapshot, parts_of
@@ -156,7 +157,7 @@ def copy_of(state: ReplicaState, now: float) -> Recovered:
         snapshot.take(part, part.get("held", ()), 0.0)
     recovered = Recovery(Config(), NOBODY, 0.0).recovered
     snapshot.install(recovered.state, 0.0)
-    recovered.state.set_prepared(state.prepared.values())
+    recovered.state.prepared.replace_all(state.prepared.by_key.values())
     return recovered
 
 
@@ -206,17 +207,12 @@ def _older(recovered: Recovered) -> str:
 def _settle(recovered: Recovered, is_final: bool = False) -> None:
     """Commit what is prepared, and end all streams, as if the others had died."""
     state = recovered.state
-    found = sorted(each.name for each in state.prepared.values())
-    state.settle(with_found(state.log.have, found), found, (), (), 0.0)
+    found = sorted(state.prepared.ids())
+    state.install_view(with_found(state.log.have, found), found, (), (), 0.0)
     if not is_final:
-        state.final_counts.clear()
-    recovered.component, recovered.view, recovered.base, recovered.noted, recovered.promised = (
-        "",
-        None,
-        {},
-        None,
-        (0, ""),
-    )
+        state.stream_ends = StreamEnds()
+    recovered.component, recovered.base, recovered.promised = "", {}, NO_BALLOT
+    recovered.view = recovered.noted = None
 
 
 def owner_of(file: Path) -> dict[str, Any]:
@@ -263,7 +259,7 @@ def _begin_alone(made: DataFolder, id: str, replica: int) -> None:
     component = f"{replica}:{token_hex(8)}"
     member = Member(component, replica, id, NOWHERE, made.name)
     recovered = checkpoint.recovery.recovered
-    recovered.component, recovered.complete, recovered.promised = component, True, (1, component)
+    recovered.component, recovered.complete, recovered.promised = component, True, Ballot(1, component)
     recovered.view = View(1, component, (member,), lineage=token_hex(8))
     checkpoint.save_rest(ALIGNMENT)
     checkpoint.close()
@@ -313,9 +309,11 @@ def describe_copy(folder: Path) -> Copy:
     except (Damaged, UserError):
         return Copy(folder.name, is_readable=False)
     state = recovered.state
-    prepared = frozenset(each.name for each in state.prepared.values())
+    prepared = frozenset(state.prepared.ids())
     has_left = recovered.noted is not None
-    return Copy(folder.name, recovered.view, state.log.have, state.final_counts, has_left, shard, prepared=prepared)
+    return Copy(
+        folder.name, recovered.view, state.log.have, state.stream_ends.final_counts, has_left, shard, prepared=prepared
+    )
 
 
 def force(folder: Path) -> tuple[Saved, Path]:

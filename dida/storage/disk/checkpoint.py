@@ -26,7 +26,7 @@ from msgspec import Struct
 from dida.base.file_modes import prepare_private
 from dida.errors import BadRequest, UserError
 from dida.protocols.replication.records import Prepared, Range, Record
-from dida.protocols.replication.views import Member, View
+from dida.protocols.replication.views import Ballot, Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Timestamp
 from dida.storage.disk.folder import sync_folder
@@ -44,6 +44,7 @@ from dida.storage.replication.base.entries import (
     Refused,
 )
 from dida.storage.replication.records.executed import REMEMBERED, split
+from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.recovery import Recovered, Recovery
 
 FILE = "checkpoint.sqlite"
@@ -79,7 +80,7 @@ class _Rest(Struct):
     view: View | None
     base: Timestamp
     complete: bool
-    promised: tuple[int, str]
+    promised: Ballot
     noted: View | None
     have: Timestamp
     value_ts: Timestamp
@@ -198,12 +199,11 @@ class Checkpoint:
         state.store.max_versions = rest.versions
         state.log.restart(rest.have)
         state.log.load(rest.log)
-        state.value_ts, state.final_counts = rest.value_ts, rest.cuts
-        state.highest_deleted = rest.highest_deleted
-        state.held = {(record.stream, record.seq): record for record in rest.held}
-        state.highest_deleted_row, state.transactions = rest.highest_deleted_row, rest.transactions
-        state.version_floor = rest.version_floor
-        state.set_prepared(rest.prepared)
+        state.value_ts, state.transactions = rest.value_ts, rest.transactions
+        state.stream_ends = StreamEnds(rest.cuts)
+        state.tombstones.skip_numbers(rest.highest_deleted, rest.highest_deleted_row, rest.version_floor)
+        state.held.add(rest.held)
+        state.prepared.replace_all(rest.prepared)
 
     def load_all(self) -> None:
         """Load all records and replies, as for a start. Raises Rot if they are not those that were saved."""
@@ -288,7 +288,7 @@ class Checkpoint:
     def _touched(self, entries: Iterable[Entry]) -> tuple[set[str], set[str]]:
         """Return the keys and the sessions that entries may change."""
         state = self.recovery.recovered.state
-        records = [*state.held.values(), *(each.record for each in state.prepared.values())]
+        records = [*state.held.records.values(), *(each.record for each in state.prepared.by_key.values())]
         keys, names = set[str](), set[str]()
         for entry in entries:
             match entry:
@@ -358,15 +358,15 @@ class Checkpoint:
             recovered.noted,
             {stream: state.log.truncated(stream) for stream in state.log.have},
             state.value_ts,
-            state.final_counts,
+            state.stream_ends.final_counts,
             state.log.dump(),
-            tuple(state.held.values()),
-            tuple(state.prepared.values()),
-            state.highest_deleted,
+            tuple(state.held.records.values()),
+            tuple(state.prepared.by_key.values()),
+            state.tombstones.highest_deleted,
             self._text_of is ascii,
-            state.highest_deleted_row,
+            state.tombstones.highest_deleted_row,
             state.transactions,
-            state.version_floor,
+            state.tombstones.version_floor,
             self.recovery.life,
         )
         value = grammar.encode_object(rest).decode()

@@ -115,9 +115,9 @@ class Detection:
         if peer not in self._beating:
             self._beating[peer] = self._beat[peer] = now
             is_hub = self._hub is not None and not self.follows
-            have = self._held_everywhere(now) if is_hub else self.state.told_have
+            have = self._held_everywhere(now) if is_hub else self.state.table.advertised_ts
             message = Heartbeat(**self.context.stamp(), have=have, all=is_hub, oldest=self.context.oldest, at=now)
-            if lasting := self.state.lasting_everywhere() if is_hub else self._own_lasting():
+            if lasting := self.state.table.synced_everywhere() if is_hub else self._own_lasting():
                 message = replace(message, lasting=lasting)
             if self.context.is_full:
                 message = replace(message, full=True)
@@ -126,13 +126,13 @@ class Detection:
             self.context.send(member, message)
 
     def _own_lasting(self) -> Timestamp:
-        return self.state.lasting if self.context.me.lazy else {}
+        return self.state.table.synced_ts if self.context.me.lazy else {}
 
     def _held_everywhere(self, now: float) -> Timestamp:
         """Return what every member has, for the hub to report to all; computed once a turn."""
         found, least = self._everywhere
         if found != now:
-            least = self.state.held_everywhere()
+            least = self.state.table.logged_everywhere()
             self._everywhere = (now, least)
         return least
 
@@ -142,9 +142,9 @@ class Detection:
         for member in told:
             if member is not None:
                 self.state.confirm(member.component, message.have)
-                self.state.confirm_lasting(member.component, message.lasting)
+                self.state.table.confirm_synced(member.component, message.lasting)
         self.note_disk(message)
-        have = {"have": self.state.told_have, "transactions": True, **self.context.completeness()}
+        have = {"have": self.state.table.advertised_ts, "transactions": True, **self.context.completeness()}
         if self.context.is_full:
             have["full"] = True
         if self.context.disk is not None:
@@ -188,7 +188,7 @@ class Detection:
             if not alive.transactions:
                 self.context.outdated.add(peer)
             self.state.confirm(peer, alive.have)
-            self.state.confirm_lasting(peer, alive.lasting)
+            self.state.table.confirm_synced(peer, alive.lasting)
             self.state.changed = True
 
     # --- evidence -------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Detection:
             self._listens = {incarnation: self._listens[incarnation]}
             self._suspicions.clear()
 
-    def bury(self, incarnation: str, now: float) -> bool:
+    def mark_dead(self, incarnation: str, now: float) -> bool:
         """Note that a member's process is dead; return True if that alone is enough.
 
         While this node held its lease, that member cannot have removed it before. Otherwise (this node was paused, for

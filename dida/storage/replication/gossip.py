@@ -1,14 +1,361 @@
-"""Gossip."""
+"""Gossip: what each member has, when this replica sends it more, and whom it asks for what it lacks.
+
+A replica answers a plain write at once, and tells the others later. It sends each member the part of its own streams
+that the member has not confirmed, one message at a time. A write is sent:
+
+- at the first tick after the gossip delay (`--gossip-delay`, by default none);
+- at once if a reply waits until members have it, as for a write concern or a commit that depends on it (`hasten`);
+- at the end of the turn, to one member, if a run has written it, since a run ends only once two nodes have its writes
+  (`send_early`);
+- when a member asks for it, because one of its clients has seen it already (`Fetcher`).
+
+A lost message needs no handling of its own: the table stays as it was, so the same records are sent again. Commits
+usually arrive by two-phase commit, and gossip repeats only those that stay unconfirmed.
+
+`dida.protocols.replication.gossip` shows the messages, and `ReplicaState` applies what they bring.
+
+Sources: Ladin, Liskov et al., "Providing High Availability Using Lazy Replication" (1992); Coulouris et al.,
+"Distributed Systems", 18.4.1.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping
 from importlib import import_module
 from typing import Any
+
+from dida.base.timestamps import Timestamp, covers, merged
+from dida.protocols.replication.gossip import Fetch, Gossip
+from dida.protocols.replication.records import Record
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.base.streams import incarnation_of
+from dida.storage.replication.records.log import Log
+
+UNCONFIRMED = 0.25
+"""The least seconds before a commit of the ledger is gossiped. A busy member is late, but has the record already."""
+FETCH_AGAIN = 0.3
+"""The seconds after which updates that a client waits for are fetched again."""
+
+
+class TimestampTable:
+    """What this replica and each of the others have logged, as vector timestamps.
+
+    Invariant: an entry never exceeds what its member really has, because only that member's own reports raise it. A new
+    view starts the table afresh. A timestamp is replaced and never changed, so `is` tells whether it has grown.
+    """
+
+    def __init__(self, context: ReplicaContext, log: Log) -> None:
+        self.context = context
+        self._log = log
+        self._known: dict[str, Timestamp] = {}
+        self._synced: dict[str, Timestamp] = {}
+        """What each lazy member has synced. Such a member reports updates before they are on its disk."""
+        self.known: Mapping[str, Timestamp] = self._known
+        """What each other member has at least, and each node that is joining."""
+        self.needs_check = False
+        """True if a write that waits for its concern may have met it since the last check."""
+
+    # --- this replica ---------------------------------------------------------------------------
+
+    @property
+    def advertised_ts(self) -> Timestamp:
+        """What this replica tells others that it has. With a disk, that leaves out what is still being written."""
+        return self._log.have if self.context.disk is None else self.context.disk.have
+
+    @property
+    def synced_ts(self) -> Timestamp:
+        """What this replica would still have after a power cut. Without a disk, that is taken to be everything."""
+        disk = self.context.disk
+        if disk is None:
+            return self._log.have
+        return disk.have if disk.lasting is None else disk.lasting
+
+    # --- the others -----------------------------------------------------------------------------
+
+    def confirm(self, peer: str, have: Mapping[str, int]) -> bool:
+        """Raise a peer's entry to what it has reported. Return True if that is more than was known."""
+        known = self._known.get(peer)
+        if known is None or covers(known, have):
+            return False
+        self._known[peer] = merged(known, have)
+        self.needs_check = True
+        return True
+
+    def confirm_synced(self, peer: str, synced: Timestamp) -> None:
+        """Note what a lazy member has reported to be on its disk."""
+        if synced:
+            self._synced[peer] = merged(self._synced.get(peer, {}), synced)
+
+    def add_joiner(self, peer: str, have: Timestamp) -> None:
+        """Keep all records beyond `have` in the log for a node that is joining."""
+        self._known[peer] = dict(have)
+
+    def remove_joiner(self, peer: str) -> None:
+        """Stop keeping records for a node that is no longer joining."""
+        del self._known[peer]
+
+    def request_check(self) -> None:
+        """Have the write concerns checked in this turn."""
+        self.needs_check = True
+
+    def on_checked(self) -> None:
+        """Note that the write concerns have been checked."""
+        self.needs_check = False
+
+    def logged_by_all(self, ts: Mapping[str, int]) -> bool:
+        """Return True if every other member has logged `ts`."""
+        return all(covers(self._known[m.component], ts) for m in self.context.others())
+
+    def logged_everywhere(self) -> Timestamp:
+        """Return what all members have logged, this one included."""
+        known = [self._known[m.component] for m in self.context.others()]
+        least = {s: min([n, *(ts.get(s, 0) for ts in known)]) for s, n in self.advertised_ts.items()}
+        return {s: n for s, n in least.items() if n}
+
+    def synced_at(self, peer: str) -> Timestamp:
+        """Return what a peer would still have after a power cut."""
+        member = self.context.member(peer)
+        return self._synced.get(peer, {}) if member and member.lazy else self._known[peer]
+
+    def synced_everywhere(self) -> Timestamp:
+        """Return what all members would still have after a power cut. It is empty if no member is lazy."""
+        members = (self.context.me, *self.context.others())
+        if not any(member.lazy for member in members):
+            return {}
+        known = [self.synced_at(m.component) for m in self.context.others()]
+        return {s: min([n, *(ts.get(s, 0) for ts in known)]) for s, n in self.synced_ts.items()}
+
+    def count_holders(self, record: Record) -> int:
+        """Return how many other members have logged a record, and what it depends on of living incarnations."""
+        stream, seq = record.stream, record.seq
+        found = [known for m in self.context.others() if (known := self._known[m.component]).get(stream, 0) >= seq]
+        if record.prev:
+            prev = _of_members(self.context, record.prev)
+            return sum(covers(known, prev) for known in found)
+        return len(found)
+
+    def lacks_own_updates(self, peer: str) -> bool:
+        """Return True if a peer has not confirmed all writes and commits of this incarnation."""
+        known, have = self._known[peer], self._log.have
+        return any(known.get(s, 0) < have.get(s, 0) for s in (self.context.incarnation, self.context.commits))
+
+    def lag(self) -> dict[str, int]:
+        """Return how many of this incarnation's updates each member has not confirmed, by id, unless that is none."""
+        own = {stream: self._log.have.get(stream, 0) for stream in (self.context.incarnation, self.context.commits)}
+        known = {member.id: self._known[member.component] for member in self.context.others()}
+        lacking = {id: sum(max(0, n - ts.get(s, 0)) for s, n in own.items()) for id, ts in known.items()}
+        return {id: number for id, number in lacking.items() if number}
+
+    def on_new_view(self, base: Timestamp, alive: Iterable[str], stayed: Collection[str]) -> None:
+        """Start afresh. A member that has stayed has `base`, but a new one only once it has said so in this view."""
+        self._known.clear()
+        for peer in sorted(alive):
+            if peer != self.context.incarnation:
+                self._known[peer] = dict(base) if peer in stayed else {}
+        self._synced.clear()
+        self.needs_check = True
+
+
+class GossipSender:
+    """Decides when each member gets a `gossip`. At most one is in flight to a member.
+
+    Of all this, a new view keeps only what replies still wait for.
+    """
+
+    def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
+        self.context = context
+        self._log = log
+        self._table = table
+        self._due: dict[str, float] = {}
+        """For each member that lacks updates, the time at which the gossip delay is over."""
+        self._in_flight: dict[str, Timestamp] = {}
+        """For each member whose reply is awaited, the lengths of the own streams when the message was sent."""
+        self._hurried: Timestamp = {}
+        """The updates that replies wait for. They are sent without delay until all members have them."""
+        self._early: dict[str, None] = {}
+        self._after_reply: set[str] = set()
+        """The members that were due for an early message while another was in flight."""
+        self._old_commits = 0
+        """So many own commits are due for gossip. The coordinator is still announcing the newer ones."""
+        self._aging_commits = 0
+        """So many will be due next."""
+        self._aged_at = 0.0
+        self.urgent_commit = 0
+        """The last own commit with a user's key. That key stays locked at a member until it hears of the commit."""
+        self.early: Mapping[str, None] = self._early
+        """The members that get the newest updates at the end of this turn."""
+
+    @property
+    def is_busy(self) -> bool:
+        """True while there are updates to send."""
+        return bool(self._hurried) or any(self._table.lacks_own_updates(m.component) for m in self.context.others())
+
+    def tick(self, now: float) -> None:
+        """Send each member what has waited for the gossip delay."""
+        due = self._due_updates(now)
+        if self._hurried and self._table.logged_by_all(self._hurried):
+            self._hurried = {}
+
+        delay = self.context.config.gossip_delay
+        for member in self.context.others():
+            peer = member.component
+            self._hurry(peer)
+            if covers(self._table.known[peer], due):
+                self._due.pop(peer, None)
+            elif peer not in self._due:
+                self._due[peer] = now + delay
+                if delay == 0:
+                    self.push(peer)
+            elif now >= self._due[peer]:
+                self.push(peer)
+
+    def _due_updates(self, now: float) -> Timestamp:
+        """Return the own updates that a member should have by now, and let the newer commits age."""
+        writes, commits = self.context.incarnation, self.context.commits
+        due = {writes: self._log.have.get(writes, 0), commits: self._old_commits}
+        if now >= self._aged_at:
+            self._old_commits = self._aging_commits
+            self._aging_commits, self._aged_at = self._log.have.get(commits, 0), now + UNCONFIRMED
+        self._old_commits = max(self._old_commits, self.urgent_commit)
+        return due
+
+    def on_urgent_commit(self, seq: int) -> None:
+        """Note an own commit that has a user's key."""
+        self.urgent_commit = seq
+
+    def hasten(self, ts: Mapping[str, int]) -> None:
+        """Send these updates at once, and sync them here, because a reply waits until members have them."""
+        if self.context.disk is not None:
+            self.context.disk.wanted = self.context.disk.last
+        live = _of_members(self.context, ts)
+        if not covers(self._hurried, live):
+            self._hurried = merged(self._hurried, live)
+        for member in self.context.others():
+            self._hurry(member.component)
+
+    def _hurry(self, peer: str) -> None:
+        """Send what replies wait for, if this node has any of it that the peer has not confirmed."""
+        if self._hurried and peer not in self._in_flight:
+            known, have = self._table.known[peer], self._log.have
+            if any(known.get(s, 0) < min(n, have.get(s, 0)) for s, n in self._hurried.items()):
+                self.push(peer, hurry=True)
+
+    def send_early(self, peer: str) -> None:
+        """Send one member the newest updates at the next `flush`, whatever the gossip delay."""
+        self._early[peer] = None
+
+    def flush(self) -> None:
+        """Send the early messages. While the view is changing they are dropped, since the change levels all members."""
+        early = list(self._early) if self.context.serving else []
+        self._early.clear()
+        for peer in early:
+            if peer in self._in_flight:
+                self._after_reply.add(peer)
+            elif peer in self._table.known and self._table.lacks_own_updates(peer):
+                self.push(peer, hurry=True)
+
+    def push(self, peer: str, hurry: bool = False) -> None:
+        """Send a peer what it lacks of the own streams and of the hurried updates, unless a message is in flight."""
+        if peer in self._in_flight:
+            return
+        own = {s: n for s, n in self._log.have.items() if incarnation_of(s) == self.context.incarnation}
+        self._in_flight[peer] = own
+
+        member = self.context.member(peer)
+        assert member is not None
+        ranges = self._log.since(self._table.known[peer], merged(self._hurried, own))
+        have = self._table.advertised_ts
+        self.context.send(member, Gossip(**self.context.stamp(), ranges=ranges, have=have, hurry=hurry))
+
+    def on_reply(self, peer: str, have: Timestamp | None, has_grown: bool, now: float) -> None:
+        """Go on after a peer has replied with `have`, or with None if the message was lost.
+
+        The table has that reply already, and `has_grown` says whether it has raised the peer's entry.
+        """
+        sent = self._in_flight.pop(peer, {})
+        if have is None or peer not in self._table.known:
+            return
+
+        if not self._table.lacks_own_updates(peer):
+            self._due.pop(peer, None)
+        elif peer in self._after_reply:
+            self.push(peer, hurry=True)
+        elif has_grown and not covers(have, sent) and now >= self._due.get(peer, now + 1):
+            self.push(peer)  # what was due did not fit into one message
+        self._after_reply.discard(peer)
+        self._hurry(peer)
+
+    def on_new_view(self, streams: Collection[str]) -> None:
+        """Start afresh in a view that has only these streams."""
+        self._hurried = {s: n for s, n in self._hurried.items() if s in streams}
+        self._in_flight.clear()
+        self._after_reply.clear()
+        self._due.clear()
+        self._old_commits = self._aging_commits = self.urgent_commit = 0
+        self._aged_at = 0.0
+
+
+class Fetcher:
+    """Asks other members for updates that a request waits for. Nothing of it survives a new view."""
+
+    def __init__(self, context: ReplicaContext, log: Log, table: TimestampTable) -> None:
+        self.context = context
+        self._log = log
+        self._table = table
+        self._in_flight: dict[str, float] = {}
+        """For each member whose reply is awaited, the time from which it may be asked again."""
+        self._after_reply: set[str] = set()
+        """The members from which more is needed by now."""
+
+    def fetch(self, wanted: Mapping[str, int], now: float) -> None:
+        """Ask for what is missing of `wanted`: the owner of each stream, and all members that are known to have it."""
+        sources = set()
+        for stream, count in sorted(wanted.items()):
+            if self._log.have.get(stream, 0) >= count:
+                continue
+            owner = incarnation_of(stream)
+            if self.context.member(owner) is not None and owner != self.context.incarnation:
+                sources.add(owner)
+            sources.update(peer for peer, known in self._table.known.items() if known.get(stream, 0) >= count)
+
+        for peer in sorted(sources):
+            if now >= self._in_flight.get(peer, now):
+                self._ask(peer, now)
+            else:
+                self._after_reply.add(peer)
+
+    def _ask(self, peer: str, now: float) -> None:
+        self._in_flight[peer] = now + FETCH_AGAIN
+        self._after_reply.discard(peer)
+        member = self.context.member(peer)
+        if member is not None:
+            self.context.send(member, Fetch(**self.context.stamp(), have=self._table.advertised_ts))
+
+    def on_reply(self, peer: str, has_more: bool, now: float) -> None:
+        """Ask a peer again if more is needed by now, or if it `has_more` than fitted into its reply."""
+        self._in_flight.pop(peer, None)
+        if peer in self._after_reply or has_more:
+            self._ask(peer, now)
+
+    def on_lost(self, peer: str) -> None:
+        """Let the next `fetch` ask a peer whose reply has not come."""
+        self._in_flight.pop(peer, None)
+
+    def on_new_view(self) -> None:
+        """Start afresh."""
+        self._in_flight.clear()
+        self._after_reply.clear()
+
+
+def _of_members(context: ReplicaContext, ts: Mapping[str, int]) -> Timestamp:
+    """Return a timestamp without the streams of incarnations that are not in the view."""
+    return {stream: count for stream, count in ts.items() if context.member(incarnation_of(stream)) is not None}
 
 
 def __getattr__(name: str) -> Any:
     """Serve the names that this module had up to release 0.9, such as `ReplicaState`."""
-    for module in () if name.startswith("_") else ("state.replica_state",):
-        if hasattr(found := import_module(f"dida.storage.replication.{module}"), name):
-            return getattr(found, name)
+    if not name.startswith("_"):
+        for place in ("state.replica_state", "records.tombstones", "records.stream_ends"):
+            if hasattr(module := import_module(f"dida.storage.replication.{place}"), name):
+                return getattr(module, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -132,10 +132,10 @@ class Replica:
         """Use a recovered state until this node is in a view."""
         for state in (recovered.state, recovered.copy):
             if state is not None:
-                state.context = self.context
+                state.use_context(self.context)
                 state.store.keep(self.config.max_versions)
         self._use(recovered.state)
-        self.membership.promised = max(self.membership.promised, recovered.promised)
+        self.membership.promise.learn(recovered.promised)
         self.joining.restore(recovered)
 
     def _blank(self) -> ReplicaState:
@@ -188,7 +188,7 @@ class Replica:
         else:
             self._follow_state()
             deadline = now + request.deadline - EARLY
-            self.watches.on_watch(token, request, self.state.value_ts, self.state.told_ts, deadline)
+            self.watches.on_watch(token, request, self.state.value_ts, self.state.reply_ts, deadline)
 
     def _follow_state(self) -> None:
         if self.watches.recent is not self.state.recent:
@@ -200,7 +200,7 @@ class Replica:
         if serves:
             self._follow_state()
             self.watches.look(self.state.value_ts)
-        self.watches.tick(now, self.state.told_ts if serves else None)
+        self.watches.tick(now, self.state.reply_ts if serves else None)
 
     def give_up(self, tokens: Set[Any], now: float) -> list[Output]:
         """Forget the clients under these tokens, which are gone. What waits for them ends with the next tick."""
@@ -393,7 +393,7 @@ class Replica:
         if not self.ended:  # else this turn would drop them; the last sync releases them
             self._say_due(now)
         if warns(self.state):
-            self.state.memory_short_until = now + SHORTAGE
+            self.state.tombstones.on_memory_short(now + SHORTAGE)
         if text := self._gauge.look(self.state):
             self.context.note(text)
         self.directory.tick(now)
@@ -508,7 +508,7 @@ class Replica:
                 if not self.state.changed:
                     break
             self.state.changed = False
-            if self.state.confirmed:
+            if self.state.table.needs_check:
                 self._check_concerns(now)
             self.requests.run_waiting(now, everything=entered)
             if not (self.state.changed or self.state.committed or self.locks.resumed or entered):
@@ -519,7 +519,7 @@ class Replica:
             self._tell_changes(now)
         if self.membership.leaving.left is not None:
             self._leave(self.membership.leaving.left, now)
-        elif (self.commit.wants_flush or self.state.early) and not self._flush_asked and self.context.others():
+        elif (self.commit.wants_flush or self.state.sender.early) and not self._flush_asked and self.context.others():
             self._flush_asked = True
             self.context.out.append(FlushRequested())
         elif self.commit.wants_flush and not self._flush_asked:  # a lone node sends nothing, but must empty the batch
@@ -550,11 +550,9 @@ class Replica:
     def flush(self, now: float) -> list[Output]:
         """Send what was gathered for other storage nodes; `FlushRequested` has asked for it."""
         self._flush_asked = False
-        if self.context.serving:
-            if self.commit.wants_flush:
-                self.commit.flush()
-            self.state.push_early()
-        self.state.early.clear()
+        if self.context.serving and self.commit.wants_flush:
+            self.commit.flush()
+        self.state.sender.flush()
         return self._end_turn(now)
 
     def _fenced(self) -> None:
@@ -603,9 +601,9 @@ class Replica:
             "records": len(state.store),
             "ledger_rows": state.store.ledger_rows,
             **self.requests.counts,
-            "lag": state.lag(),
+            "lag": state.table.lag(),
             "log": state.log.size,
-            "held": len(state.held),
+            "held": len(state.held.records),
             "waiting": self.requests.in_hand,
             "transactions": self.commit.open,
             "locks": len(self.locks.keys),

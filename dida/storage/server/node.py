@@ -1,13 +1,12 @@
 """A storage node: the replica's state machines, with its clients and its peers on connections.
 
-The node has no rules: it gives the replica what arrives (requests, messages of peers, replies, broken connections,
-ticks) and acts on its outputs in their order. The module is a little long because all of that meets here.
+The node has no rules. It gives the replica its clients' requests and the ticks, and acts on its outputs in their order.
+`peers` does the same for the messages of other storage nodes.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from secrets import token_hex
@@ -19,33 +18,23 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, StorageAddress
 from dida.base.metrics import Metric, counter, gauge
-from dida.errors import BAD_REQUEST, FORBIDDEN, BadRequest, DidaError, Unavailable
-from dida.protocols.introductions import PeerIdentity
 from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
-from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.replication.failpoints import Failpoints
 from dida.protocols.replication.messages import PEER
-from dida.protocols.replication.peers import INTRODUCTIONS, PROTOCOL, Peer, PeerMessage, Vouch
-from dida.protocols.replication.pings import Heartbeat
-from dida.protocols.replication.views import Join, Member
-from dida.protocols.wire import grammar
+from dida.protocols.replication.peers import INTRODUCTIONS, Vouch
+from dida.protocols.replication.views import Member
 from dida.protocols.wire.backups import BackupRecords
 from dida.protocols.wire.cluster import ClusterSettings
 from dida.protocols.wire.messages import (
     NODE,
     Debug,
-    Error,
-    No,
     Ok,
-    Reply,
     Request,
     SchedulerAt,
     Slow,
     Status,
     System,
-    verb_of,
     vocabulary,
 )
 from dida.protocols.wire.whole import Schedulers, whole
@@ -67,14 +56,13 @@ from dida.storage.replication.state.room import used
 from dida.storage.server.discarded import DiscardedStates
 from dida.storage.server.fast_path import FastPath, Token
 from dida.storage.server.free_memory import FreeMemory
+from dida.storage.server.peers import Peers
 from dida.storage.server.rescue import rescue
 from dida.storage.server.served import ServedMark
 from dida.storage.server.snapshots import Snapshots
 
 if TYPE_CHECKING:
     from dida.storage.server.disk_log import DiskLog
-
-_SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP}
 
 _log = Logger("dida.storage.node")
 
@@ -105,22 +93,18 @@ class StorageNode(NodeCommands):
         self._reactor = reactor
         self._die = die
         self._debug = debug
-        self._word = token_hex(16)
-        """Identifies this node's own connections; nobody can guess it."""
-        self._links: dict[str, ReconnectingClient] = {}
-        self._asked = ConnectionPool(reactor)
         self._schedulers = Schedulers()
         self._gone: set[Token] = set()
         """Requests of clients that are gone."""
-        self._named = tuple(named)
+        named = tuple(named)
         self._drain = drain
         self._leaving: Deferred[Any] | None = None
         """While it shuts down: fires when it has left."""
-        self._failpoints = failpoints or Failpoints(())
         now = reactor.seconds()
         self._disk = disk[0] if disk is not None else None
         recovered = disk[1] if disk is not None else None
-        self.replica = Replica(config, me, self._named, now, f"~{token_hex(8)}", recovered)
+        self.replica = Replica(config, me, named, now, f"~{token_hex(8)}", recovered)
+        self._peers = Peers(reactor, self.replica, self._turn, named, failpoints or Failpoints(()))
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
             self._disk.on_full = self.replica.on_full
@@ -198,8 +182,7 @@ class StorageNode(NodeCommands):
         """Give the replica its machine's list of servers, and stop connecting to former servers."""
         servers = settings.server_list
         self.replica.membership.follow(servers, lambda name: Address(name, settings.ports.storage))
-        for url in [url for url in self._links if Address.parse(url).host in servers.former]:
-            self._links.pop(url).stop()
+        self._peers.disconnect(servers.former)
 
     def leave(self) -> Deferred[Any] | None:
         """Shut down in order; the Deferred fires when another node has the state, or after `drain` seconds."""
@@ -213,9 +196,7 @@ class StorageNode(NodeCommands):
     def stop(self) -> Deferred[None] | None:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
-        self._asked.stop()
-        for link in self._links.values():
-            link.stop()
+        self._peers.stop()
         if self._disk is not None:
             return Deferred.fromCoroutine(self._disk.stop())
         return Deferred.fromCoroutine(self._save_at_last())
@@ -227,10 +208,9 @@ class StorageNode(NodeCommands):
     # --- in -------------------------------------------------------------------------------------
 
     def _ask(self, request: Request) -> LineAnswer:
-        def ask(token: Token) -> list[Output]:
-            return self.replica.on_request(token, request, self._reactor.seconds())
-
-        return self._answered(ask, self._on_gone)
+        token = Token(self._on_gone)
+        self._turn(lambda: self.replica.on_request(token, request, self._reactor.seconds()))
+        return token.reply if token.reply is not None else token
 
     def _on_gone(self, token: Token) -> None:
         self._gone.add(token)
@@ -238,43 +218,6 @@ class StorageNode(NodeCommands):
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
         return self._fast_path.answer(line)
-
-    def _vouched(self, address: Address, word: str) -> Deferred[Reply]:
-        return self._asked.ask(address.host, address.port, Vouch(word), self.replica.config.call_timeout)
-
-    def cmd_vouch(self, request: Vouch) -> LineAnswer:
-        return Ok() if request.word == self._word else No()
-
-    def _take(self, message: PeerMessage, url: str) -> LineAnswer:
-        member = self.replica.context.member(message.sender)
-        sender = message.member if isinstance(message, Join) else member
-        if sender is not None and sender.url != url:
-            raise BadRequest(f"this connection belongs to {url}, not to {sender.url}")
-        if isinstance(message, Heartbeat) and message.url not in ("", url):
-            raise BadRequest(f"this connection belongs to {url}, not to {message.url}")
-        if self._goes_off(message, "receive") == "drop":
-            return Deferred()  # never processed, never answered
-        answer = self._answered(lambda token: self.replica.on_peer(token, message, self._reactor.seconds()))
-        return Deferred() if self._goes_off(message, "reply") == "drop" else answer
-
-    def _goes_off(self, message: Request, step: str) -> str | None:
-        """Return what an armed failpoint asks for here; kill and pause are done at once."""
-        if not self._failpoints:
-            return None
-        name = f"{verb_of(type(message))}.{step}"
-        action = self._failpoints.hit(name)
-        if action is not None:
-            _log.info("failpoint {name}: {action}", name=name, action=action)
-            if action in _SIGNALS:
-                os.kill(os.getpid(), _SIGNALS[action])
-        return action
-
-    def _answered(
-        self, turn: Callable[[Token], list[Output]], on_gone: Callable[[Token], None] | None = None
-    ) -> LineAnswer:
-        token = Token(on_gone)
-        self._turn(lambda: turn(token))
-        return token.reply if token.reply is not None else token
 
     def _tick_soon(self) -> None:
         delay = self._ticks.after_input(self._reactor.seconds())
@@ -290,7 +233,7 @@ class StorageNode(NodeCommands):
                 gone, self._gone = self._gone, set()
                 self._turn(lambda: self.replica.give_up(gone, self._reactor.seconds()))
             self._turn(lambda: self.replica.tick(self._reactor.seconds()))
-            if self._disk is not None and self._reactor.seconds() < self.replica.state.memory_short_until:
+            if self._disk is not None and self._reactor.seconds() < self.replica.state.tombstones.memory_short_until:
                 self._disk.sync_within(1.0)  # unsynced updates and deletes hold memory
             now = self._reactor.seconds()
             self._snapshots.tick(now)
@@ -323,7 +266,9 @@ class StorageNode(NodeCommands):
             if isinstance(output, Answer):
                 output.token.answer(output.reply)
             elif isinstance(output, Send):
-                self._send(output)
+                if self._debug:
+                    _log.debug("-> {url} {message}", url=output.url, message=output.message)
+                self._peers.send(output)
             elif isinstance(output, FlushRequested):
                 self._reactor.callLater(0, self._flush)
             elif isinstance(output, Persist):
@@ -347,57 +292,10 @@ class StorageNode(NodeCommands):
 
     def _flush(self) -> None:
         self._turn(lambda: self.replica.flush(self._reactor.seconds()))
-        for link in self._links.values():
-            link.flush()
+        self._peers.flush()
 
     def _say(self, note: LogMessage) -> None:
         _log.info("{text}", text=note.text)
-
-    # --- out ------------------------------------------------------------------------------------
-
-    def _send(self, send: Send) -> None:
-        if self._debug:
-            _log.debug("-> {url} {message}", url=send.url, message=send.message)
-        action = self._goes_off(send.message, "send")
-        if action == "drop":
-            self._got(send, None)
-            return
-        link = self._link(send.url)
-        link.send(
-            send.message, send.timeout, lambda came: self._got(send, None if isinstance(came, DidaError) else came)
-        )
-        if action == "duplicate":
-            link.send(send.message, send.timeout, lambda came: None)
-
-    def _got(self, send: Send, reply: Reply | None) -> None:
-        """Process the reply to a message; None: it did not get through, for whatever reason."""
-        if reply is not None and self._goes_off(send.message, "answered") == "drop":
-            reply = None
-        now = self._reactor.seconds()
-        try:
-            if send.token is not None:
-                self._turn(lambda: self.replica.on_forwarded(send.token, reply, now))
-            else:
-                self._turn(lambda: self.replica.on_answer(send.url, send.peer, send.message, reply, now))
-        except Exception:  # noqa: BLE001 - one answer must not take the connection's others with it
-            _log.failure("a bug while processing a reply")
-
-    def _link(self, url: str) -> ReconnectingClient:
-        link = self._links.get(url)
-        if link is None:
-            address = Address.parse(url)
-            greeting = Peer(self.replica.context.me.url, self._word, PROTOCOL)
-            link = ReconnectingClient(self._reactor, address.host, address.port, _PeerListener(self, url), greeting)
-            self._links[url] = link
-        return link
-
-    def on_peer_lost(self, url: str) -> None:
-        """Tell the replica that the connection to a peer broke."""
-        self._turn(lambda: self.replica.on_broken(url, self._reactor.seconds()))
-
-    def on_peer_refused(self, url: str, at: float) -> None:
-        """Tell the replica that nobody listened at a peer's address at that time."""
-        self._turn(lambda: self.replica.on_refused(url, at, self._reactor.seconds()))
 
     # --- verbs of every node --------------------------------------------------------------------
 
@@ -453,77 +351,8 @@ class StorageNode(NodeCommands):
     cmd_note = cmd_retain = cmd_fence = cmd_replace = cmd_create = cmd_delete = cmd_watch_key = cmd_read
     cmd_commit = cmd_ledger_commit = cmd_ledger_read = cmd_ledger_list = cmd_servers = cmd_read
 
+    def cmd_vouch(self, request: Vouch) -> LineAnswer:
+        return self._peers.vouch(request)
+
     def peer_request(self, request: Any, connection: LineServer) -> LineAnswer:
-        """Handle `peer`, or a message of another storage node: its connection has proved which node it is."""
-        shown = connection.visit.identity if connection.visit is not None else None
-        if shown is not None and shown.kind != "storage":
-            return Error(FORBIDDEN, (f"{verb_of(type(request))} is for storage nodes, not for {shown}",))
-        if isinstance(request, Peer):
-            address = Address.parse(request.url)
-            refusal = self._refusal(address, request.protocol)
-            introduction = PeerIdentity(str(address), lambda: self._vouched(address, request.word), refusal)
-            connection.introduction = introduction
-            if refusal:
-                return self._refuse(refusal)
-            introduction.proved = shown is not None  # by its certificate
-            introduction.proof().addCallback(
-                lambda proved: connection.take_lines_of(grammar.LONGEST_LINE) if proved else None
-            )
-            return Ok()
-        known = connection.introduction
-        if shown is not None and (problem := self._forged(request, shown.id)):
-            return Error(FORBIDDEN, (problem,))
-        if known is None:
-            raise BadRequest(f"{verb_of(type(request))} is for storage nodes, whose connections begin with peer")
-        if known.proved:
-            return self._take(request, known.url)
-        if known.refusal:
-            return self._refuse(known.refusal)
-        return known.proof().addCallback(lambda proved: self._take_proved(request, known, proved))
-
-    def _forged(self, message: PeerMessage, id: str) -> str:
-        """Return why a message is not from the node with this id; empty if it may be."""
-        view = self.replica.context.view
-        ids = {str(each.replica): each.id for each in (*self._named, *self.replica.membership.named)}
-        ids |= {str(each.replica): each.id for each in view.members} if view is not None else {}
-        claimed = {ids.get(message.sender.partition(":")[0], id)}  # an incarnation begins with its replica's number
-        if isinstance(message, Join):
-            claimed.add(message.member.id)
-        others = sorted(claimed - {id})
-        return f"the certificate of {id} cannot act for {', '.join(others)}" if others else ""
-
-    def _refusal(self, address: Address, protocol: int) -> str:
-        """Return why the storage node there and this one cannot work together; empty if they can."""
-        if abs(protocol - PROTOCOL) <= 1:
-            return ""
-        mine = self.replica.context.me.url
-        return (
-            f"the storage node at {address} speaks protocol {protocol}, the one at {mine} {PROTOCOL}: "
-            "run the same release of dida on both"
-        )
-
-    def _refuse(self, refusal: str) -> Reply:
-        """Refuse a storage node that can't work with this one. Neither begins a view beside the other's."""
-        self.replica.on_stranger(refusal, self._reactor.seconds())
-        return Error(BAD_REQUEST, (refusal,), {"view": self.replica.context.view_name})
-
-    def _take_proved(self, message: PeerMessage, introduction: PeerIdentity, proved: bool) -> Any:
-        if not proved:
-            raise Unavailable(f"{introduction.url} does not vouch for this connection")
-        answer = self._take(message, introduction.url)
-        return answer.as_deferred() if isinstance(answer, LateReply) else answer
-
-
-class _PeerListener(LinkListener):
-    """Tells a node of the connection to one of its peers."""
-
-    def __init__(self, node: StorageNode, url: str) -> None:
-        self._node = node
-        self._url = url
-
-    def on_down(self, link: ReconnectingClient, broken: bool) -> None:
-        if broken:
-            self._node.on_peer_lost(self._url)
-
-    def on_refused(self, link: ReconnectingClient, tried: float) -> None:
-        self._node.on_peer_refused(self._url, tried)
+        return self._peers.on_request(request, connection)

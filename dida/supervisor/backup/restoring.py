@@ -88,7 +88,7 @@ def write_rows(state: ReplicaState, writes: Writes) -> None:
     """Change rows of the ledger in a state that no node is using."""
     for key, text in writes.items():
         old = state.store.newest(LEDGER + key)
-        number = max(old.number if old else 0, state.highest_deleted_row) + 1
+        number = max(old.number if old else 0, state.tombstones.highest_deleted_row) + 1
         state.store.put(LEDGER + key, Entry(number, 1, text, None, None))
 
 
@@ -139,11 +139,11 @@ def skip_lost_versions(state: ReplicaState, now: float, rng: Random) -> None:
     of an earlier recovery from the same backup. If the clock is evidently wrong, a random leap takes its place.
     """
     numbers = (state.store.versions(key)[0].number for key in state.store)
-    highest = max(state.version_floor, state.highest_deleted, max(numbers, default=0))
+    highest = max(state.tombstones.version_floor, state.tombstones.highest_deleted, max(numbers, default=0))
     floor = int(now * 1_000_000)
     if floor <= highest or floor not in PLAUSIBLE_MICROSECONDS:
         floor = highest + rng.randrange(2**40, 2**44)
-    state.version_floor = floor
+    state.tombstones.skip_numbers(floor=floor)
 
 
 def overdue_timers(state: ReplicaState, now: float) -> int:

@@ -97,8 +97,8 @@ def updates_of(state: ReplicaState) -> Iterator[Update]:
     for key in state.store:
         for entry in state.store.versions(key):
             yield key, entry.value
-    yield from _updates_in(state.held.values())
-    yield from _updates_in(each.record for each in state.prepared.values())
+    yield from _updates_in(state.held.records.values())
+    yield from _updates_in(each.record for each in state.prepared.by_key.values())
 
 
 def _updates_in(records: Iterable[Record]) -> Iterator[Update]:

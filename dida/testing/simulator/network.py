@@ -491,7 +491,7 @@ class Cluster(Events):
         def accept(replica: Replica) -> list[Output]:
             self._replies[token] = (source, number)
             outputs = replica.on_peer(token, message, self.time(target))
-            if replica.state.held:  # rarely, and not for long: the next tick would see little of it
+            if replica.state.held.records:  # rarely, and not for long: the next tick would see little of it
                 self.check(target)
             return outputs
 

@@ -283,7 +283,7 @@ def _has_heir(cluster: Cluster, node: Node) -> bool:
     have = node.replica.state.log.have
     others = [other.replica for other in cluster.nodes.values() if other is not node and other.replica]
     states = [other.state for other in others if other.context.view]
-    return any(covers(merged(state.final_counts, state.log.have), have) for state in states)
+    return any(covers(merged(state.stream_ends.final_counts, state.log.have), have) for state in states)
 
 
 def _place(problem: BaseException) -> str:

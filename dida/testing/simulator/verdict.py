@@ -35,8 +35,10 @@ def invariants(cluster: Cluster, node: Node) -> None:
     state = replica.state
     have = state.log.have
     assert covers(have, state.value_ts), f"{node.name} shows what it does not have"
-    assert state.held or covers(state.value_ts, have), f"{node.name} holds nothing back, and has not applied all"
-    for record in state.held.values():
+    assert state.held.records or covers(state.value_ts, have), (
+        f"{node.name} holds nothing back, and has not applied all"
+    )
+    for record in state.held.records.values():
         assert not covers(state.value_ts, record.ts), f"{node.name} says that {record} is applied"
     assert (
         sum(not waiting.passed_on for waiting in replica.requests.parked.requests.values())
@@ -46,7 +48,7 @@ def invariants(cluster: Cluster, node: Node) -> None:
         stay = [n.name for n in cluster.nodes.values() if _stays_with(n, node)]
         away = cluster.now - cluster.cut_at <= replica.config.ping_timeout  # it may not have heard of them again yet
         assert away or not stay, f"{node.name} leads a change, though it leaves, and {stay} stay"
-    promised = replica.membership.promised
+    promised = replica.membership.promise.ballot
     assert promised >= node.promised, f"{node.name} follows {promised}, and has promised to follow {node.promised}"
     node.promised = promised
     store = state.store
@@ -58,7 +60,7 @@ def invariants(cluster: Cluster, node: Node) -> None:
                 oldest, floor = versions[-1].version, node.floors.get(key)
                 assert floor is None or oldest >= floor, f"{node.name}: {key} {oldest} is back, which was discarded"
                 node.floors[key] = oldest
-    for key, prepared in state.prepared.items():
+    for key, prepared in state.prepared.by_key.items():
         newest = state.newest_logged((key,)).get(key)
         assert newest is None or (prepared.base is not None and newest <= prepared.base), (
             f"{node.name} has prepared {prepared}, though it has {newest}"
@@ -73,7 +75,7 @@ def invariants(cluster: Cluster, node: Node) -> None:
         theirs = other.replica
         if theirs is None or theirs is replica:
             continue
-        if state.highest_deleted and theirs.context.view_name == mine_view and not theirs.state.held:
+        if state.tombstones.highest_deleted and theirs.context.view_name == mine_view and not theirs.state.held.records:
             gone = [key for key in theirs.state.store if theirs.state.store.current(key) and not store.newest(key)]
             early = gone and covers(state.value_ts, theirs.state.value_ts)
             assert not early, f"{node.name} has collected the tombstone of {gone[0]}, which {other.name} lacks"
@@ -85,13 +87,13 @@ def invariants(cluster: Cluster, node: Node) -> None:
                 f"{node.name} may answer, though {other.name} serves in view {theirs.context.view_name} without it"
             )
             continue
-        known = state.table.get(theirs.context.incarnation, {})
+        known = state.table.known.get(theirs.context.incarnation, {})
         assert covers(theirs.state.log.have, known), f"{node.name} believes that {other.name} has {known}"
         for stream, count in have.items():
             lacks = count - theirs.state.log.have.get(stream, 0)
             if lacks <= 0 or not is_commit(stream):
                 continue
-            ready = [each for each in theirs.state.prepared.values() if commit_stream(each.home) == stream]
+            ready = [each for each in theirs.state.prepared.by_key.values() if commit_stream(each.home) == stream]
             assert lacks <= len(ready), (
                 f"{node.name} has {stream} {count}, {other.name} has {theirs.state.log.have}, and has not prepared it"
             )
@@ -168,10 +170,10 @@ def _went_on(other: ReplicaContext, mine: ReplicaContext) -> bool:
 def quiet(replica: Replica) -> dict[str, int]:
     """Return what is still under way at a replica; an empty dict when nothing is."""
     found = {
-        "held": len(replica.state.held),
+        "held": len(replica.state.held.records),
         "not applied": not covers(replica.state.value_ts, replica.state.log.have),
         "log": replica.state.log.size,
-        "prepared": len(replica.state.prepared),
+        "prepared": len(replica.state.prepared.by_key),
         "checked keys": len(replica.state.checked),
         "ledger tombstones": len(replica.state.store.ledger_tombstones),
         "locks": len(replica.locks.keys),

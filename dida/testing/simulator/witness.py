@@ -153,11 +153,11 @@ class Witness:
             if newest.member(incarnation_of(stream)) is not None:
                 self._report(f"{event}: {stream} {count} is reported as lost, but its incarnation is alive")
             for node in self.cluster.nodes.values():
-                if node.replica is not None and count <= node.replica.state.final_counts.get(stream, 0):
+                if node.replica is not None and count <= node.replica.state.stream_ends.final_counts.get(stream, 0):
                     self._report(f"{event}: {stream} {count} is reported as lost, but {node.name} has it")
 
 
 def _is_on_its_way(state: ReplicaState, value: str) -> bool:
     """Return True if a replica holds the value back, or has prepared it: both survive with it."""
-    prepared = (each.record for each in state.prepared.values())
-    return any(record.value == value for record in (*state.held.values(), *prepared))
+    prepared = (each.record for each in state.prepared.by_key.values())
+    return any(record.value == value for record in (*state.held.records.values(), *prepared))

@@ -41,11 +41,11 @@ def all_of(recovered: Recovered) -> dict[str, Any]:
         "replies": sorted(state.executed.dump(0.0)),
         "expired": sorted(state.executed.expired_sessions),
         "log": (state.log.have, sorted(state.log.dump(), key=lambda each: each.stream), state.log.size),
-        "held": state.held,
-        "prepared": state.prepared,
+        "held": state.held.records,
+        "prepared": state.prepared.by_key,
         "applied": state.value_ts,
-        "cuts": state.final_counts,
-        "ledger": (state.transactions, state.highest_deleted_row, state.store.ledger_rows, len(state.store)),
+        "cuts": state.stream_ends.final_counts,
+        "ledger": (state.transactions, state.tombstones.highest_deleted_row, state.store.ledger_rows, len(state.store)),
         "view": (
             recovered.component,
             recovered.view,
@@ -233,7 +233,7 @@ def test_a_checkpoint_keeps_what_was_prepared_and_promised(tmp_path: Path) -> No
     write(tmp_path, [Began("1:x", 10), Held(prepared), Promised(7, "2:x")])
     _take_in(tmp_path)
     recovered, _ = recover(tmp_path, Config(), ME, 0.0)
-    assert (recovered.state.prepared, recovered.promised) == ({"key": prepared}, (7, "2:x"))
+    assert (recovered.state.prepared.by_key, recovered.promised) == ({"key": prepared}, (7, "2:x"))
 
 
 def test_a_changed_value_in_the_checkpoint_counts_as_corruption(tmp_path: Path) -> None:
@@ -303,11 +303,11 @@ def test_a_checkpoint_keeps_every_number_that_versions_must_exceed(tmp_path: Pat
     floors = {"highest_deleted": 5, "highest_deleted_row": 7, "version_floor": 9}
     recovered = replay([Began("1:x", 10)], Config(), ME, 0.0)
     for name, number in floors.items():
-        setattr(recovered.state, name, number)
+        setattr(recovered.state.tombstones, name, number)
     with closing(Checkpoint(tmp_path, Config(), ME, 0.0)) as file:
         file.replace(recovered, {})
     with closing(Checkpoint(tmp_path, Config(), ME, 0.0, changes=False)) as file:
-        assert {name: getattr(file.recovery.recovered.state, name) for name in floors} == floors
+        assert {name: getattr(file.recovery.recovered.state.tombstones, name) for name in floors} == floors
 
 
 def test_a_checkpoint_whose_records_have_no_rowid_goes_on(tmp_path: Path) -> None:

@@ -115,8 +115,8 @@ def test_the_log_of_a_large_group_gets_empty() -> None:
         assert quiet(node.replica) == {}
         assert len(state.store) == NODES
         assert not state.unsettled
-        assert not any(state.lag().values())
-        assert all(known == state.log.have for known in state.table.values())
+        assert not any(state.table.lag().values())
+        assert all(known == state.log.have for known in state.table.known.values())
 
 
 # --- the lease that is passed on ----------------------------------------------------------------------

@@ -17,7 +17,7 @@ from dida.base.timestamps import Timestamp, covers
 from dida.base.versions import Version
 from dida.protocols.replication.gossip import Fetch, Gossip
 from dida.protocols.replication.keys import stored_key
-from dida.protocols.replication.records import Prepared, Range, Record
+from dida.protocols.replication.records import Prepared, PreparedId, Range, Record
 from dida.protocols.replication.views import Member, View
 from dida.protocols.wire.messages import Error, Journal, Ok, Read, Write
 from dida.storage.replication.base.config import Config
@@ -42,7 +42,7 @@ def state(number: int = 1, count: int = 3, **config: Any) -> ReplicaState:
     context.serving = True
     made = ReplicaState(context, Store(context.config.max_versions), ReplyCache())
     live = [m.component for m in members]
-    made.settle({}, (), live, live, 0.0)
+    made.install_view({}, (), live, live, 0.0)
     return made
 
 
@@ -64,7 +64,7 @@ def sent(made: ReplicaState) -> list[Any]:
 
 
 def shown(made: ReplicaState) -> tuple[Any, ...]:
-    return made.store.page("", 100)[0], made.value_ts, sorted(made.held)
+    return made.store.page("", 100)[0], made.value_ts, sorted(made.held.records)
 
 
 # --- updates ------------------------------------------------------------------------------------
@@ -89,9 +89,9 @@ def test_lag_is_what_others_have_not_confirmed() -> None:
     made.execute(update(commit_stream(HERE), 1, number=3), 0.0)
     accept(made, update(THERE, 1))
     made.confirm(THERE, {HERE: 1, commit_stream(HERE): 1})
-    assert made.lag() == {"s2": 1, "s3": 3}
+    assert made.table.lag() == {"s2": 1, "s3": 3}
     made.confirm(THERE, {HERE: 2})
-    assert made.lag() == {"s3": 3}
+    assert made.table.lag() == {"s3": 3}
 
 
 def test_a_held_back_record_is_applied_when_what_it_depends_on_is() -> None:
@@ -111,7 +111,7 @@ def test_a_held_back_record_is_applied_when_what_it_depends_on_is() -> None:
             made.accept([Range(record.stream, 0, tuple(r for r in records if r.stream == record.stream))], 0.0)
         expected = expected or shown(made)
         assert shown(made) == expected
-        assert made.held == {}
+        assert made.held.records == {}
         assert [e.value for e in made.store.versions("k")] == [f"{THIRD} 2", f"{THERE} 2", f"{THIRD} 1", f"{THERE} 1"]
 
 
@@ -127,7 +127,7 @@ def test_a_long_chain_of_updates_takes_no_more_than_its_length() -> None:
 
     made, length = state(), 1000
     made.accept([Range(THERE, 0, tuple(update(THERE, n, Counted({THERE: n - 1})) for n in range(1, length + 1)))], 0.0)
-    assert made.held == {}
+    assert made.held.records == {}
     assert Counted.looked <= 6 * length
 
 
@@ -179,7 +179,7 @@ def test_held_back_records_are_applied_to_a_fixed_point(seed: int) -> None:
             applied += free
             for record in free:
                 reached = {s: max(reached.get(s, 0), record.ts.get(s, 0)) for s in {*reached, *record.ts}}
-        assert sorted(made.held) == sorted((r.stream, r.seq) for r in here)
+        assert sorted(made.held.records) == sorted((r.stream, r.seq) for r in here)
         assert made.value_ts == reached
 
 
@@ -187,10 +187,10 @@ def test_one_entry_says_nothing_of_what_is_applied() -> None:
     """Only the whole of `prev` counts: a record waits although its own stream's entry is covered."""
     made = state()
     accept(made, update(THERE, 1, {THIRD: 1}), update(THERE, 2, {THERE: 1}))
-    assert sorted(made.held) == [(THERE, 1), (THERE, 2)]
+    assert sorted(made.held.records) == [(THERE, 1), (THERE, 2)]
     assert made.value_ts == {}
     accept(made, update(THIRD, 1))
-    assert made.held == {}
+    assert made.held.records == {}
 
 
 def test_what_is_not_kept_counts_all_the_same() -> None:
@@ -218,9 +218,9 @@ def test_what_a_peer_has_is_not_what_is_here() -> None:
     made = state()
     made.on_gossip(Gossip(sender=THERE, have={THERE: 7, THIRD: 3}), 0.0)
     assert made.log.have == {}
-    assert made.table[THERE] == {THERE: 7, THIRD: 3}
+    assert made.table.known[THERE] == {THERE: 7, THIRD: 3}
     made.confirm(THERE, {THERE: 2})
-    assert made.table[THERE] == {THERE: 7, THIRD: 3}
+    assert made.table.known[THERE] == {THERE: 7, THIRD: 3}
 
 
 updates = st.lists(st.tuples(st.integers(1, 3), st.integers(0, 5), st.sampled_from("kl")), min_size=1, max_size=8)
@@ -253,7 +253,7 @@ def test_all_orders_come_to_the_same(some: list[tuple[int, int, str]], random: R
         random.shuffle(parts)
         made.accept(parts, 0.0)
         made.accept(parts, 0.0)
-        assert made.held == {}
+        assert made.held.records == {}
         assert made.log.have == made.value_ts
     assert len({msgspec.json.encode(made.store.page("", 10)[0]) for made in replicas.values()}) == 1
 
@@ -274,12 +274,12 @@ def test_what_is_prepared_is_in_no_stream() -> None:
     on."""
     made = state()
     stream = commit_stream(THERE)
-    made.prepared["k"] = prepared(THERE, update(stream, 0, number=1))
+    made.prepared.by_key["k"] = prepared(THERE, update(stream, 0, number=1))
     accept(made, update(THIRD, 1, {stream: 1}, 2))
     assert made.log.have == {}
     assert shown(made) == ({}, {}, [])
     accept(made, update(stream, 1))
-    assert made.prepared == {}
+    assert made.prepared.by_key == {}
     accept(made, update(THIRD, 1, {stream: 1}, 2))
     assert [e.value for e in made.store.versions("k")] == [f"{THIRD} 1", f"{stream} 1"]
     assert [r.stream for r in made.committed] == [stream]
@@ -329,15 +329,15 @@ def test_a_newer_version_ends_what_is_prepared() -> None:
         (update(THIRD, 1, number=6, id="r:1", journal=note), False),
     ):
         made = state(2)
-        made.prepared["k"] = prepared(THERE, update(stream, 0, number=6), Version(5, 3))
+        made.prepared.by_key["k"] = prepared(THERE, update(stream, 0, number=6), Version(5, 3))
         if record.replica == 3 and record.number == 5:
-            made.prepared["k"] = prepared(THERE, update(stream, 0, number=6), Version(4, 1))
+            made.prepared.by_key["k"] = prepared(THERE, update(stream, 0, number=6), Version(4, 1))
         accept(made, record)
-        assert (made.prepared == {}) == ends, record
+        assert (made.prepared.by_key == {}) == ends, record
     made = state(2)
-    made.prepared["k"] = prepared(THERE, update(stream, 0, number=1))
+    made.prepared.by_key["k"] = prepared(THERE, update(stream, 0, number=1))
     accept(made, update(THIRD, 1))
-    assert made.prepared == {}, "it was to be the first version"
+    assert made.prepared.by_key == {}, "it was to be the first version"
 
 
 # --- who sends what to whom ---------------------------------------------------------------------
@@ -348,13 +348,13 @@ def test_what_is_sent_is_what_the_peer_has_not_confirmed() -> None:
     made = state()
     made.execute(update(HERE, 1), 0.0)
     for _ in range(3):
-        made.push(THERE)
+        made.sender.push(THERE)
         made.on_gossiped(THERE, None, 0.0)
     messages = sent(made)
     assert [peer for peer, _ in messages] == [THERE] * 3
     assert [[r.seq for each in message.ranges for r in each.records] for _, message in messages] == [[1]] * 3
     made.on_gossiped(THERE, {HERE: 1}, 0.0)
-    made.push(THERE)
+    made.sender.push(THERE)
     ((_, message),) = sent(made)
     assert message.ranges == ()
 
@@ -406,7 +406,7 @@ def test_what_is_missing_is_fetched_from_who_has_it() -> None:
     """A fetch goes to the stream's owner and to members whose row covers it, and is answered from the log."""
     made = state()
     made.confirm(THIRD, {THERE: 1})
-    made.fetch({THERE: 1}, 0.0)
+    made.fetcher.fetch({THERE: 1}, 0.0)
     asked = sent(made)
     assert [peer for peer, _ in asked] == [THERE, THIRD]
     other = state(3)
@@ -414,17 +414,17 @@ def test_what_is_missing_is_fetched_from_who_has_it() -> None:
     reply = other.on_fetch(asked[1][1], 0.0)
     made.on_fetched(THIRD, reply.object["ranges"], reply.object["have"], 0.0)
     assert made.value_ts == {THERE: 1}
-    made.fetch({THERE: 1}, 10.0)
+    made.fetcher.fetch({THERE: 1}, 10.0)
     assert sent(made) == []
 
 
 def test_a_fetch_is_not_repeated_at_once() -> None:
     """Who waits for the same gets it by the same fetch; when it does not come, it is asked for again."""
     made = state(count=2)
-    made.fetch({THERE: 1}, 0.0)
-    made.fetch({THERE: 1}, 0.1)
+    made.fetcher.fetch({THERE: 1}, 0.0)
+    made.fetcher.fetch({THERE: 1}, 0.1)
     assert len(sent(made)) == 1
-    made.fetch({THERE: 1}, 0.5)
+    made.fetcher.fetch({THERE: 1}, 0.5)
     assert len(sent(made)) == 1
 
 
@@ -470,7 +470,7 @@ def test_truncation_waits_for_every_member() -> None:
 def test_truncation_waits_for_a_joiner() -> None:
     """What a node that joins does not have yet is kept for it, too."""
     made = state(count=2)
-    made.table["3:9"] = {}
+    made.table.add_joiner("3:9", {})
     made.execute(update(HERE, 1), 0.0)
     made.confirm(THERE, {HERE: 1})
     made.truncate()
@@ -486,10 +486,10 @@ def test_the_whole_state_in_one_copy() -> None:
     made = state()
     stream = commit_stream(THERE)
     accept(made, update(THERE, 1, id="s:1"), update(stream, 1, {HERE: 1}, 2, id="s:2"), update(THIRD, 1, {HERE: 5}))
-    made.prepared["p"] = prepared(THERE, update(stream, 0, key="p"))
+    made.prepared.by_key["p"] = prepared(THERE, update(stream, 0, key="p"))
     joiner = state(3)
     joiner.execute(update(THIRD, 1, key="gone"), 0.0)
-    joiner.prepared["q"] = prepared(THERE, update(stream, 0, key="q"))
+    joiner.prepared.by_key["q"] = prepared(THERE, update(stream, 0, key="q"))
     copy = Snapshot.for_state(joiner)
     parts = parts_of(made, 0.0)
     before, have = shown(made), made.log.have
@@ -502,7 +502,7 @@ def test_the_whole_state_in_one_copy() -> None:
     assert shown(joiner) == before
     assert joiner.log.have == have
     assert joiner.log.size == 0
-    assert joiner.prepared == {}
+    assert joiner.prepared.by_key == {}
     assert joiner.executed.answer("s:2") is None
     assert joiner.executed.answer("s:1") == made.executed.answer("s:1") is not None
     accept(joiner, update(HERE, 1, number=9))
@@ -534,15 +534,15 @@ def test_a_new_view_settles_everything() -> None:
     made = state()
     stream = commit_stream(THERE)
     accept(made, update(stream, 1), update(THIRD, 1, {stream: 1, THERE: 9}, 2))
-    made.prepared["p"] = prepared(THERE, update(stream, 0, key="p"))
-    made.settle(made.log.have, (), [HERE, THIRD], [HERE, THIRD], 0.0)
+    made.prepared.by_key["p"] = prepared(THERE, update(stream, 0, key="p"))
+    made.install_view(made.log.have, (), [HERE, THIRD], [HERE, THIRD], 0.0)
     assert [e.value for e in made.store.versions("k")] == [f"{THIRD} 1", f"{stream} 1"]
     assert made.store.newest("p") is None
-    assert made.held == {}
-    assert made.prepared == {}
+    assert made.held.records == {}
+    assert made.prepared.by_key == {}
     assert made.log.size == 0
     assert made.value_ts == made.log.have == {THIRD: 1}
-    assert made.table == {THIRD: {THIRD: 1}}
+    assert made.table.known == {THIRD: {THIRD: 1}}
 
 
 def test_a_new_view_commits_what_it_names() -> None:
@@ -552,19 +552,21 @@ def test_a_new_view_commits_what_it_names() -> None:
     mine, theirs = commit_stream(HERE), commit_stream(THERE)
     accept(made, update(theirs, 1))
     for key, home, txn in (("a", HERE, 3), ("b", THERE, 7), ("c", THERE, 9)):
-        made.prepared[key] = prepared(home, update(commit_stream(home), 0, key=key, number=1, id=f"s:{txn}"), None, txn)
-    found = ((HERE, 3, 1), (THERE, 7, 1), (THERE, 9, 1))
+        made.prepared.by_key[key] = prepared(
+            home, update(commit_stream(home), 0, key=key, number=1, id=f"s:{txn}"), None, txn
+        )
+    found = (PreparedId(HERE, 3, 1), PreparedId(THERE, 7, 1), PreparedId(THERE, 9, 1))
     base = with_found(made.log.have, found)
     assert base == {mine: 1, theirs: 3}
     assert made.stands_at(base, found)
     assert not made.stands_at(base, found[:2])
-    made.settle(base, found, [HERE, THIRD], [HERE, THIRD], 0.0)
+    made.install_view(base, found, [HERE, THIRD], [HERE, THIRD], 0.0)
     assert all(made.store.newest(key) is not None for key in "abc")
     assert [made.executed.answer(f"s:{txn}") for txn in (3, 7, 9)] == [
         Ok((f"1.{replica}",), {"after": {stream: seq}})
         for replica, stream, seq in ((1, mine, 1), (2, theirs, 2), (2, theirs, 3))
     ]
-    assert made.final_counts == {theirs: 3}
+    assert made.stream_ends.final_counts == {theirs: 3}
     assert made.log.have == made.value_ts == {mine: 1}
 
 
@@ -573,9 +575,9 @@ def test_a_view_needs_levelled_members() -> None:
     invariant."""
     made = state()
     with pytest.raises(AssertionError, match="not levelled"):
-        made.settle({THERE: 1}, (), [HERE], [HERE], 0.0)
+        made.install_view({THERE: 1}, (), [HERE], [HERE], 0.0)
     with pytest.raises(AssertionError, match="not levelled"):
-        made.settle({commit_stream(THERE): 1}, ((THERE, 1, 1),), [HERE], [HERE], 0.0)
+        made.install_view({commit_stream(THERE): 1}, ((THERE, 1, 1),), [HERE], [HERE], 0.0)
 
 
 # --- through the replicas -----------------------------------------------------------------------
@@ -694,7 +696,7 @@ def test_a_log_that_nobody_confirms_refuses_writes(bound: dict[str, Any]) -> Non
     replies = [hand.replies[hand.ask(1, Write("k", str(n)))] for n in range(8)]
     assert [type(reply) for reply in replies] == [Ok] * 5 + [Error] * 3
     hand.run(0.5)
-    hand.replicas[1].state.push("2:1")
+    hand.replicas[1].state.sender.push("2:1")
     hand.act(1, hand.replicas[1].tick(hand.now))
     log = hand.replicas[1].state.log
     assert hand.run(1.0, lambda: (log.size, log.bytes) == (0, 0))
@@ -707,7 +709,7 @@ def test_heads_of_streams_are_asked_for_by_their_names() -> None:
     accept(made, update(THERE, 1), update(THERE, 2, number=2))
     reply = made.on_fetch(Fetch(sender=THIRD, have={THERE: 1}), 0.0)
     assert [(each.base, len(each.records)) for each in reply.object["ranges"]] == [(1, 1)]
-    assert made.table[THIRD] == {THERE: 1}
+    assert made.table.known[THIRD] == {THERE: 1}
 
 
 def test_an_early_write_is_with_a_second_member_at_once() -> None:

@@ -38,7 +38,7 @@ class Diskless(Clock):
         super().__init__()
         self.getThreadPool = self.addSystemEventTrigger = Mock()
         self.node = StorageNode(self, Member("1:life", 1, "s1", "node:1"), Config(), ())
-        self.node._send = Mock()
+        self.node._peers.send = Mock()
         self.node.start()
         self.advance(0.1)
         self.node.cmd_write(Write("key", "value"))

@@ -338,9 +338,9 @@ def test_a_recovery_without_keys_notices_a_live_cluster(dest, replies, tmp_path)
     assert "is still serving" in dida(f"recover {dest.where} --host 127.0.0.1", 2)
     replies.clear()
     assert "new authority" in dida(f"recover {dest.where} --host 127.0.0.1")
-    first_floor = recovered_storage().node.state.version_floor
+    first_floor = recovered_storage().node.state.tombstones.version_floor
     dida("recover")  # It is now the last server of that cluster.
-    assert recovered_storage().node.state.version_floor > first_floor
+    assert recovered_storage().node.state.tombstones.version_floor > first_floor
 
 
 @pytest.mark.parametrize("is_committed", [True, False])

@@ -41,18 +41,18 @@ class Concerns:
     def wait(self, record: Record, concern: Concern, token: Any, deadline: float) -> None:
         """Answer the write under `token` when enough members have it and what it depends on."""
         self._waiting.append(_Waiting(record, concern, token, deadline))
-        self.state.confirmed = True
-        self.state.hasten(record.ts)
+        self.state.table.request_check()
+        self.state.sender.hasten(record.ts)
 
     def check(self, now: float, may_answer: bool) -> None:
         """Answer the writes that enough members have, if this node may answer; late ones may have taken effect."""
-        self.state.confirmed = False
+        self.state.table.on_checked()
         if not self._waiting:
             return
         left = []
         for waiting in self._waiting:
             others_wanted = self.context.holders_wanted(waiting.concern) - 1
-            if may_answer and self.state.holders(waiting.record) >= others_wanted:
+            if may_answer and self.state.table.count_holders(waiting.record) >= others_wanted:
                 self.context.answer(waiting.token, write_answer(waiting.record), deadline=waiting.deadline)
             elif now >= waiting.deadline:
                 text = "too few members confirmed the write in time"

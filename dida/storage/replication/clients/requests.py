@@ -30,6 +30,7 @@ from dida.storage.replication.commit.coordinator import Coordinator
 from dida.storage.replication.commit.fences import Fences
 from dida.storage.replication.commit.participant import Locks
 from dida.storage.replication.detection import FOREVER
+from dida.storage.replication.gossip import FETCH_AGAIN
 from dida.storage.replication.records.executed import TOO_MANY_ANSWERS, after_of, answered
 from dida.storage.replication.records.operations import (
     Obstacle,
@@ -44,7 +45,7 @@ from dida.storage.replication.records.operations import (
 )
 from dida.storage.replication.records.store import Entry, shown
 from dida.storage.replication.records.transactions import in_the_way
-from dida.storage.replication.state.replica_state import FETCH_AGAIN, ReplicaState, write_answer
+from dida.storage.replication.state.replica_state import ReplicaState, write_answer
 from dida.storage.replication.state.room import refusal, with_capacity
 from dida.storage.replication.views.membership import Membership
 
@@ -117,7 +118,7 @@ class Requests:
         log = self.state.log
         if key in self.locks.keys:
             return Obstacle.LOCKED
-        if log.size + len(self.state.prepared) >= self.config.max_log or log.bytes >= self.config.max_log_bytes:
+        if log.size + len(self.state.prepared.by_key) >= self.config.max_log or log.bytes >= self.config.max_log_bytes:
             return Obstacle.LOG_FULL
         if id is not None and self.state.executed.full:
             return Obstacle.TOO_MANY_REPLIES
@@ -140,7 +141,7 @@ class Requests:
         if entry is None or self._outruns(entry):
             return None
         self.counts["reads"] += 1
-        return entry, self.state.told_ts
+        return entry, self.state.reply_ts
 
     def plain_write(self, key: str, value: str, now: float) -> Record | None:
         """Execute `write KEY VALUE` and return its record; None if it takes the general path."""
@@ -214,7 +215,7 @@ class Requests:
         if op.compares or op.latest or (op.retry and op.id is not None and len(self.context.others()) > 0):
             return self._at_home(waiting, now)
         if not covers(self.state.value_ts, op.after):
-            self.state.fetch(op.after, now)
+            self.state.fetcher.fetch(op.after, now)
             return self._park(waiting, now, lacking(self.state.value_ts, op.after)[0])
         if op.question is not None:
             return self._question(op)
@@ -270,7 +271,7 @@ class Requests:
             gone.add(stream)
             if count == 0 or self._of_another_shard(incarnation):
                 continue
-            if count > self.state.final_counts.get(stream, 0):
+            if count > self.state.stream_ends.final_counts.get(stream, 0):
                 lost[stream] = count
         if gone:
             after = {stream: count for stream, count in after.items() if stream not in gone}
@@ -282,7 +283,9 @@ class Requests:
         In this view nothing is committed before it is prepared here. Its coordinator may have aborted it.
         """
         ahead = count - self.state.log.have.get(stream, 0)
-        return ahead > 0 and ahead > sum(commit_stream(each.home) == stream for each in self.state.prepared.values())
+        return ahead > 0 and ahead > sum(
+            commit_stream(each.home) == stream for each in self.state.prepared.by_key.values()
+        )
 
     def _of_another_shard(self, incarnation: str) -> bool:
         """Return True if a client has this entry from a shard whose updates this node cannot know."""
@@ -313,12 +316,12 @@ class Requests:
 
     def _outruns(self, entry: Entry) -> bool:
         """Return True if an entry depends on more than what is synced: who reads it must know that."""
-        return bool(entry.ts) and self.context.disk is not None and not covers(self.state.told_ts, entry.ts or {})
+        return bool(entry.ts) and self.context.disk is not None and not covers(self.state.reply_ts, entry.ts or {})
 
     def _read(self, op: ReplicaRequest) -> Reply:
         self.counts["reads"] += 1
         store = self.state.store
-        after = self.state.value_ts if self._mark_of_read(op) else self.state.told_ts
+        after = self.state.value_ts if self._mark_of_read(op) else self.state.reply_ts
         entry = store.newest(op.key) if op.version is None else store.find(op.key, op.version)
         if entry is None:
             if op.version is None or store.current(op.key) is None:
@@ -337,7 +340,7 @@ class Requests:
         record = self._next_record(op.key, op.value, op.after, op.id, op.lowest, op.journal)
         self.state.execute(record, now)
         if op.early and (second := self.context.second(op.key)) is not None:
-            self.state.early[second.component] = None
+            self.state.sender.send_early(second.component)
         if self.context.holders_wanted(op.concern) > 1:
             self.concerns.wait(record, op.concern, waiting.token, waiting.deadline)
             return None
@@ -359,8 +362,10 @@ class Requests:
             after = merged(after, {stream: count for stream, count in newest.ts.items() if is_commit(stream)})
         if key in self.state.checked:  # or it could overtake that commit, and end it where it is only prepared
             after = merged(after, self.state.checked[key])
-        if newest is None or newest.number < self.state.version_floor:
-            number = self.state.next_number(key, newest.version if newest is not None else None)
+        if newest is None or newest.number < self.state.tombstones.version_floor:
+            number = self.state.tombstones.next_number(
+                self.state.store, key, newest.version if newest is not None else None
+            )
         else:
             number = newest.number + 1
         return self.state.next_record(
@@ -418,7 +423,12 @@ class Requests:
         Not without a lease: the home may answer from a view that this node is no longer in.
         """
         updated = isinstance(reply, Ok) and not op.read_only
-        if updated and op.key in self.state.prepared and self.context.serving and now < self.detection.lease_until():
+        if (
+            updated
+            and op.key in self.state.prepared.by_key
+            and self.context.serving
+            and now < self.detection.lease_until()
+        ):
             home = self.context.home(op.key).component
             seq = after_of(reply).get(commit_stream(home), 0)
             number = Version.parse(reply.words[0]).number if reply.words else 0

@@ -105,7 +105,7 @@ class Fences:
         """Return the timestamp of the run's updates that are known here, held-back ones included, and their highest
         number."""
         after, highest = self.state.executed.known_of(run)
-        for record in self.state.held.values():
+        for record in self.state.held.records.values():
             if record.id is not None:
                 session, number = split(record.id)
                 if session == run:
@@ -135,7 +135,7 @@ class Fences:
         mine, highest = self._known(fencing.run)
         merge_into(fencing.after, mine)
         if not covers(self.state.value_ts, fencing.after):
-            self.state.fetch(fencing.after, now)
+            self.state.fetcher.fetch(fencing.after, now)
             return
         if self.state.executed.has_expired(fencing.run):
             self._end(fencing, self.state.executed.refusal(fencing.run))

@@ -121,7 +121,7 @@ class Locks:
         txns = commits[max(0, have - base) :]
         records = []
         if have >= base:
-            prepared = {each.txn: each for each in self.state.prepared.values() if each.home == home}
+            prepared = {each.txn: each for each in self.state.prepared.by_key.values() if each.home == home}
             for seq, txn in enumerate(txns, have + 1):
                 if txn not in prepared:
                     break
@@ -159,7 +159,7 @@ class Locks:
 
     def on_committed(self, home: str, key: str, id: str | None, number: int, seq: int, now: float) -> None:
         """Log a commit that the home has reported in another way, if its record is prepared here and the next one."""
-        prepared, stream = self.state.prepared.get(key), commit_stream(home)
+        prepared, stream = self.state.prepared.by_key.get(key), commit_stream(home)
         if prepared is None or prepared.home != home or (prepared.record.id, prepared.record.number) != (id, number):
             return
         if self.state.log.have.get(stream, 0) == seq - 1:
@@ -221,7 +221,7 @@ class Locks:
 
     def has_prepared(self, run: str, epoch: Epoch) -> bool:
         """Return True if a record of the run in a lower epoch is prepared here."""
-        records = (each.record for each in self.state.prepared.values())
+        records = (each.record for each in self.state.prepared.by_key.values())
         return any(r.epoch < epoch and r.id is not None and split(r.id)[0] == run for r in records)
 
     # --- plain writes that wait -----------------------------------------------------------------

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
@@ -13,6 +13,7 @@ from dida.protocols.replication.keys import LEDGER, client_key
 from dida.protocols.replication.records import Record, Row, Transaction
 from dida.protocols.wire.messages import No, Ok
 from dida.storage.replication.records.store import Store
+from dida.storage.replication.records.tombstones import Tombstones
 
 
 def stale_keys(transaction: Transaction, store: Store) -> dict[str, str | None]:
@@ -41,7 +42,7 @@ def rows_of(
     transaction: Transaction,
     store: Store,
     bases: Mapping[str, Version],
-    next_number: Callable[[str, Version | None], int],
+    tombstones: Tombstones,
 ) -> tuple[Row, ...]:
     """Return a row for each key; `bases` has the newest version of those that have one, tombstones included."""
     rows: list[Row] = []
@@ -51,7 +52,7 @@ def rows_of(
         older = (base.number, base.replica) if base else None
         reported = key in writes and (not ledger or (key in checks and key.startswith(LEDGER)))
         if key not in transaction.earlier and writes.get(key) is not None:
-            rows.append(Row(key, next_number(key, base), writes[key], older, reported))
+            rows.append(Row(key, tombstones.next_number(store, key, base), writes[key], older, reported))
             continue
         count = len(rows)
         for value in (*transaction.earlier.get(key, ()), writes[key]) if key in writes else ():
@@ -59,7 +60,7 @@ def rows_of(
                 if value is not None or rows[-1].value is not None:
                     rows.append(Row(key, rows[-1].number + 1, value, older, reported))
             elif value is not None or store.current(key) is not None:
-                rows.append(Row(key, next_number(key, base), value, older, reported))
+                rows.append(Row(key, tombstones.next_number(store, key, base), value, older, reported))
         if len(rows) == count:
             rows.append(Row(key, 0, None, older, reported))
     return tuple(rows)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp
 from dida.protocols.replication.records import Range
-from dida.protocols.replication.views import Member, View
+from dida.protocols.replication.views import NO_BALLOT, Ballot, Member, View
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.entries import (
@@ -54,7 +54,7 @@ class Recovered:
     """The state with which that view began."""
     complete: bool = False
     """True if all members of that view are known to have entered it."""
-    promised: tuple[int, str] = (0, "")
+    promised: Ballot = NO_BALLOT
     noted: View | None = None
     """The view that began without it when it shut down in order."""
     copy: ReplicaState | None = None
@@ -103,7 +103,7 @@ class Recovery:
             case Logged():
                 state.accept([Range(r.stream, r.seq - 1, (r,)) for r in entry.records], now)
             case Committed():
-                records = [replace(state.prepared[key].record, seq=seq) for key, seq in entry.places]
+                records = [replace(state.prepared.by_key[key].record, seq=seq) for key, seq in entry.places]
                 state.accept([Range(r.stream, r.seq - 1, (r,)) for r in records], now)
             case Truncated():
                 state.truncate_again(entry.upto)
@@ -125,7 +125,7 @@ class Recovery:
                 self.life = entry.component
                 recovered.state.store.keep(entry.versions)
             case Promised():
-                recovered.promised = max(recovered.promised, (entry.number, entry.leader))
+                recovered.promised = max(recovered.promised, Ballot(entry.number, entry.leader))
             case Complete():
                 recovered.complete = recovered.view is not None and recovered.view.name == entry.view
             case Noted():
@@ -161,11 +161,11 @@ class Recovery:
         self._copy = recovered.copy = None
         recovered.component, recovered.view, recovered.base, recovered.noted = entry.component, view, entry.base, None
         recovered.complete = len(view.members) == 1
-        recovered.promised = max(recovered.promised, (view.number, view.leader))
+        recovered.promised = max(recovered.promised, view.ballot)
         self.go_on()
         live = [member.component for member in view.members]
         recovered.state.transactions |= view.transactions
-        recovered.state.settle(entry.base, entry.found, live, (), self._now, keep=entry.keep)
+        recovered.state.install_view(entry.base, entry.found, live, (), self._now, keep=entry.keep)
         recovered.state.committed.clear()
 
 

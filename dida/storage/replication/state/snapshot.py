@@ -8,14 +8,16 @@ from typing import Any
 
 from attrs import define, field
 
-from dida.base.timestamps import Timestamp, merged
+from dida.base.timestamps import Timestamp
 from dida.protocols.replication.records import Record
 from dida.protocols.replication.views import Counts
 from dida.storage.replication.base.batches import batches
 from dida.storage.replication.records.changes import Recent
 from dida.storage.replication.records.executed import ReplyCache, bytes_of_dumped
+from dida.storage.replication.records.hold_back import HoldBackQueue
 from dida.storage.replication.records.log import Place, bytes_of
 from dida.storage.replication.records.store import Entry, Store
+from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.replica_state import ReplicaState
 
 NOT_STORED = ("before_heartbeats", "certain", "last_ids")
@@ -31,20 +33,20 @@ def parts_of(state: ReplicaState, now: float, changed: Iterable[str] | None = No
     if changed is not None:
         changed = sorted(changed)
         dropped = iter([{"changed": some} for some in batches(changed, len)] or [{"changed": []}])
-    held = [state.held[place] for place in sorted(state.held)]
+    held = [state.held.records[place] for place in sorted(state.held.records)]
     end = {
         "value_ts": state.value_ts,
         "have": state.log.have,
-        "cuts": dict(state.final_counts),
-        "before_heartbeats": dict(state.before_heartbeats),
-        "certain": dict(state.certain),
-        "last_ids": dict(state.last_ids),
-        "deleted": state.highest_deleted,
-        "deleted_row": state.highest_deleted_row,
+        "cuts": dict(state.stream_ends.final_counts),
+        "before_heartbeats": dict(state.stream_ends.before_heartbeats),
+        "certain": dict(state.stream_ends.certain),
+        "last_ids": dict(state.stream_ends.last_ids),
+        "deleted": state.tombstones.highest_deleted,
+        "deleted_row": state.tombstones.highest_deleted_row,
         "transactions": state.transactions,
     }
-    if state.version_floor:
-        end["version_floor"] = state.version_floor
+    if state.tombstones.version_floor:
+        end["version_floor"] = state.tombstones.version_floor
     return chain(
         dropped,
         ({"records": some} for some in batches(state.store.dump(changed), _bytes_of_versions)),
@@ -62,10 +64,7 @@ class Snapshot:
     store: Store
     executed: ReplyCache
     held: dict[Place, Record] = field(factory=dict)
-    final_counts: dict[str, int] = field(factory=dict)
-    before_heartbeats: Timestamp = field(factory=dict)
-    certain: Timestamp = field(factory=dict)
-    last_ids: dict[str, str] = field(factory=dict)
+    stream_ends: StreamEnds = field(factory=StreamEnds)
     value_ts: Timestamp = field(factory=dict)
     have: Timestamp = field(factory=dict)
     changed: set[str] | None = None
@@ -89,10 +88,12 @@ class Snapshot:
         self.held.update({(record.stream, record.seq): record for record in held})
         if "have" in part:
             self.value_ts, self.have = dict(part["value_ts"]), dict(part["have"])
-            self.final_counts = dict(part["cuts"])
-            self.before_heartbeats = dict(part.get("before_heartbeats", {}))
-            self.certain = dict(part.get("certain", {}))
-            self.last_ids = dict(part.get("last_ids", {}))
+            self.stream_ends = StreamEnds(
+                final_counts=dict(part["cuts"]),
+                before_heartbeats=dict(part.get("before_heartbeats", {})),
+                certain=dict(part.get("certain", {})),
+                last_ids=dict(part.get("last_ids", {})),
+            )
             self.highest_deleted = part.get("deleted", 0)
             self.highest_deleted_row = part.get("deleted_row", 0)
             self.transactions = part.get("transactions", False)
@@ -100,13 +101,13 @@ class Snapshot:
 
     @property
     def counts(self) -> Counts:
-        return Counts(merged(self.final_counts, self.have), self.before_heartbeats, self.certain, self.last_ids)
+        return self.stream_ends.counts(self.have)
 
     def lacks(self, state: ReplicaState) -> Iterator[dict[str, str | None]]:
         """Return the versions that are gone when this snapshot replaces `state`; also those that are just too old."""
         keys = state.store if self.changed is None else sorted(self.changed)
         stored = ((key, entry) for key in keys for entry in reversed(state.store.versions(key)))
-        unapplied = (*state.held.values(), *(each.record for each in state.prepared.values()))
+        unapplied = (*state.held.records.values(), *(each.record for each in state.prepared.by_key.values()))
         held = ((w.key, Entry(w.number, r.replica, w.value, r.id, None)) for r in unapplied for w in r.writes)
         last, there = None, set()
         for key, mine in chain(stored, held):
@@ -124,18 +125,16 @@ class Snapshot:
                 state.store.remove(key)
             state.store.load(list(self.store.dump()))
         state.forget_dependencies()
-        state.executed, state.held = self.executed, self.held
+        state.executed = self.executed
+        state.held = HoldBackQueue()
+        state.held.add(self.held.values())
         state.away.clear()
-        state.value_ts, state.final_counts = self.value_ts, self.final_counts
-        state.before_heartbeats = self.before_heartbeats
-        state.certain = self.certain
-        state.last_ids = self.last_ids
-        state.highest_deleted = max(state.highest_deleted, self.highest_deleted)
+        state.value_ts = self.value_ts
+        state.stream_ends = self.stream_ends
+        state.tombstones.skip_numbers(self.highest_deleted, self.highest_deleted_row, self.version_floor)
         state.recent = Recent(before=dict(self.value_ts))
-        state.highest_deleted_row = max(state.highest_deleted_row, self.highest_deleted_row)
         state.transactions = self.transactions
-        state.version_floor = max(state.version_floor, self.version_floor)
-        state.set_prepared(())
+        state.prepared.replace_all(())
         state.log.restart(self.have)
         state.apply_held(now)
 

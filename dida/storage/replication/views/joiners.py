@@ -106,7 +106,7 @@ class Joiners:
         joiner.request = request
         joiner.heard = now
         has_this_copy = (request.giver, request.copy) == (self.context.incarnation, joiner.copy)
-        joiner.loaded = request.loaded if has_this_copy and member.component in self.state.table else ""
+        joiner.loaded = request.loaded if has_this_copy and member.component in self.state.table.known else ""
         return joiner
 
     def ready(self) -> list[Member]:
@@ -127,9 +127,9 @@ class Joiners:
             timeout = self.context.config.ping_timeout
             self.by_replica = {joiner.member.replica: joiner for joiner in self if now - joiner.heard < timeout}
         joining = {joiner.member.component for joiner in self}
-        for incarnation in list(self.state.table):
+        for incarnation in list(self.state.table.known):
             if self.context.member(incarnation) is None and incarnation not in joining:
-                del self.state.table[incarnation]
+                self.state.table.remove_joiner(incarnation)
 
     def clear(self) -> None:
         self.by_replica.clear()
@@ -146,7 +146,7 @@ class Joiners:
             joiner.parts = parts_of(self.state, now, self._changed_keys(joiner.request))
             joiner.promises.clear()
             joiner.round = Round() if self.context.view is not None else None
-            self.state.table[joiner.member.component] = dict(self.state.log.have)
+            self.state.table.add_joiner(joiner.member.component, self.state.log.have)
             joiner.part = next(joiner.parts)
             joiner.following = next(joiner.parts, None)
             joiner.number = 0
@@ -203,7 +203,7 @@ class Joiners:
         """Send a joiner that has its snapshot the next of the updates since then, or find that it is ready."""
         if joiner.round is None or joiner.round.is_sending or joiner.loaded != self._view:
             return
-        log, known = self.state.log, self.state.table[joiner.member.component]
+        log, known = self.state.log, self.state.table.known[joiner.member.component]
         if covers(known, joiner.round.goal):
             lag = beyond(log.have, known)
             # A joiner that gains no ground can only be levelled while nothing is committed.
@@ -223,9 +223,7 @@ class Joiners:
         joiner.round.is_sending = False
         if have is None and not refused:
             return  # the next tick sends them again
-        before = self.state.table[peer]
-        self.state.confirm(peer, have or {})
-        if self.state.table[peer] == before:
+        if not self.state.confirm(peer, have or {}):
             joiner.round = None  # earlier releases take updates only during the change
         self.catch_up(joiner)
 

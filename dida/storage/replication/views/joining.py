@@ -153,7 +153,7 @@ class Joining:
         for member in (*view.members, *(recovered.noted.members if recovered.noted is not None else ())):
             if member.replica not in named:
                 self.remember(member)
-        unsure = recovered.state.unsure()
+        unsure = recovered.state.unstable_keys()
         self._unsure = tuple(sorted(unsure)) if len(unsure) <= MAX_UNSURE else None
 
     def enter(self) -> None:
@@ -391,7 +391,7 @@ class Joining:
         predecessor = next((each for each in view.members if each.replica == member.replica), None)
         # A request may be read late, when a later incarnation is the member. Only one that has heard of this view
         # proves that the member at its address is dead.
-        if predecessor and request.told == view.name and not self.detection.bury(predecessor.component, now):
+        if predecessor and request.told == view.name and not self.detection.mark_dead(predecessor.component, now):
             self.probe_at_once()
         self.remember(member)
         if request.recovered is not None:
@@ -410,7 +410,9 @@ class Joining:
         if returns and former_self is not None:
             # What a restarted member lacks is still in the log, which is kept until every member has it.
             joiner.loaded, joiner.returns = view.name, True
-            self.state.table.setdefault(member.component, dict(self.state.lasting_of(former_self.component)))
+            table = self.state.table
+            if member.component not in table.known:
+                table.add_joiner(member.component, table.synced_at(former_self.component))
 
     def _is_too_slow(self, request: Join, view: View) -> bool:
         staying = sum(not self.context.rank(member.component) for member in view.members)

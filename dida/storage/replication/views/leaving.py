@@ -120,7 +120,7 @@ class Leaving:
             peer = member.component
             if peer not in self._understood and now - self._said.get(peer, -FOREVER) >= SAY_AGAIN:
                 self._said[peer] = now
-                self.context.send(member, Stop(**self.context.stamp(), have=self.state.told_have))
+                self.context.send(member, Stop(**self.context.stamp(), have=self.state.table.advertised_ts))
         # A pause does not count, since this node cannot notice a refusal while it is not running.
         passed = min(now - self._ticked, STALL)
         self._ticked = now
@@ -137,7 +137,7 @@ class Leaving:
 
     def _push(self) -> None:
         """Send at once what only this node has."""
-        self.state.hasten(self._have)
+        self.state.sender.hasten(self._have)
 
     def _reason_to_end(self, now: float) -> str:
         """Return why this node may end without a successor, or "" if it may not.
@@ -160,7 +160,7 @@ class Leaving:
         told = [self.context.stops.get(m.component, now) for m in others] + [self._since]
         if max(told) - min(told) > TOGETHER / 2 and now - max(told) < TOGETHER:
             return ""  # one after the other: one that was stopped earlier may be about to join again
-        alike = all(covers(self.state.table[m.component], self._have) for m in others)
+        alike = all(covers(self.state.table.known[m.component], self._have) for m in others)
         if alike and all(m.component in self._heard and m.component in self._understood for m in others):
             return f"with all members ({', '.join(m.id for m in others)})"
         return ""
@@ -216,7 +216,7 @@ class Leaving:
         if self.context.disk is not None or self.context.view is None or not (len(store) or store.ledger_rows):
             return False
         stay = [m for m in self.context.others() if self.stays(m) and m.url not in self.joining.stopped]
-        return not any(covers(self.state.table[m.component], self._have) for m in stay)
+        return not any(covers(self.state.table.known[m.component], self._have) for m in stay)
 
     def _what_ends(self) -> str:
         """Return what no other node has, as far as this one knows."""
@@ -229,7 +229,7 @@ class Leaving:
             return "; its state is on disk"
         if not stay:
             return f"; what it has ends with it, unless another node has it: {_count(records, 'record')}"
-        lacking = min(beyond(self._have, self.state.table[m.component]) for m in stay)
+        lacking = min(beyond(self._have, self.state.table.known[m.component]) for m in stay)
         return f"; what nobody else has: {_count(lacking, 'update')}" if lacking else "; another member has all of it"
 
 

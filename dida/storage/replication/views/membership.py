@@ -16,9 +16,13 @@ With `majority`, every view that serves descends from the one that served before
 So a view that serves and a higher ballot that does not descend from it would both have a quorum of their last common
 ancestor, and would share a voter. Rule 1 forbids that if the voter promised first, and rule 2 if it served first.
 
-`detection` finds out which members are alive, `joining` brings other nodes in, `next_view` and `first_view` choose the
-members, `view_change` is the leader's side of one change, and `sides` says which of two rival views gives way. The rest
-is here, since it all reads the same promise.
+A member is removed when `detection` has found it dead or silent, and `next_view` leaves it out. A silent one may still
+be alive, but its lease has expired by then, so it answers no client. Once it hears of the new view, `fence` ends its
+incarnation, and it joins again as a new one.
+
+`view_change` is the leader's side of one change, `joining` brings other nodes in, `first_view` chooses the members at a
+start, and `sides` says which of two rival views gives way. Leading, following and entering a view stay together here,
+because each of them depends on the same `promise`.
 
 Sources: virtual synchrony (Birman and Joseph, 1987); ballots as in Paxos (Lamport, 1998).
 """
@@ -35,14 +39,14 @@ from dida.base.timestamps import Timestamp, merged
 from dida.protocols.replication.peers import Has
 from dida.protocols.replication.pings import Alive
 from dida.protocols.replication.records import PreparedId, Range
-from dida.protocols.replication.views import Counts, Flush, Heard, Install, Join, Level, Member, View
+from dida.protocols.replication.views import Ballot, Counts, Flush, Heard, Install, Join, Level, Member, View
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.protocols.wire.servers import ServerList
 from dida.storage.replication.base.context import ReplicaContext
-from dida.storage.replication.base.entries import Entered, Promised
+from dida.storage.replication.base.entries import Entered
 from dida.storage.replication.base.outputs import CHANGING, Discarded
 from dida.storage.replication.base.streams import successor
-from dida.storage.replication.detection import FOREVER, STALL, Detection
+from dida.storage.replication.detection import STALL, Detection
 from dida.storage.replication.state.recovery import Recovered
 from dida.storage.replication.state.replica_state import ReplicaState, with_found
 from dida.storage.replication.views import sides
@@ -51,19 +55,25 @@ from dida.storage.replication.views.joining import Joining
 from dida.storage.replication.views.leaving import Leaving
 from dida.storage.replication.views.losses import Losses, beyond
 from dida.storage.replication.views.next_view import NextView
+from dida.storage.replication.views.promise import Promise
 from dida.storage.replication.views.refusals import Refusals, name_clash
 from dida.storage.replication.views.servers import ServerChanges
+from dida.storage.replication.views.stall import Stall
 from dida.storage.replication.views.view_change import ViewChange
 
 
 @define
 class Membership:
-    """One replica's share in the agreement on the members."""
+    """One replica's part in the agreement on who the members are."""
 
     context: ReplicaContext
     state: ReplicaState
     named: tuple[StorageAddress, ...]
+    """The nodes that `--storage` lists."""
     started: float
+    """The time from which this incarnation has waited for its first view."""
+    promise: Promise = field(init=False)
+    stall: Stall = field(init=False)
     detection: Detection = field(init=False)
     joining: Joining = field(init=False)
     leaving: Leaving = field(init=False)
@@ -71,35 +81,31 @@ class Membership:
     first_view: FirstView = field(init=False)
     servers: ServerChanges = field(init=False)
     refusals: Refusals = field(init=False)
+    losses: Losses = Factory(Losses)
+
+    # The replica acts on these three at the end of the turn, and resets them.
+    entered: bool = False
+    """True if a view was entered, so that the transactions must begin again."""
+    fenced: str | None = None
+    """Why this incarnation has ended. The waiting requests fail with that reason."""
+    to_restore: Recovered | None = None
+    """The state that the next incarnation begins with, as if it had been read from the disk."""
+
+    departed: dict[int, Member] = Factory(dict)
+    """For each replica number, the member that was last removed."""
+    changing_since: float | None = None
+    """When this node last took part in a change that has stopped its view. It is None while the view is in force."""
+    halted: dict[str, float] = Factory(dict)
+    """Since when each member has reported that its view is stopped, or as the hub has granted no lease."""
+    times_fenced: int = 0
+    wants_transactions: bool = False
+    """True if a `commit` waits here for a view with transactions."""
+    _change: ViewChange | None = None
+    """The change that this node leads."""
+    _kept: bool = False
+    """True if the prepared records belong to the view before, and are kept for the leader of a higher ballot."""
     _review_at: float = field(init=False, default=0.0)
     """When the speed of the disk is next compared with that of the others."""
-    entered: bool = False
-    """True if a view was entered: the owner restarts the transactions, and resets this."""
-    fenced: str | None = None
-    """Why this node was removed: the owner fails what waits, forgets the state, and resets this."""
-    promised: tuple[int, str] = (0, "")
-    """The number and the leader of the highest ballot that this node has promised to follow."""
-    departed: dict[int, Member] = Factory(dict)
-    """Replica to the member that was removed last."""
-    changing_since: float | None = None
-    times_fenced: int = 0
-    to_restore: Recovered | None = None
-    """What this node's disk has, after it has started over. The owner uses that state, and resets this."""
-    losses: Losses = Factory(Losses)
-    halted: dict[str, float] = Factory(dict)
-    """Members that have reported that they are in a change of the view, or a hub that grants no lease; since when."""
-    wants_transactions: bool = False
-    """True if a commit waits here for a view with transactions."""
-    _ballot: ViewChange | None = None
-    _kept: bool = False
-    """True if what is prepared here is of the view before, for another change of that which this node follows."""
-    _bound: set[str] = Factory(set)
-    """With `majority`: leaders whose changes of the view in force this node has promised to follow."""
-    _lacking: tuple[str, ...] = ()
-    """The ids of the members for lack of which the view in force is stalled."""
-    _stalled_since: float = FOREVER
-    _outsider_met: float = -FOREVER
-    """When this node last heard from one that is not in its view."""
 
     def __attrs_post_init__(self) -> None:
         self.detection = Detection(self.context, self.state)
@@ -109,6 +115,8 @@ class Membership:
         self.first_view = FirstView(self.context, self.joining)
         self.servers = ServerChanges(self.context, self.detection)
         self.refusals = Refusals(self.context)
+        self.promise = Promise(self.context)
+        self.stall = Stall(self.context)
 
     def follow(self, servers: ServerList, address_of: Callable[[str], Address]) -> None:
         """Take the list of servers that this node's machine has. `address_of` locates a server's storage node."""
@@ -124,16 +132,16 @@ class Membership:
             self.departed = {replica: member for replica, member in self.departed.items() if replica in listed}
 
     def begin_with(self, state: ReplicaState) -> None:
-        """Use this state from now on."""
+        """Let this object and all its parts use another state from now on."""
         self.state = self.detection.state = self.joining.state = state
         self.leaving.state = self.joining.joiners.state = state
 
     @property
     def awaited(self) -> tuple[str, ...]:
         """The ids of the nodes without which this one cannot go on."""
-        return self.first_view.awaited if self.context.view is None else self._lacking
+        return self.first_view.awaited if self.context.view is None else self.stall.lacking
 
-    # --- what happens ---------------------------------------------------------------------------
+    # --- ticks, and signs of life ---------------------------------------------------------------
 
     def tick(self, now: float) -> None:
         """Send heartbeats, suspicions, joins and probes, and change the view if this node leads."""
@@ -141,7 +149,7 @@ class Membership:
         self.started += passed
         self.joining.view_met += passed
         self.joining.wanted_at += passed
-        self._stalled_since += passed
+        self.stall.on_pause(passed)
         self.leaving.tick(now)
         if self.leaving.left is not None:
             return
@@ -162,9 +170,16 @@ class Membership:
             self._lead(now)
 
     def next_due(self, now: float) -> float:
-        """In a view: return when a tick next has something to do, or `now` if the view may be about to change."""
+        """Return when a member's tick next has something to do. That is `now` if the view may be about to change."""
         context = self.context
-        if self.leads or self._lacking or self.halted or context.leaves or context.stops or context.speeds.wants_trial:
+        if (
+            self.leads
+            or self.stall.lacking
+            or self.halted
+            or context.leaves
+            or context.stops
+            or context.speeds.wants_trial
+        ):
             return now
         return min(self.detection.next_due(now), self.joining.next_due(now))
 
@@ -180,15 +195,15 @@ class Membership:
             context.note(f"a sync takes {speeds.typical:.2g} s, far longer than elsewhere: this node steps out")
 
     def on_refused(self, url: str, at: float, now: float) -> None:
-        """Note that a process is dead: nobody listened at `url` when a connection was tried at the time `at`.
+        """Note that the process at `url` is dead, because its port refused a connection at the time `at`.
 
-        What this node learns late, because it was paused, says nothing about now.
+        An old refusal is ignored. This node was paused then, and the process may have been restarted since.
         """
         if now - at > STALL:
             return
         for member in self.context.others():
             if member.url == url and member.component not in self.detection.gone:
-                if not self.detection.bury(member.component, now):
+                if not self.detection.mark_dead(member.component, now):
                     self.joining.probe_at_once()
                 self.context.note(f"{member.id} ({url}) is dead: its port refuses connections")
         self.joining.drop(url)
@@ -196,7 +211,7 @@ class Membership:
 
     def on_join(self, request: Join, now: float) -> Reply:
         """Answer a node that has no view."""
-        self._outsider_met = now
+        self.stall.on_outsider(now)
         if self.joining.must_step_down_for(request):
             # Outside the view nothing is written, so `first_view` can compare what all members really have.
             why = f"{request.member.id} has updates that this node lacks, and it has none of its own"
@@ -204,7 +219,7 @@ class Membership:
         return self.joining.on_join(request, now)
 
     def on_beat(self, peer: str, sent: float, alive: Alive | None, now: float) -> None:
-        """Process the reply to a heartbeat; None: it did not get through."""
+        """Process the reply to a heartbeat. `alive` is None if none has come."""
         if alive is not None and not alive.lease and self.detection.is_hub(peer):
             self.halted.setdefault(peer, now)  # it waits for some member, and leads no change if it leaves
         elif alive is not None:
@@ -216,44 +231,45 @@ class Membership:
     @property
     def leads(self) -> bool:
         """True if this node leads a change of the view."""
-        return self._ballot is not None
+        return self._change is not None
 
     @property
     def _chooser(self) -> FirstView | NextView:
         return self.first_view if self.context.view is None else self.next_view
 
     def _wanted(self, now: float) -> tuple[Member, ...] | None:
-        """Return the members that the next view should have; None if there is nothing to change."""
+        """Return the members that the next view should have, or None if this node has no change to lead."""
         if self.context.view is None:
             return self.first_view.members(self.started, self.times_fenced > 0, now)
         halts = [*self.halted.values(), *([self.changing_since] if self.changing_since is not None else [])]
         stuck = any(now - since > self.context.reply_time for since in halts)
-        stuck = stuck or (self.changing_since is not None and self.promised[1] in self.context.stops)
-        needed = stuck or self.wants_transactions or self._ballot is not None or self.servers.is_due(now)
+        stuck = stuck or (self.changing_since is not None and self.promise.ballot.leader in self.context.stops)
+        needed = stuck or self.wants_transactions or self._change is not None or self.servers.is_due(now)
         return self.next_view.members(needed, now)
 
     def _lead(self, now: float) -> None:
+        """Begin a change under a new ballot if one is needed and the present one no longer fits, and advance it."""
         wanted = self._wanted(now)
         if wanted is None and self.context.leaves:
-            self._ballot = None  # another one leads
+            self._change = None  # another one leads
         if self.context.view is not None and not self.detection.leads(now):
             self.detection.dead(now)  # this asks the others about suspects, and the leader may be one
-        ballot = self._ballot
+        change = self._change
         if wanted is None:
-            if ballot is not None and self.context.view is None:
-                self._ballot = None
+            if change is not None and self.context.view is None:
+                self._change = None
             return
         leaving = self.next_view.leavers(wanted, now)
         outdated = (
-            ballot is None
-            or (ballot.members, ballot.leaving) != (wanted, leaving)
-            or self.promised != (ballot.number, self.context.incarnation)
+            change is None
+            or (change.members, change.leaving) != (wanted, leaving)
+            or self.promise.ballot != (change.number, self.context.incarnation)
         )
-        if outdated or (ballot is not None and now - ballot.begun > 3 * self.context.reply_time):
+        if outdated or (change is not None and now - change.begun > 3 * self.context.reply_time):
             known = self.context.view.number if self.context.view is not None else 0
-            number = max(self.promised[0], known, self.joining.remembered[1]) + 1
+            number = max(self.promise.ballot.number, known, self.joining.remembered[1]) + 1
             self._drop_kept()
-            ballot = self._ballot = ViewChange(
+            change = self._change = ViewChange(
                 self.context,
                 self.state,
                 number,
@@ -264,116 +280,107 @@ class Membership:
                 self.joining.joiners.promises(),
                 self._chooser.era,
             )
-            self.promised = (number, self.context.incarnation)
-            self._persist_promise()
+            self.promise.make(Ballot(number, self.context.incarnation))
             self._stop(now)
-        assert ballot is not None
-        self._push_on(ballot, now)
+        assert change is not None
+        self._push_on(change, now)
 
     def _stop(self, now: float) -> None:
-        """Note that the old view is no longer in force here."""
+        """Stop serving, so that this node's state stays as it reports it to the leader."""
         self.context.serving = False
         self.changing_since = now
 
-    def _push_on(self, ballot: ViewChange, now: float) -> None:
-        """Send what the change needs next; install the new view when all its members have all there is."""
-        if not ballot.advance(now, self._heirs(ballot, now)):
+    def _push_on(self, change: ViewChange, now: float) -> None:
+        """Send what the change needs next, and install the new view once all its members have the same updates."""
+        if not change.advance(now, self._heirs(change, now)):
             return
-        assert ballot.base is not None
-        self.servers.outdated = ballot.outdated
+        assert change.base is not None
+        self.servers.outdated = change.outdated
         recovered = self.joining.recovered_in_use
         old = recovered.view if recovered is not None else self.context.view
         voters = self._chooser.voters()
         view = View(
-            number=ballot.number,
+            number=change.number,
             leader=self.context.incarnation,
-            members=ballot.members,
+            members=change.members,
             previous=self._state_of,
             before=tuple(each.members for each in voters),
             tie_breakers_before=tuple(each.servers for each in voters),
-            found=ballot.found,
-            era=ballot.era,
+            found=change.found,
+            era=change.era,
             lineage=self.context.lineage if self._state_of else self.context.incarnation,
-            transactions=ballot.supports_transactions and (self.wants_transactions or self.state.transactions),
-            servers=self.servers.for_next_view(old, ballot.members, now),
+            transactions=change.supports_transactions and (self.wants_transactions or self.state.transactions),
+            servers=self.servers.for_next_view(old, change.members, now),
         )
         view = replace(view, folders=self.servers.folders(old, view))
-        self._ballot = None
-        self._enter(view, with_found(ballot.base, ballot.found), now, (*ballot.others, *ballot.leaving))
+        self._change = None
+        self._enter(view, with_found(change.base, change.found), now, (*change.others, *change.leaving))
 
-    def _heirs(self, ballot: ViewChange, now: float) -> list[Member]:
-        """Return those that may have begun a view without this node, which leaves, and are not known to be dead.
+    def _heirs(self, change: ViewChange, now: float) -> list[Member]:
+        """Return the living nodes that may have begun a view without this one, which is shutting down.
 
-        The leader of that change may have informed them alone.
+        The leader of that view may have sent its INSTALL to them alone, so they must answer this change too.
         """
-        there = {m.component for m in (*ballot.members, *ballot.leaving)}
+        there = {m.component for m in (*change.members, *change.leaving)}
         heirs = [m for m in self.leaving.heirs.values() if m.component not in there]
         dead = self.detection.dead(now) if heirs else set()
         return [m for m in heirs if m.component not in dead]
 
     def on_flushed(self, peer: str, message: Flush, has: Has | None, now: float, outside: bool = False) -> None:
-        """Process the reply to a FLUSH: a member has stopped the old view, and has this.
+        """Process the reply to a FLUSH, in which a node reports what it `has` now that it has stopped the old view.
 
-        `outside`: it is in no view, and lacks the state for any.
+        `outside` is True if the node is in no view, and lacks the state for any.
         """
-        ballot = self._ballot
-        if ballot is None or ballot.number != message.number or ballot.base is not None:
+        change = self._change
+        if change is None or change.number != message.number or change.base is not None:
             return
-        if not any(m.component == peer for m in (*ballot.members, *ballot.leaving)):
+        if not any(m.component == peer for m in (*change.members, *change.leaving)):
             if has is not None or outside:  # if a later life of its process has answered, this heir is dead
-                ballot.answered.add(peer)
-                self._push_on(ballot, now)
+                change.on_heir_answered(peer)
+                self._push_on(change, now)
         elif has is not None and has.component in ("", peer):  # a later life has nothing of what `peer` had
-            ballot.have[peer] = has.have
-            ballot.prepared[peer] = set(has.prepared)
-            ballot.supports_transactions &= has.transactions
-            if self.context.servers is not None and not has.follows_list:
-                ballot.outdated.add(peer)
+            change.on_flushed(peer, has)
             self.detection.listen_to_all(peer, now)
-            self._push_on(ballot, now)
+            self._push_on(change, now)
 
     def on_levelled(self, peer: str, message: Level, has: Has | None, now: float) -> None:
-        """Process the reply to a LEVEL: a member has taken a part of what it lacked."""
-        ballot = self._ballot
-        if ballot is not None and ballot.number == message.number and has is not None and ballot.base is not None:
-            ballot.have[peer] = has.have
-            ballot.prepared[peer] = set(has.prepared)
-            ballot.asked.pop(peer, None)
-            self._push_on(ballot, now)
+        """Process the reply to a LEVEL, in which a member reports what it has now."""
+        change = self._change
+        if change is not None and change.number == message.number and has is not None and change.base is not None:
+            change.on_levelled(peer, has)
+            self._push_on(change, now)
 
     def on_fetched(self, peer: str, ranges: tuple[Range, ...], now: float) -> bool:
-        """Process the reply to the leader's fetch in a change; return False if it belongs to no change."""
-        ballot = self._ballot
-        if self.context.serving or ballot is None or ballot.base is None or peer not in ballot.have:
+        """Process the reply to the leader's own `fetch` during a change. Return False if it belongs to no change."""
+        change = self._change
+        if self.context.serving or change is None or change.base is None or peer not in change.have:
             return False
-        self.state.accept(ranges, now)
-        ballot.asked.pop(peer, None)
-        self._push_on(ballot, now)
+        change.on_fetched(peer, ranges, now)
+        self._push_on(change, now)
         return True
 
     # --- following a change ---------------------------------------------------------------------
 
     def on_flush(self, message: Flush, now: float) -> Reply:
-        """Promise to follow this ballot and no lower one; stop the old view; report what is here."""
+        """Promise to follow no lower ballot, stop the old view, and report what is logged and prepared here."""
         if not any(m.component == self.context.incarnation for m in (*message.members, *message.leaving)):
             return self.context.other_view()
-        if (message.number, message.sender) < self.promised:
-            return Error(CHANGING, (), {"promised": self.promised[0]})
+        if (message.number, message.sender) < self.promise.ballot:
+            return Error(CHANGING, (), {"promised": self.promise.ballot.number})
         if self.context.view is None and message.view != self.joining.loaded:
             return Error(CHANGING, ("not loaded",))
         # Only the giver of a witness's snapshot has checked that the witness has entered no later view.
         if self.joining.is_witness and self.joining.has_snapshot_of_another(message.sender):
             return Error(CHANGING, ("not loaded",))
-        if (message.number, message.sender) != self.promised:
-            self.promised = (message.number, message.sender)
-            self._persist_promise()
-            self._ballot = None
+        if (message.number, message.sender) != self.promise.ballot:
+            self.promise.make(Ballot(message.number, message.sender))
+            self._change = None
             if self.context.view is None and not self.context.recovered_view:
                 # What a joiner has prepared came from another leader, for a view that may never begin.
-                self.state.drop_prepared(*self.state.prepared)
+                self.state.drop_prepared(*self.state.prepared.by_key)
             self._drop_kept()
         if self.context.view is not None and self.context.config.majority:
-            self._bound.add(message.sender)
+            self.promise.bind(message.sender)
         if self.context.view is not None and not any(m.component == self.context.incarnation for m in message.members):
             self.leaving.stops_for(f"{message.number}@{message.sender}", message.members)
         for run, epoch in message.promises.items():
@@ -381,34 +388,29 @@ class Membership:
         self._stop(now)
         return self._has()
 
-    def _persist_promise(self) -> None:
-        if self.context.disk is not None:
-            self.context.disk.put(Promised(*self.promised))
-
     def _drop_kept(self) -> None:
-        """The view in force is changed: what was prepared before it is none of its transactions."""
+        """Drop the records that were kept from the view before. A change of the view in force must not commit them."""
         if self._kept:
-            self.state.drop_prepared(*self.state.prepared)
+            self.state.drop_prepared(*self.state.prepared.by_key)
             self._kept = False
 
     def _has(self) -> Reply:
         """Report what is logged and prepared here."""
-        prepared = [each.name for each in self.state.prepared.values()]
+        prepared = self.state.prepared.ids()
         has = {"have": self.state.log.have, "component": self.context.incarnation, "prepared": prepared}
         follows = {"follows_list": True} if self.context.servers is not None else {}
         return Ok((), has | {"transactions": True} | follows | self.context.completeness())
 
     def on_changing(self, peer: str, number: int, now: float) -> None:
-        """Note that a member is in a change of the view; the next ballot here is higher than the one it follows."""
+        """Note that a member follows the ballot with that number, so that this node's next one is higher."""
         if self.context.member(peer) is not None:
             self.halted.setdefault(peer, now)
-        if number > self.promised[0]:
-            self.promised = (number, "")
+        self.promise.learn(Ballot(number, ""))
 
     def on_level(self, message: Level, now: float) -> Reply:
-        """Log what the survivors have, without showing it."""
-        if (message.number, message.sender) != self.promised:
-            return Error(CHANGING, (), {"promised": self.promised[0]})
+        """Take the updates and prepared records that the leader sends. No client sees them before the new view."""
+        if (message.number, message.sender) != self.promise.ballot:
+            return Error(CHANGING, (), {"promised": self.promise.ballot.number})
         # The state may have been replaced since the promise, and these updates belong to the one that was reported.
         has_other_state = message.view != self._state_of or self.joining.has_snapshot_of_another(message.sender)
         if has_other_state:
@@ -428,7 +430,7 @@ class Membership:
             return self.context.other_view()
         if mine is None and self._apply_missed_install(view, base, now):
             return Ok()
-        self._bound.discard(sender)  # a leader that installs another view has given its change up
+        self.promise.unbind(sender)  # a leader that installs another view has given its change up
         if self._enters(view, base, now):
             return Ok()
         if self._must_compare_with(view):
@@ -457,12 +459,12 @@ class Membership:
         assert self.context.disk is not None
         self.context.disk.put(Entered(me.component, view, dict(base), view.found, copied, keep=False))
         state.transactions |= view.transactions
-        state.settle(base, view.found, [m.component for m in view.members], (), now)
-        self.to_restore = Recovered(state, me.component, view, dict(base), promised=(view.number, view.leader))
+        state.install_view(base, view.found, [m.component for m in view.members], (), now)
+        self.to_restore = Recovered(state, me.component, view, dict(base), promised=view.ballot)
         return True
 
     def _enters(self, view: View, base: Timestamp, now: float) -> bool:
-        """Enter the view, if this node is one of its members and has the state; return True if so."""
+        """Enter a view if this node is one of its members and has its state. Return whether it has."""
         if view.member(self.context.incarnation) is None or not self._continued_by(view, base):
             return False
         self._enter(view, base, now)
@@ -471,21 +473,20 @@ class Membership:
     def _give_way(
         self, peer: str, view: View, base: Timestamp, complete: bool, now: float, counts: Counts | None = None
     ) -> None:
-        """End this incarnation: `peer` is in a view of higher rank, which this node cannot enter.
+        """End this incarnation, because `peer` is in a view of higher rank that this node cannot enter.
 
-        It ends in order if it leaves, and that view has all that it has. With `majority` it does not end before all
-        members of that view are known to have entered it: it may still come to nothing, and then what this node has,
-        and its vote, are needed. A node that leaves, and has promised no other to change its view, need not wait for
-        that.
+        With `majority` it waits until that view is complete. Before that the view may still come to nothing, and this
+        node's state and vote would then be needed. A node that is shutting down ends at once if that view has all its
+        updates, unless another leader counts on its vote.
         """
         decided = complete or self.context.view is None or not self.context.config.majority
-        if (decided or self._bound <= {view.leader}) and self.leaving.succeeded(view, base):
+        if (decided or not self.promise.is_bound(besides=view.leader)) and self.leaving.succeeded(view, base):
             return
         if decided:
             self.fence(view, now, counts)
-        elif self._ballot is not None and any(m.component == peer for m in self._ballot.members):
-            self._ballot.lost = True
-            for member in self._ballot.members:  # they may go over to that view
+        elif self._change is not None and any(m.component == peer for m in self._change.members):
+            self._change.give_up()
+            for member in self._change.members:  # they may go over to that view
                 if member.component != self.context.incarnation and view.member(member.component) is not None:
                     self.context.send(member, Install(**self.context.stamp(), installs=view, base=base))
 
@@ -497,18 +498,18 @@ class Membership:
     def _continued_by(self, view: View, base: Timestamp) -> bool:
         """Return True if the state here is the one with which `view` begins.
 
-        That is the state of the view that it changes, or of a sister: another view that changed the same one at the
-        same time, and had the same updates. `base` alone does not show that: two sides that went on apart may have the
-        same timestamps once dead incarnations have left them. A node that has promised to change its view does not go
-        over to a sister: each of the two might then need it.
+        That is the state of the view that it changes, or of a *sister*, which is another change of the same view with
+        the same updates. `base` alone is no proof, because two sides that went on apart may have equal timestamps once
+        dead incarnations are left out. A node that has voted for a change of its view never moves to a sister, since
+        both might then depend on it.
         """
         mine = self.context.view
-        sister = mine is not None and view.previous == mine.previous and not self._bound
+        sister = mine is not None and view.previous == mine.previous and not self.promise.is_bound()
         alike = sister or view.previous == self._state_of
         return alike and self.state.stands_at(base, self._left_to_commit(view))
 
     def _left_to_commit(self, view: View) -> tuple[PreparedId, ...]:
-        """Return what this node commits when it enters the view: a sister has begun with some of it."""
+        """Return the view's found records, except those that this node has committed already in a sister."""
         mine = self.context.view
         sister = mine is not None and view.previous == mine.previous
         return tuple(each for each in view.found if not (sister and mine is not None and each in mine.found))
@@ -519,21 +520,21 @@ class Membership:
         old, stamp = context.view, context.stamp()
         description = self._note_members(old, view, base, now)
         found = self._left_to_commit(view)
-        self._note_away(old, view)
+        self.state.track_absent(old, view)
         context.enter(view, base)
         if old is None:
             context.speeds.on_admitted(now)
         # A node that has promised a higher ballot enters the view but does not serve, so the view cannot become
         # complete. It keeps what it has prepared, because it has reported that to the other leader.
-        follows_another = self.promised > (view.number, view.leader)
+        follows_another = self.promise.ballot > view.ballot
         if context.disk is not None:
             me = context.incarnation
             context.disk.put(Entered(me, view, dict(base), tuple(found), self.joining.loaded, follows_another))
         live = {m.component for m in view.members}
         stayed = [m.component for m in old.members] if old is not None else []
-        self.state.settle(base, found, live, stayed, now, keep=follows_another)
+        self.state.install_view(base, found, live, stayed, now, keep=follows_another)
         self._kept = follows_another
-        agreed = self.promised == (view.number, view.leader)
+        agreed = self.promise.ballot == view.ballot
         self.detection.enter(self.changing_since if agreed else None, now)
         self.joining.enter()
         self.servers.enter()
@@ -541,7 +542,7 @@ class Membership:
         if self.next_view.least_era:
             self.joining.probe_at_once()  # the rival takes writes until it hears of this view
         self._forget_change()
-        self.promised = max(self.promised, (view.number, view.leader))
+        self.promise.learn(view.ballot)
         context.serving = not follows_another
         self.changing_since = now if follows_another else None
         context.note(f"view {view.number}: {description}")
@@ -557,12 +558,12 @@ class Membership:
         self.detection.ask_all(now)
 
     def _note_members(self, old: View | None, view: View, base: Timestamp, now: float) -> str:
-        """Note who has come and gone with a new view, and return that in words."""
+        """Note who has come and gone with a new view, and return a description for the log."""
         removed = [m for m in old.members if view.member(m.component) is None] if old is not None else []
         left = [m for m in removed if self.context.rank(m.component)]
         failed = [m for m in removed if m not in left]
         silent = [m for m in failed if not self.detection.is_gone(m.component, now)]
-        confirmed = {m.replica: self.state.table.get(m.component, {}) for m in silent}
+        confirmed = {m.replica: self.state.table.known.get(m.component, {}) for m in silent}
         self.losses.enter(view, base, self.context.base if old is not None else None, confirmed)
         for member in removed:
             self.departed[member.replica] = member
@@ -579,25 +580,14 @@ class Membership:
             text += f"; {', '.join(m.id for m in left)} left"
         return text
 
-    def _note_away(self, old: View | None, view: View) -> None:
-        """Remember from now on what changes, for members that may come back with what they had on their disks."""
-        there = {member.folder for member in view.members}
-        for folder in there.intersection(self.state.away):
-            del self.state.away[folder]
-        gone = [m.folder for m in old.members if m.folder not in there] if old is not None else []
-        if gone:
-            assert old is not None
-            unsure = self.state.unsure()
-            self.state.away.update({folder: (old.name, set(unsure)) for folder in gone if folder})
-
     # --- other views ----------------------------------------------------------------------------
 
     def on_other_view(
         self, peer: str, view: View | None, base: Timestamp, complete: bool, now: float, counts: Counts | None = None
     ) -> None:
-        """Follow a peer's view, help it into this node's, or find out that this node was removed."""
+        """Act on a peer's report of another view: enter it, give way to it, or tell the peer of this node's view."""
         mine = self.context.view
-        self._outsider_met = now
+        self.stall.on_outsider(now)
         if view is None or mine is None:
             if view is not None:
                 self.joining.on_joined(Heard(view.members, view.name), now)
@@ -610,7 +600,7 @@ class Membership:
             return
         if counts is not None and self._stands_against(view, counts, now):
             if self.context.member(peer) is not None:
-                self.detection.bury(peer, now)  # a later incarnation has answered in its place
+                self.detection.mark_dead(peer, now)  # a later incarnation has answered in its place
         elif view.rank > mine.rank:
             if not self._enters(view, base, now):
                 self._give_way(peer, view, base, complete, now, counts)
@@ -675,7 +665,7 @@ class Membership:
         have = self.state.log.have if context.view is not None else {}
         # What a member that goes on there has confirmed is not lost.
         stay = [m.component for m in context.others() if view.member(m.component) is not None]
-        known = [self.state.table[incarnation] for incarnation in stay]
+        known = [self.state.table.known[incarnation] for incarnation in stay]
         lost = beyond(have, merged(context.base, *known)) + self.losses.alone
         if context.view is not None:
             lost = self._count_lost(lost, view, counts)
@@ -699,7 +689,7 @@ class Membership:
             self.leaving.removed(lost == 0, text)
 
     def _count_lost(self, unconfirmed: int, view: View, counts: Counts | None) -> int:
-        """Return how many updates this member discards for another view, at most."""
+        """Return an upper limit for the number of updates that this member gives up for another view."""
         began_apart = view.lineage not in ("", self.context.lineage)
         if counts is None and began_apart:
             counts = Counts({})
@@ -712,27 +702,16 @@ class Membership:
     def _review_stall(self, now: float) -> None:
         """Notice when the view cannot be changed, and step down if that may let the group go on.
 
-        Nodes in different views, or in a view and outside it, cannot vote together. Once all of them are outside, they
-        compare what their disks have. Stepping down is as safe as a restart. It needs a disk, since the node would
-        otherwise lose its state and its vote.
-
         A slow member or a large snapshot causes no stall, because those nodes still answer. While this node's own view
         is not on disk yet, the others cannot have heard of it, so their silence does not count.
         """
-        context, disk = self.context, self.context.disk
-        is_writing = disk is not None and not context.is_synced(disk.entered)
+        disk = self.context.disk
+        is_writing = disk is not None and not self.context.is_synced(disk.entered)
         has_lease = now < self.detection.lease_until()
         lacking = () if has_lease or is_writing else tuple(m.id for m in self.next_view.lacking(now))
-        if not lacking:
-            self._stalled_since = FOREVER
-        elif not self._lacking:
-            self._stalled_since = now
-            remedy = " (if their data is gone for good, see dida recover)" if context.servers is not None else ""
-            context.note(f"waits for {', '.join(lacking)}: too few members answer{remedy}")
-        self._lacking = lacking
+        self.stall.review(lacking, now)
         self.joining.is_stalled = bool(lacking)
-        is_due = now - self._stalled_since >= context.reply_time and self._outsider_met >= self._stalled_since
-        if is_due and disk is not None and not context.leaves:
+        if self.stall.must_step_down(now):
             self._start_over(f"the view cannot go on without {', '.join(lacking)}", 0, now)
 
     def _is_abandoned_witness(self, now: float) -> bool:
@@ -748,7 +727,7 @@ class Membership:
         """
         context = self.context
         if context.disk is None and not keep_state:
-            self.promised = (0, "")
+            self.promise.forget()
         elif context.view is None:
             self.to_restore = self.joining.on_disk()
         else:
@@ -774,10 +753,9 @@ class Membership:
 
     def _forget_change(self) -> None:
         """Forget what was known about changing the view that this node has just left."""
-        self._ballot = None
+        self._change = None
         self.next_view.least_era = 0
-        self._bound.clear()
-        self._lacking = ()
-        self._stalled_since = FOREVER
+        self.promise.on_view_left()
+        self.stall.end()
         self.halted.clear()
         self.leaving.forget_heirs()

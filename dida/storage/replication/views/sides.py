@@ -15,7 +15,8 @@ from collections.abc import Iterable
 from dida.base.timestamps import Timestamp, covers, merge_into, merged
 from dida.protocols.replication.views import Counts, Join, View
 from dida.storage.replication.base.streams import commit_stream, is_commit
-from dida.storage.replication.state.replica_state import KEPT_FINAL_COUNTS, ReplicaState
+from dida.storage.replication.records.stream_ends import KEPT_FINAL_COUNTS
+from dida.storage.replication.state.replica_state import ReplicaState
 from dida.storage.replication.views.losses import beyond
 
 NOTHING, DOUBTFUL, CERTAIN = range(3)
@@ -42,14 +43,13 @@ def are_unrelated(one: View, other: View) -> bool:
 
 def logged_counts(state: ReplicaState) -> Counts:
     """Return the counts of all updates that a state has logged."""
-    total = merged(state.final_counts, state.log.have)
-    return Counts(total, dict(state.before_heartbeats), dict(state.certain), dict(state.last_ids))
+    return state.stream_ends.counts(state.log.have)
 
 
 def own_counts(state: ReplicaState) -> Counts:
     """Return the counts of a state with its prepared records, which their coordinators may have acknowledged."""
     counts = logged_counts(state)
-    for prepared in state.prepared.values():
+    for prepared in state.prepared.by_key.values():
         if prepared.record.is_heartbeat:
             continue
         stream = commit_stream(prepared.home)
@@ -65,7 +65,7 @@ def side_counts(state: ReplicaState) -> Counts:
     """Return the counts of a member's whole view, including the plain writes that others have not gossiped yet."""
     counts = own_counts(state)
     for member in state.context.others():
-        reported = state.table[member.component]
+        reported = state.table.known[member.component]
         merge_into(counts.total, {stream: count for stream, count in reported.items() if not is_commit(stream)})
     return counts
 
@@ -100,7 +100,7 @@ def has_gone_on_apart(state: ReplicaState, other: Counts) -> bool:
 
     A group that has only gone on without this node has all of those, since they were at the members that stayed.
     """
-    stable = merged(state.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
+    stable = merged(state.stream_ends.final_counts, {stream: state.log.truncated(stream) for stream in state.log.have})
     if len(other.total) >= KEPT_FINAL_COUNTS:  # it may have forgotten the oldest streams
         stable = {stream: count for stream, count in stable.items() if stream in other.total}
     return not covers(other.total, stable)

@@ -1,9 +1,13 @@
-"""A change of the view, as its leader sees it: FLUSH and LEVEL, until the new view can be installed.
+"""A change of the view, as its leader sees it. The leader is the lowest member that is not suspected.
 
-FLUSH stops the old view at all that go on, and at those that leave in order; each answers with what it has, and with
-what it has prepared. The union of what they have is the base of the new view; what all of them have prepared is
-committed as it begins, and all else that is prepared is dropped. LEVEL gives each member what it lacks of that; the
-leader fetches what it lacks itself. The streams of dead incarnations are cut there.
+1. FLUSH stops the old view at all nodes that go on or leave in order. Each reports what it has logged and prepared.
+2. The union of what they have logged becomes the *base* of the new view. The streams of dead incarnations end there.
+3. LEVEL gives each member what it lacks of the base, and the leader fetches what it lacks itself.
+
+This also decides the transactions whose coordinator has died between the phases. A commit that any survivor has logged
+is in the base. Beyond that, **a record is committed if every survivor has prepared it, and dropped otherwise.** That is
+safe because a coordinator commits only after all members have prepared the record, and refuses only after all have
+dropped it. So no client can have been told anything else.
 """
 
 from __future__ import annotations
@@ -15,7 +19,8 @@ from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp, covers, merge_into
 from dida.protocols.replication.gossip import Fetch
-from dida.protocols.replication.records import PreparedId
+from dida.protocols.replication.peers import Has
+from dida.protocols.replication.records import PreparedId, Range
 from dida.protocols.replication.views import Flush, Level, Member
 from dida.protocols.wire.messages import Epoch
 from dida.storage.replication.base.batches import batches
@@ -68,7 +73,7 @@ class ViewChange:
     def _look_here(self) -> None:
         me = self.context.incarnation
         self.have[me] = self.state.log.have
-        self.prepared[me] = {each.name for each in self.state.prepared.values()}
+        self.prepared[me] = set(self.state.prepared.ids())
 
     @property
     def others(self) -> list[Member]:
@@ -98,6 +103,33 @@ class ViewChange:
             self.found = tuple(sorted(set.intersection(*old))) if old else ()
             self.asked.clear()
         return self._level(others, again, now)
+
+    def on_flushed(self, peer: str, has: Has) -> None:
+        """Note what a member of the old or the new view has reported in its reply to the FLUSH."""
+        self.have[peer] = has.have
+        self.prepared[peer] = set(has.prepared)
+        self.supports_transactions &= has.transactions
+        if self.context.servers is not None and not has.follows_list:
+            self.outdated.add(peer)
+
+    def on_heir_answered(self, peer: str) -> None:
+        """Note that a node will enter no view without this one."""
+        self.answered.add(peer)
+
+    def on_levelled(self, peer: str, has: Has) -> None:
+        """Note what a member has after a LEVEL, so that it gets the next part at once."""
+        self.have[peer] = has.have
+        self.prepared[peer] = set(has.prepared)
+        self.asked.pop(peer, None)
+
+    def on_fetched(self, peer: str, ranges: tuple[Range, ...], now: float) -> None:
+        """Log updates that the leader itself has lacked."""
+        self.state.accept(ranges, now)
+        self.asked.pop(peer, None)
+
+    def give_up(self) -> None:
+        """Note that the change can never be completed."""
+        self.lost = True
 
     def _is_member(self, peer: str) -> bool:
         """Return True if it is in the view that is changed, or was."""
@@ -137,7 +169,7 @@ class ViewChange:
                 self.asked[peer] = now
                 ranges = log.since(self.have[peer], self.base)
                 names = self._lacks(peer)
-                lacks = (each for each in self.state.prepared.values() if each.name in names)
+                lacks = (each for each in self.state.prepared.by_key.values() if each.name in names)
                 prepared = tuple(next(batches(lacks, lambda each: 100 + bytes_of(each.record)), ()))
                 stamp = self.context.stamp()
                 self.context.send(member, Level(**stamp, number=self.number, ranges=ranges, prepared=prepared))

@@ -507,7 +507,7 @@ def test_a_refusal_is_remembered_where_its_value_is_held_back() -> None:
         state = hand.replicas[1].state
         record = Record("3:1", 1, {"2:1": 9}, key, 5, 3, value)
         state.accept([Range("3:1", 0, (record,))], hand.now)
-        assert state.held
+        assert state.held.records
         ended = Ended(1, key, "c:1", ("5.3", value) if len(value) < 1000 else ("5.3",), {})
         release = Release(**hand.replicas[2].context.stamp(), keys=(ended,))
         hand.act(1, hand.replicas[1].on_peer("release", release, hand.now))
@@ -521,7 +521,7 @@ def test_what_is_refused_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None
     for number in range(10):
         home = hand.home(str(number))
         assert code(hand.answer(home, update(str(number), "a", f"b{number}"))) == "unavailable"
-        assert not hand.replicas[home].commit._queues
+        assert not hand.replicas[home].commit._queues._queues
 
 
 def test_a_later_lock_takes_the_place_of_an_earlier_one() -> None:
@@ -583,7 +583,7 @@ def test_nobody_sees_a_record_before_all_have_prepared_it() -> None:
     assert [hand.stored(n, key) for n in (1, 2, 3)] == [["a"]] * 3
     hand.deliver(*to_three)
     assert compared not in hand.replies
-    assert all(r.state.prepared[key].record.value == "b" for r in hand.replicas.values())
+    assert all(r.state.prepared.by_key[key].record.value == "b" for r in hand.replicas.values())
     hand.deliver(*hand.under_way("prepare", answers=True))
     assert hand.replies[compared].words == ("2.2",)
     assert hand.stored(2, key) == ["b", "a"]
@@ -602,7 +602,7 @@ def test_a_prepared_record_is_in_no_stream() -> None:
     hand.letters.clear()
     hand.run(0.3)
     for replica in hand.replicas.values():
-        replica.state.fetch({"2:1!": 1}, hand.now)
+        replica.state.fetcher.fetch({"2:1!": 1}, hand.now)
         hand.act(1, replica.flush(hand.now))
     hand.pass_on("fetch")
     assert [r.state.log.have for r in hand.replicas.values()] == before
@@ -625,7 +625,7 @@ def test_who_passed_it_on_sees_what_its_client_was_told() -> None:
     assert hand.stored(1, key) == ["b", "a"]
     assert hand.replicas[1].state.log.have["2:1!"] == 1
     assert not hand.replicas[1].locks.keys
-    assert not hand.replicas[1].state.prepared
+    assert not hand.replicas[1].state.prepared.by_key
     assert hand.stored(3, key) == ["a"]
     assert hand.answer(1, Write(key, "c")).words == ("3.1",)
     assert hand.run(1.0, hand.quiet)
@@ -674,7 +674,7 @@ def test_prepared_counts_when_what_it_depends_on_is_there() -> None:
     hand.letters = hand.under_way("prepare")
     one_round(hand)
     state = hand.replicas[3].state
-    assert key in state.prepared
+    assert key in state.prepared.by_key
     assert not covers(state.log.have, after)
     assert compared not in hand.replies
     hand.pass_on("gossip")
@@ -730,7 +730,7 @@ def test_one_round_where_the_home_knows_best() -> None:
     assert [hand.stored(n, key) for n in (1, 2, 3, 4)] == [["b", "a"]] * 4
     hand.deliver(*hand.letters)
     assert hand.letters == []
-    assert hand.replicas[2].state.held_by_all({"2:1!": 1}), "the replies confirm the commit"
+    assert hand.replicas[2].state.table.logged_by_all({"2:1!": 1}), "the replies confirm the commit"
     assert hand.run(1.0, hand.quiet)
 
 
@@ -749,15 +749,15 @@ def test_a_newer_version_of_the_same_value_takes_a_second_round() -> None:
     token = hand.ask(2, update(key, "a", "b"))
     one_round(hand)
     assert kinds(hand) == [("fetch", 2, 3)]
-    assert key in hand.replicas[1].state.prepared
-    assert key not in hand.replicas[3].state.prepared
+    assert key in hand.replicas[1].state.prepared.by_key
+    assert key not in hand.replicas[3].state.prepared.by_key
     writes = [hand.ask(n, Write(key, f"w{n}")) for n in (1, 3)]
     hand.pass_on("fetch")
     assert kinds(hand) == [("prepare", 2, 1), ("prepare", 2, 3)]
     assert [(w.txn, w.round, w.base) for x in hand.letters for w in prepare(x).keys] == [(1, 2, Version(2, 3))] * 2
     hand.deliver(*hand.letters)
     for number in (1, 2, 3):
-        prepared = hand.replicas[number].state.prepared[key]
+        prepared = hand.replicas[number].state.prepared.by_key[key]
         assert (prepared.name, prepared.record.version) == (("2:1", 1, 2), Version(3, 2))
     assert not any(write in hand.replies for write in writes)
     hand.pass_on("prepare")
@@ -780,7 +780,7 @@ def test_what_belongs_to_an_earlier_round_changes_nothing() -> None:
     hand.deliver(*of_kind(hand, "prepare", target=1))
     hand.letters += again
     hand.deliver(*again)
-    assert hand.replicas[1].state.prepared[key].name == ("2:1", 1, 2)
+    assert hand.replicas[1].state.prepared.by_key[key].name == ("2:1", 1, 2)
     *_, late = of_kind(hand, "prepare", source=1, answers=True)
     assert isinstance(late.answer, Ok)
     assert grammar.structure(late.answer.object, Granted).grants == (Grant(ended=True),)
@@ -801,7 +801,7 @@ def test_a_version_that_is_held_back_counts(at: int) -> None:
     hand, key = cluster()
     record = Record("1:1", 2, {"3:1": 1}, key, 5, 1, "z")
     hand.replicas[at].state.accept([Range("1:1", 1, (record,))], hand.now)
-    assert hand.replicas[at].state.held
+    assert hand.replicas[at].state.held.records
     token = hand.ask(2, update(key, "a", "b"))
     assert {what for what, _, _ in kinds(hand)} == {"lock" if at == 2 else "prepare"}
     hand.deliver(*hand.letters)
@@ -837,9 +837,9 @@ def test_a_newer_version_of_another_value_is_a_no() -> None:
     one_round(hand)
     hand.pass_on("fetch")
     assert kinds(hand) == [("gossip", 2, 1)]
-    assert key in hand.replicas[1].state.prepared
+    assert key in hand.replicas[1].state.prepared.by_key
     hand.deliver(*hand.letters)
-    assert key not in hand.replicas[1].state.prepared
+    assert key not in hand.replicas[1].state.prepared.by_key
     assert key in hand.replicas[1].locks.keys
     assert token not in hand.replies
     hand.deliver(*hand.letters)
@@ -857,7 +857,7 @@ def test_a_retry_begins_with_locks_alone() -> None:
     assert kinds(hand) == [("lock", 2, 1), ("lock", 2, 3)]
     assert all(prepare(x).keys == (Wanted(1, key, id="b:1"),) for x in hand.letters)
     one_round(hand, "lock")
-    assert not any(r.state.prepared for n, r in hand.replicas.items() if n != 2)
+    assert not any(r.state.prepared.by_key for n, r in hand.replicas.items() if n != 2)
     assert kinds(hand) == [("prepare", 2, 1), ("prepare", 2, 3)]
     assert [wanted.round for x in hand.letters for wanted in prepare(x).keys] == [2, 2]
     one_round(hand)
@@ -888,11 +888,11 @@ def test_a_newer_version_that_is_logged_ends_what_is_prepared(writer: int, other
     token = hand.ask(2, update(key, "a", "b"))
     hand.deliver(*of_kind(hand, "prepare", target=other))
     replica, source = hand.replicas[other], hand.replicas[writer]
-    assert replica.state.prepared[key].record.value == "b"
-    source.state.push(replica.context.incarnation)
+    assert replica.state.prepared.by_key[key].record.value == "b"
+    source.state.sender.push(replica.context.incarnation)
     hand.act(writer, source.flush(hand.now))
     hand.deliver(*hand.under_way("gossip", writer, other))
-    assert replica.state.prepared == {}
+    assert replica.state.prepared.by_key == {}
     assert key in replica.locks.keys
     if die:
         hand.crash(2)
@@ -925,7 +925,7 @@ def test_a_write_that_waited_follows_the_commit(die: bool) -> None:
     before = state.log.have
     hand.deliver(letter)
     assert state.log.have == before
-    assert state.prepared[key].record.value == "b"
+    assert state.prepared.by_key[key].record.value == "b"
     if die:
         hand.crash(1)
         hand.crash(2)
@@ -949,10 +949,10 @@ def test_outcomes_go_first() -> None:
     assert [(prepare(x).commits, [w.txn for w in prepare(x).keys]) for x in hand.letters] == [((1,), [2])] * 2
     hand.deliver(*of_kind(hand, "prepare", target=1))
     assert hand.stored(1, key) == ["b", "a"]
-    assert hand.replicas[1].state.prepared[key].name == ("2:1", 2, 1)
+    assert hand.replicas[1].state.prepared.by_key[key].name == ("2:1", 2, 1)
     hand.letters += held
     hand.deliver(*held)
-    assert hand.replicas[1].state.prepared[key].name == ("2:1", 2, 1)
+    assert hand.replicas[1].state.prepared.by_key[key].name == ("2:1", 2, 1)
     hand.crash(2)
     hand.crash(3)
     assert hand.run(2.0, lambda: hand.replicas[1].context.others() == ())
@@ -971,7 +971,7 @@ def test_writes_that_waited_run_before_the_next_transaction() -> None:
     assert [prepare(x).commits for x in of_kind(hand, "prepare")] == [(1,)] * 2
     hand.deliver(*of_kind(hand, "prepare", target=1))
     assert hand.replies[write].words == ("3.1",)
-    assert key not in hand.replicas[1].state.prepared
+    assert key not in hand.replicas[1].state.prepared.by_key
     hand.pass_on()
     assert hand.run(1.0, lambda: token in hand.replies)
     assert hand.replies[token].words == ("3.1", "x")
@@ -1044,7 +1044,7 @@ def test_a_key_that_waits_for_its_commit_is_not_locked_for_the_next() -> None:
     one_round(hand)
     hand.letters.clear()
     state, locks = hand.replicas[1].state, hand.replicas[1].locks
-    state.prepared.clear()
+    state.prepared.by_key.clear()
     token = hand.ask(2, update(key, "b", "c"))
     (letter,) = of_kind(hand, "prepare", target=1)
     letter.send = replace(letter.send, message=replace(prepare(letter), ranges=()))
@@ -1052,7 +1052,7 @@ def test_a_key_that_waits_for_its_commit_is_not_locked_for_the_next() -> None:
     (answer,) = hand.under_way("prepare", source=1, answers=True)
     assert isinstance(answer.answer, Ok)
     assert grammar.structure(answer.answer.object, Granted).grants == (Grant(ended=True),)
-    assert (locks.keys[key].txn, state.prepared, hand.stored(1, key)) == (1, {}, ["a"])
+    assert (locks.keys[key].txn, state.prepared.by_key, hand.stored(1, key)) == (1, {}, ["a"])
     assert hand.run(2.0, lambda: hand.quiet() and token in hand.replies)
     assert hand.replies[token].words == ("3.2",)
     assert [hand.stored(n, key) for n in (1, 2, 3)] == [["c", "b", "a"]] * 3
@@ -1080,7 +1080,7 @@ def test_a_prepare_after_the_end_of_its_transaction_locks_nothing(ended: str, be
     assert isinstance(answer.answer, Ok)
     assert grammar.structure(answer.answer.object, Granted).grants == (Grant(ended=True),)
     assert key not in replica.locks.keys
-    assert replica.state.prepared == {}
+    assert replica.state.prepared.by_key == {}
     assert hand.ask(1, Write(key, "x")) in hand.replies
 
 
@@ -1097,7 +1097,7 @@ def test_a_heartbeat_ends_no_lock_with_a_prepared_record() -> None:
     beats = hand.under_way("heartbeat", source=2, target=1)
     assert [x.send.message.oldest for x in beats] == [2]  # type: ignore[attr-defined]
     hand.deliver(*beats)
-    assert hand.replicas[1].state.prepared[key].record.value == "b"
+    assert hand.replicas[1].state.prepared.by_key[key].record.value == "b"
     assert key in hand.replicas[1].locks.keys
     assert write not in hand.replies
     hand.letters += commit
@@ -1127,7 +1127,7 @@ def test_a_refusal_waits_until_all_have_dropped_the_record(why: str) -> None:
     token = hand.ask(2, refused_by_one(hand, key, why))
     one_round(hand)
     assert kinds(hand) == [("release", 2, 1), ("release", 2, 3)]
-    assert hand.replicas[1].state.prepared[key].record.value == "b"
+    assert hand.replicas[1].state.prepared.by_key[key].record.value == "b"
     hand.deliver(*hand.under_way("release", target=3))
     hand.deliver(*hand.under_way("release", source=3))
     hand.lose(*hand.under_way("release", target=1))
@@ -1135,7 +1135,7 @@ def test_a_refusal_waits_until_all_have_dropped_the_record(why: str) -> None:
     hand.tick(2)
     hand.deliver(*hand.under_way("release", target=1))
     assert not hand.replicas[1].locks.keys
-    assert not hand.replicas[1].state.prepared
+    assert not hand.replicas[1].state.prepared.by_key
     assert token not in hand.replies
     hand.deliver(*hand.under_way("release", source=1))
     if why == "superseded":
@@ -1552,7 +1552,7 @@ def test_somebody_dies_at_each_step(step: str, dies: int) -> None:
     assert isinstance(again, Ok)
     assert hand.run(2.0, hand.quiet)
     assert [hand.stored(n, key) for n in alive] == [["b", "a"]] * 2
-    assert not any(r.state.prepared for r in hand.replicas.values())
+    assert not any(r.state.prepared.by_key for r in hand.replicas.values())
 
 
 @pytest.mark.parametrize("step", [*STEPS, *RETRIED])
@@ -1591,7 +1591,7 @@ def test_a_write_that_was_queued_outlives_the_home(prepared: bool) -> None:
 def in_new_view(hand: Hand, count: int) -> bool:
     """Whether all are in a view of so many members, and nothing is going on."""
     alone = all(len(r.context.others()) == count - 1 and r.context.serving for r in hand.replicas.values())
-    return alone and hand.quiet() and not any(r.state.prepared for r in hand.replicas.values())
+    return alone and hand.quiet() and not any(r.state.prepared.by_key for r in hand.replicas.values())
 
 
 def test_what_all_survivors_have_prepared_is_committed() -> None:
@@ -1605,7 +1605,7 @@ def test_what_all_survivors_have_prepared_is_committed() -> None:
     assert [hand.stored(n, key) for n in (1, 3, 4)] == [["b", "a"]] * 3
     for number in (1, 3, 4):
         assert hand.answer(number, update(key, "a", "b", retry=True)).words == ("2.2",)
-        assert hand.replicas[number].state.final_counts["2:1!"] == 1
+        assert hand.replicas[number].state.stream_ends.final_counts["2:1!"] == 1
 
 
 def test_what_one_survivor_lacks_is_dropped() -> None:
@@ -1630,8 +1630,8 @@ def test_another_round_is_another_record() -> None:
     one_round(hand)
     hand.pass_on("fetch")
     hand.deliver(*of_kind(hand, "prepare", target=1))
-    assert hand.replicas[1].state.prepared[key].name == ("2:1", 1, 2)
-    assert hand.replicas[3].state.prepared[key].name == ("2:1", 1, 1)
+    assert hand.replicas[1].state.prepared.by_key[key].name == ("2:1", 1, 2)
+    assert hand.replicas[3].state.prepared.by_key[key].name == ("2:1", 1, 1)
     hand.crash(2)
     hand.crash(4)
     assert hand.run(2.0, lambda: in_new_view(hand, 2))
@@ -1772,7 +1772,7 @@ def test_records_of_several_homes_are_committed_in_one_order() -> None:
         replica = hand.replicas[number]
         assert [hand.stored(number, key)[0] for key in every] == [f"b{key}" for key in every]
         assert (replica.state.log.have["1:1!"], replica.state.log.have["2:1!"]) == (2, 3)
-        assert replica.state.final_counts["3:1!"] == 2
+        assert replica.state.stream_ends.final_counts["3:1!"] == 2
     assert hand.answer(1, update(keys[2][0], f"b{keys[2][0]}", "c")).object["after"]["2:1!"] == 4
 
 
@@ -2034,7 +2034,7 @@ def test_a_prepared_record_ends_with_the_next_round() -> None:
 def test_a_prepared_record_ends_with_its_commit() -> None:
     hand, key = cluster()
     assert isinstance(hand.answer(KEY_AT, update(key, "a", "b")), Ok)
-    assert [replica.state.prepared for replica in hand.replicas.values()] == [{}] * 3
+    assert [replica.state.prepared.by_key for replica in hand.replicas.values()] == [{}] * 3
 
 
 # --- deadlines, retries and stray messages ------------------------------------------------------------

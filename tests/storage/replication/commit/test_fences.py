@@ -94,10 +94,10 @@ def test_a_beginning_of_the_run_survives() -> None:
     assert isinstance(hand.answer(2, replace(write("l", "w", 2), after=after)), Ok)
     assert isinstance(hand.answer(2, Write("m", "x", after=after)), Ok)
     hand.letters.clear()
-    hand.replicas[2].state.push("3:1")
+    hand.replicas[2].state.sender.push("3:1")
     hand.tick(2)
     hand.deliver(*hand.under_way("gossip", source=2, target=3))
-    assert len(hand.replicas[3].state.held) == 2
+    assert len(hand.replicas[3].state.held.records) == 2
     hand.letters.clear()
     hand.crash(1)
     hand.crash(2)
@@ -348,13 +348,13 @@ def test_an_update_is_refused_between_two_rounds() -> None:
     hand.answer(3, Write(key, "a"))
     token = hand.ask(2, swap(key, "a", "b", 1))
     hand.pass_on("prepare")
-    assert key in hand.replicas[1].state.prepared
+    assert key in hand.replicas[1].state.prepared.by_key
     hand.replicas[2].state.executed.promise(RUN, SECOND, hand.now)
     hand.pass_on("fetch")
     assert token not in hand.replies
     hand.pass_on("release")
     assert code(hand.replies[token]) == "superseded"
-    assert key not in hand.replicas[1].state.prepared
+    assert key not in hand.replicas[1].state.prepared.by_key
     assert hand.run(9.0, hand.quiet)
     assert hand.stored(1, key) == ["a", "a"]
 

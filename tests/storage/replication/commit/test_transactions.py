@@ -275,7 +275,7 @@ def test_a_newer_version_of_any_key_ends_a_prepared_commit():
     hand.ask(2, Write("b", "plain"))
     hand.ask(1, Commit({"a": V1, "b": V1}, {"a": "2"}))
     hand.deliver(*hand.under_way("prepare", target=3))
-    assert hand.replicas[3].state.prepared
+    assert hand.replicas[3].state.prepared.by_key
     hand.tick(2)
     hand.deliver(*hand.under_way("gossip", source=2, target=3))
     hand.crash(1)

@@ -93,7 +93,7 @@ def test_what_is_deleted_is_forgotten_when_nobody_can_bring_it_back() -> None:
     assert all(replica.state.store.newest("k") is not None for replica in hand.replicas.values())
     hand.run(3.0)
     assert all(replica.state.store.newest("k") is None for replica in hand.replicas.values())
-    assert {replica.state.highest_deleted for replica in hand.replicas.values()} == {4}
+    assert {replica.state.tombstones.highest_deleted for replica in hand.replicas.values()} == {4}
     assert Version.parse(hand.answer(1, Create("k", "new")).words[0]).number == 5
     assert words(hand.answer(3, Write("other", "v"))) == "ok 5.3"
 

@@ -32,7 +32,7 @@ from dida.protocols.wire.messages import (
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Copied, Entered
 from dida.storage.replication.base.outputs import GivenUp, Persist
-from dida.storage.replication.state import replica_state as gossip
+from dida.storage.replication.state import replica_state
 from dida.storage.replication.state.recovery import replay
 from dida.testing.simulator.network import Cluster, Network, digest
 from dida.testing.simulator.node import Node
@@ -107,7 +107,7 @@ class Disks:
 
 def test_a_member_that_was_away_gets_only_what_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy has the records that were written meanwhile, and those that only it had; not the others."""
-    monkeypatch.setattr(gossip, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
     disks = Disks()
     one, two, three = disks.nodes
     for number in range(30):
@@ -350,7 +350,7 @@ def test_a_promise_outlives_the_process() -> None:
     assert two.replica is None
     assert not two.has_entered("2@1:1")
     disks.start(two)
-    assert two.replica.membership.promised == (2, "1:1")
+    assert two.replica.membership.promise.ballot == (2, "1:1")
 
 
 def test_a_slow_disk_stops_nobody_else() -> None:
@@ -880,7 +880,7 @@ def test_a_group_that_has_moved_to_disks_is_not_replaced_by_an_empty_one() -> No
 
 def test_all_that_is_given_up_is_kept_for_people(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also what has long left the log of updates. The node that began without the other one says so."""
-    monkeypatch.setattr(gossip, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
     kept: list[Any] = []
 
     def given_up(versions: Any) -> GivenUp:
@@ -1107,7 +1107,7 @@ def test_a_returning_node_loses_the_updates_that_only_it_had() -> None:
 
 
 def test_a_returning_node_gets_all_records_if_too_many_have_changed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossip, "MAX_CHANGED", 2)
+    monkeypatch.setattr(replica_state, "MAX_CHANGED", 2)
     disks = Disks(2)
     one, two = disks.nodes
     disks.crash(two)
@@ -1160,11 +1160,11 @@ def test_a_leader_remembers_its_own_ballot_after_a_restart() -> None:
     disks = Disks()
     one, two, three = disks.nodes
     disks.crash(three)
-    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: two.replica.membership.promised == (2, "1:1"))
+    assert disks.cluster.run(disks.cluster.now + 1.0, lambda: two.replica.membership.promise.ballot == (2, "1:1"))
     cut_power(disks)
     assert not one.has_entered("2@1:1")
     disks.start(one)
-    assert one.replica.membership.promised == (2, "1:1")
+    assert one.replica.membership.promise.ballot == (2, "1:1")
 
 
 def test_a_missed_install_commits_what_its_view_has_found_and_outlives_the_process() -> None:
@@ -1178,7 +1178,9 @@ def test_a_missed_install_commits_what_its_view_has_found_and_outlives_the_proce
 
     record = Record("1:1!", 0, {}, "key", 1, 1, "found")
     receive(Prepare(**stamp, base=0, commits=(), keys=(Wanted(1, "key", record=record),)))
-    view = replace(old, number=2, previous=old.name, found=tuple(x.name for x in two.replica.state.prepared.values()))
+    view = replace(
+        old, number=2, previous=old.name, found=tuple(x.name for x in two.replica.state.prepared.by_key.values())
+    )
     disks.crash(one, two)
     disks.start(two)
     assert disks.value(two, "key") is None
@@ -1228,7 +1230,7 @@ def test_a_late_join_of_a_dead_incarnation_does_not_make_requests_wait_for_its_u
     now = disks.cluster.time(leader)
     leader.replica.on_peer("token", Join(cluster="dida", sender=former.component, member=former), now)
     leader.replica.joining.load_joiners(now)
-    assert former.component in leader.replica.state.table
+    assert former.component in leader.replica.state.table.known
     disks.cluster.ask(leader.url, Read("key", after=seen), "read")
     disks.run(0.05)
     assert isinstance(disks.replies.get("read"), Ok)

@@ -145,7 +145,7 @@ def test_a_member_that_follows_a_higher_ballot_enters_a_view_without_serving_it(
     assert isinstance(follower.membership.on_install("1:1", view, {}, 0.0), Ok)
     assert not follower.context.serving
     assert isinstance(flush(follower, "1:1", 7), Error)
-    assert follower.state.prepared, "the other leader may commit it"
+    assert follower.state.prepared.by_key, "the other leader may commit it"
     assert flush(follower, "1:1", 8).object["prepared"] == [], "it is no transaction of the view that is changed now"
 
 

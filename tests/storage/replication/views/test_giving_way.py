@@ -31,7 +31,7 @@ def test_a_prepared_batch_of_tasks_is_an_update_although_it_writes_the_leader_ro
 
     daemons.begin(one)
     daemons.start(three)
-    assert three.replica.state.prepared
+    assert three.replica.state.prepared.by_key
     assert daemons.outcome(within=7.0) == ([], [])
     rows, _ = one.replica.state.store.page("", 100, ledger=True)
     assert "Job/1" in rows
@@ -47,8 +47,8 @@ def test_a_snapshot_says_which_commits_were_made_without_their_coordinator():
     one.lose_disk()
     daemons.start(one)
     assert daemons.serve(one, three)
-    assert three.replica.state.certain
-    assert one.replica.state.certain == three.replica.state.certain
+    assert three.replica.state.stream_ends.certain
+    assert one.replica.state.stream_ends.certain == three.replica.state.stream_ends.certain
 
 
 @pytest.mark.parametrize(("clash", "steps_down"), [({}, True), ({"replica": 1}, False), ({"id": "s1"}, False)])

@@ -8,7 +8,7 @@ from attrs import evolve
 from dida.protocols.replication.views import Counts, Load
 from dida.protocols.wire.messages import Create
 from dida.storage.replication.base.outputs import Discarded, GivenUp, LogMessage
-from dida.storage.replication.state import replica_state as gossip
+from dida.storage.replication.state import replica_state
 from dida.storage.replication.state.snapshot import parts_of
 from dida.storage.replication.views import joining, membership, sides
 from dida.testing.simulator.start_orders import StartOrders
@@ -65,7 +65,7 @@ def test_within_one_group_rank_decides_and_the_loser_saves_all_its_records(diskl
 
 
 def test_the_last_node_of_a_losing_side_saves_a_backup_although_another_has_joined_the_winner(monkeypatch):
-    monkeypatch.setattr(gossip, "TRUNCATED", 1)
+    monkeypatch.setattr(replica_state, "TRUNCATED", 1)
     daemons = stale_node_first()
     one, two, three = daemons.nodes
     daemons.write(one, "k")
@@ -106,7 +106,7 @@ def test_a_side_saves_a_backup_if_the_group_is_restarted_with_majority():
 
 def test_streams_that_the_group_has_forgotten_do_not_make_a_member_a_side(monkeypatch):
     state = in_view(1, view_of("1")).state
-    state.final_counts = {"7:old": 4, "8:old": 2}
+    state.stream_ends.final_counts = {"7:old": 4, "8:old": 2}
     others = Counts({"8:old": 2, "9:old": 1})
     assert sides.has_gone_on_apart(state, others)
     monkeypatch.setattr(sides, "KEPT_FINAL_COUNTS", 2)

@@ -421,7 +421,7 @@ def test_who_has_shut_down_in_another_view_does_not_count(again: bool) -> None:
     one, two = (hand.replicas[number] for number in (1, 2))
     leaving, context, now = one.membership.leaving, one.context, hand.now
     leaving.begin(10.0, now)
-    stop = Stop(**two.context.stamp(), have=two.state.told_have)
+    stop = Stop(**two.context.stamp(), have=two.state.table.advertised_ts)
     leaving.on_stop(stop, now)
     leaving.on_stopped(two.context.incarnation, replace(stop, sender=context.incarnation), stop.have)
     if again:

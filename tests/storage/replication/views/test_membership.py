@@ -814,14 +814,14 @@ def test_a_record_kept_for_a_change_of_the_old_view_is_dropped_when_the_new_view
     assert isinstance(_reply(hand, 2, Level(**third.stamp(), number=9, prepared=(record,))), Ok)
     view = View(5, first.incarnation, first.view.members, first.view_name)
     assert isinstance(_reply(hand, 2, Install(**first.stamp(), installs=view, base={})), Ok)
-    assert replica.state.prepared
+    assert replica.state.prepared.by_key
     if role == "follower":
         assert isinstance(_reply(hand, 2, replace(_flush(hand, 2, number=10), sender=first.incarnation)), Ok)
     else:
         hand.crash(1)
         hand.crash(3)
         assert hand.run(5.0, lambda: replica.context.serving)
-    assert (replica.state.prepared, hand.stored(2, "key")) == ({}, [])
+    assert (replica.state.prepared.by_key, hand.stored(2, "key")) == ({}, [])
 
 
 def test_the_next_view_outranks_the_view_on_the_disk_of_a_joiner() -> None:

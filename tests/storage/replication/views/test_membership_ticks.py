@@ -3,7 +3,7 @@
 from dida.base.addresses import Address
 from dida.protocols.replication.peers import Has
 from dida.protocols.replication.pings import Heartbeat, Suspect
-from dida.protocols.replication.views import Flush, Join, Level, Stop
+from dida.protocols.replication.views import Ballot, Flush, Join, Level, Stop
 from dida.protocols.wire.messages import Error
 from dida.protocols.wire.servers import ServerList
 from tests.storage.replication.views.test_ballots import OLD, flush
@@ -76,7 +76,7 @@ def test_a_node_whose_port_refuses_is_no_founder():
 
 def test_a_joiner_is_levelled_only_by_the_giver_of_its_snapshot():
     joiner = with_snapshot()
-    joiner.membership.promised = (9, "3:1")
+    joiner.membership.promise.learn(Ballot(9, "3:1"))
     assert isinstance(joiner.membership.on_level(Level(sender="3:1", view="8@1:1", number=9), 0.0), Error)
 
 

@@ -9,7 +9,7 @@ from dida.protocols.replication.views import Counts
 from dida.protocols.wire.messages import Create, Delete, Error, LedgerCommit, Ok, Write
 from dida.scheduler.ledger.store import formats, table
 from dida.storage.replication.base.entries import Copied
-from dida.storage.replication.state import replica_state as gossip
+from dida.storage.replication.records import stream_ends
 from dida.storage.replication.views import sides
 from dida.testing.simulator.start_orders import StartOrders
 from tests.storage.replication.state.test_disks import Disks
@@ -180,7 +180,7 @@ def test_a_commit_that_is_only_prepared_on_the_returning_disk_is_kept_or_reporte
     for key in writes:
         daemons.write(one, key)
     daemons.start(three)
-    assert three.replica.state.prepared
+    assert three.replica.state.prepared.by_key
     assert daemons.outcome(within=7.0) == outcome
 
 
@@ -348,7 +348,7 @@ def test_certain_updates_outweigh_doubtful_ones_and_those_outweigh_none(mine, ot
 
 
 def test_an_update_still_counts_once_its_stream_is_forgotten(monkeypatch):
-    monkeypatch.setattr(gossip, "KEPT_FINAL_COUNTS", 2)
+    monkeypatch.setattr(stream_ends, "KEPT_FINAL_COUNTS", 2)
     daemons = Daemons(1)
     (node,) = daemons.nodes
     for request in (Write("a", "v"), *[HEARTBEAT] * 4):
@@ -356,7 +356,7 @@ def test_an_update_still_counts_once_its_stream_is_forgotten(monkeypatch):
         daemons.begin(node)
         daemons.update(node, request)
     assert not sides.prevails(Counts({"2:1": 1}), sides.own_counts(node.replica.state))
-    assert len(node.replica.state.before_heartbeats) <= 3
+    assert len(node.replica.state.stream_ends.before_heartbeats) <= 3
 
 
 def test_the_storage_knows_the_rows_that_an_idle_scheduler_writes():

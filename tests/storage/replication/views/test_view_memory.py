@@ -90,7 +90,7 @@ def test_a_leader_commits_nothing_that_it_has_kept_for_another_leader():
     assert [entry.keep for entry in written(replica, Entered)] == [True]
     run(replica, 0.0, 2.25, heard=("2:1", "3:1"))
     assert ballots(replica) == [8]
-    assert not replica.state.prepared
+    assert not replica.state.prepared.by_key
 
 
 def test_a_missed_install_is_put_on_disk_with_the_copy_that_it_begins_from():
@@ -183,7 +183,11 @@ def test_a_removed_member_keeps_nothing_of_its_ballot_and_waits_anew():
     replica.membership.fence(view_of("23", 9, disks=False), 50.0)
     membership = replica.membership
     assert (membership.leads, membership.changing_since, membership.started) == (False, None, 50.0)
-    assert (replica.context.incarnation, membership.promised, replica.context.serving) == ("1:1~1", (0, ""), False)
+    assert (replica.context.incarnation, membership.promise.ballot, replica.context.serving) == (
+        "1:1~1",
+        (0, ""),
+        False,
+    )
     assert "removed from the view" in membership.fenced
 
 

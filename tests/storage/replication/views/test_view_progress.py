@@ -194,7 +194,7 @@ def test_only_the_members_that_stay_are_known_to_have_what_a_view_begins_with():
     replica = in_view(2, view_of("12"))
     replica.state.accept([write_of("2:1")], 0.0)
     replica.membership.on_install("1:1", MISSED, {"2:1": 1}, 0.0)
-    assert replica.state.table == {"1:1": {"2:1": 1}, "3:1": {}}
+    assert replica.state.table.known == {"1:1": {"2:1": 1}, "3:1": {}}
 
 
 # --- the list of servers ------------------------------------------------------------------------

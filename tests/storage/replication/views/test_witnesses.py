@@ -105,7 +105,7 @@ def test_a_witness_follows_only_the_giver_of_its_snapshot(witnessing):
 
 def test_a_witness_is_not_levelled_once_another_snapshot_has_replaced_its_state(witnessing):
     giver, other = (witnessing.all[number].replica.context for number in "12")
-    level = Level(**giver.stamp(), number=witnessing.all["3"].replica.membership.promised[0])
+    level = Level(**giver.stamp(), number=witnessing.all["3"].replica.membership.promise.ballot[0])
     assert isinstance(reply_of(witnessing, "3", level), Ok)
     assert isinstance(reply_of(witnessing, "3", Load(**other.stamp(), copy=1, part=0, last=True, state={})), Ok)
     assert reply_of(witnessing, "3", level).words == ("not loaded",)

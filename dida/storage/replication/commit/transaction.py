@@ -1,0 +1,95 @@
+"""One transaction at its home, and the states that it goes through."""
+
+from __future__ import annotations
+
+from attrs import Factory, define
+
+from dida.base.timestamps import Timestamp
+from dida.base.versions import Version
+from dida.protocols.replication.commit import Grant
+from dida.protocols.replication.records import Record
+from dida.protocols.wire.messages import Reply
+from dida.storage.replication.records.operations import PendingRequest, ReplicaRequest
+
+QUEUED, LOCKING, PREPARING, COMPARING, HOLDING, RELEASING, ENDED = (
+    *("queued", "locking", "preparing", "comparing"),
+    *("holding", "releasing", "ended"),
+)
+
+TRANSITIONS: dict[str, dict[str, str]] = {
+    QUEUED: {
+        PREPARING: "the local value is `old` and the gossip delay is over: send PREPARE",
+        LOCKING: "the local value differs, or it is a retry or a read: lock only",
+        ENDED: "answered by the previous commit, or deadline",
+    },
+    LOCKING: {
+        COMPARING: "all locks granted",
+        HOLDING: "a duplicate that must still meet its write concern",
+        ENDED: "a duplicate, or deadline",
+    },
+    PREPARING: {
+        COMPARING: "a member has a newer version",
+        RELEASING: "a duplicate, or a member refuses",
+        ENDED: "all members prepared: commit",
+    },
+    COMPARING: {
+        PREPARING: "the newest value is `old`, or it is a write: next PREPARE round",
+        HOLDING: "a mismatch or a read: wait until all members hold the value",
+        RELEASING: "refused, and members may have prepared it",
+        ENDED: "no record, a duplicate, or deadline",
+    },
+    HOLDING: {ENDED: "all members hold the value, or deadline"},
+    RELEASING: {ENDED: "all members released it"},
+    ENDED: {},
+}
+"""For each state, the states that may follow, and when.
+
+A change of the view ends every transaction. One whose record all survivors have prepared is committed, and any other
+begins again in the new view. No deadline ends a transaction whose record has been sent.
+"""
+
+
+@define(eq=False)
+class OpenTransaction:
+    """What the coordinator knows about a transaction."""
+
+    op: ReplicaRequest
+    waiters: list[PendingRequest]
+    """The requests that wait for its outcome. A retry with the same id joins them."""
+    start_at: float
+    """The time from which its record may be sent. The gossip delay holds it back until then."""
+    keys: tuple[str, ...]
+    number: int = 0
+    """It is assigned when the transaction starts. A home's numbers only grow."""
+    round: int = 0
+    state: str = QUEUED
+    asked: set[str] = Factory(set)
+    """The members whose vote in this round is awaited."""
+    grants: dict[str, Grant] = Factory(dict)
+    """The votes of this round, by member."""
+    seen: dict[str, Timestamp] = Factory(dict)
+    """What each member had logged when it voted."""
+    record: Record | None = None
+    """The record of this round. It gets its place in the stream when it is committed."""
+    base: Version | None = None
+    """The version that the record replaces."""
+    was_sent: bool = False
+    """True once a record has been sent in any round, so that some members may have prepared it."""
+    mark: int = 0
+    """The log position that must be synced before the coordinator's own vote counts."""
+    answer: Reply | None = None
+    """The reply that waits while it is holding or releasing."""
+    holding: Timestamp = Factory(dict)
+    """What all members must have logged before that reply is given."""
+    settled: bool = False
+    """True at its end if all members have the newest versions of its keys, so that those can answer the next ones."""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """True if its record may be prepared on a disk or at a member, so that a later view might commit it."""
+        return self.was_sent or self.mark > 0
+
+    def become(self, state: str) -> None:
+        """Go on to a state that may follow the present one."""
+        assert state in TRANSITIONS[self.state], f"a transaction that is {self.state} can't become {state}"
+        self.state = state

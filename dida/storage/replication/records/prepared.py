@@ -1,0 +1,81 @@
+"""The records that are prepared at one replica, but not committed.
+
+A prepared record is in no stream, and no client can see it. It ends when its own commit is logged, when a newer version
+of one of its keys is logged, or when its transaction is released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from dida.base.versions import Version
+from dida.protocols.replication.records import Prepared, PreparedId, Record, Row
+
+
+class PreparedTable:
+    """Invariant: a key has at most one prepared record, since its home runs one transaction for it at a time.
+
+    A new view commits or drops them all, unless this node has reported them to the leader of a higher ballot.
+    """
+
+    def __init__(self) -> None:
+        self._by_first_key: dict[str, Prepared] = {}
+        self._by_row: dict[str, tuple[Prepared, Row]] = {}
+        """The records with several keys, under each of those keys."""
+        self.by_key: Mapping[str, Prepared] = self._by_first_key
+        """Each record under its first key."""
+
+    def ids(self) -> list[PreparedId]:
+        """Return the ids of all prepared records, oldest first."""
+        return [each.name for each in self._by_first_key.values()]
+
+    def for_key(self, key: str) -> Prepared | None:
+        """Return the prepared record that writes or checks a key."""
+        found = self._by_row.get(key)
+        return found[0] if found is not None else self._by_first_key.get(key)
+
+    def add(self, prepared: Prepared) -> None:
+        """Keep a record, in place of all others that share a key with it."""
+        if self._by_first_key:
+            for key in prepared.record.keys:
+                if (other := self.for_key(key)) is not None:
+                    self.remove(other.record.key)
+
+        self._by_first_key[prepared.record.key] = prepared
+        for row in prepared.record.rows:
+            self._by_row[row.key] = prepared, row
+
+    def remove(self, first_key: str) -> bool:
+        """Drop the record with that first key. Return False if there is none."""
+        prepared = self._by_first_key.pop(first_key, None)
+        if not self._by_first_key:
+            self._by_row = {}  # this is faster than removing the rows of a large commit one by one
+        elif prepared is not None:
+            for row in prepared.record.rows:
+                self._by_row.pop(row.key, None)
+        return prepared is not None
+
+    def replace_all(self, records: Iterable[Prepared]) -> None:
+        """Keep only these records."""
+        records = list(records)
+        self._by_first_key.clear()
+        self._by_row = {}
+        for each in records:
+            self.add(each)
+
+    def on_logged(self, record: Record) -> None:
+        """Drop what a logged record ends: its own prepared copy, or those that were to replace an older version."""
+        prepared = self._by_first_key.get(record.key)
+        if prepared is not None and prepared.record.is_same(record):
+            self.remove(record.key)
+        elif self._by_first_key:
+            for write in record.writes:
+                self._drop_outdated(write.key, Version(write.number, record.replica))
+
+    def _drop_outdated(self, key: str, version: Version) -> None:
+        if found := self._by_row.get(key):
+            owner, row = found
+            if row.is_outdated_by(version):
+                self.remove(owner.record.key)
+        elif (prepared := self._by_first_key.get(key)) and (prepared.base is None or prepared.base < version):
+            self.remove(key)

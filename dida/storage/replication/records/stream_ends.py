@@ -1,0 +1,70 @@
+"""How each stream ends, which is what two sides compare after a partition (`dida.storage.replication.views.sides`).
+
+A new view removes the streams of dead incarnations from all timestamps, so that those stay short. Only their final
+lengths are kept here. They also tell a client whether an update that it has seen was lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import islice
+
+from attrs import Factory, define
+
+from dida.base.timestamps import Timestamp, merged
+from dida.protocols.replication.records import Record
+from dida.protocols.replication.views import Counts
+from dida.storage.replication.base.streams import incarnation_of
+
+KEPT_FINAL_COUNTS = 4096
+"""The most ended streams that are remembered."""
+
+
+@define
+class StreamEnds:
+    """All of it survives a new view. Checkpoints have only `final_counts`."""
+
+    final_counts: dict[str, int] = Factory(dict)
+    """For each stream of a removed incarnation, how many of its updates have survived. The oldest stream is first."""
+    before_heartbeats: Timestamp = Factory(dict)
+    """For each stream that ends with a scheduler's heartbeats, its length without them."""
+    certain: Timestamp = Factory(dict)
+    """For each stream whose last commits were decided without their coordinator, its length without them."""
+    last_ids: dict[str, str] = Factory(dict)
+    """The id of each stream's last commit that is no heartbeat."""
+
+    def counts(self, have: Timestamp) -> Counts:
+        """Return a copy of all this, together with the living streams in `have`."""
+        total = merged(self.final_counts, have)
+        return Counts(total, dict(self.before_heartbeats), dict(self.certain), dict(self.last_ids))
+
+    def on_commit(self, record: Record, is_heartbeat: bool) -> None:
+        """Note a commit that was applied."""
+        if is_heartbeat:
+            self.before_heartbeats.setdefault(record.stream, record.seq - 1)
+            return
+        self.last_ids[record.stream] = record.id or ""
+        if record.stream in self.before_heartbeats:
+            del self.before_heartbeats[record.stream]
+
+    def on_found(self, stream: str, seq: int) -> None:
+        """Note that a change of the view has committed the record at this place, because all had prepared it."""
+        self.certain.setdefault(stream, seq - 1)
+
+    def on_new_view(self, base: Timestamp, alive: Collection[str]) -> Timestamp:
+        """End the streams whose incarnations are not in the new view, and return their final counts."""
+        ended = {}
+        for stream, count in base.items():
+            if incarnation_of(stream) in alive:
+                self.certain.pop(stream, None)  # its coordinator has agreed to what was found prepared
+                continue
+            self.final_counts.pop(stream, None)
+            self.final_counts[stream] = ended[stream] = count
+
+        while len(self.final_counts) > KEPT_FINAL_COUNTS:
+            forgotten, oldest = islice(self.final_counts, 2)
+            for counts in (self.final_counts, self.before_heartbeats, self.certain, self.last_ids):
+                counts.pop(forgotten, None)
+            # The oldest stream stands for the forgotten ones, whose updates another side may lack.
+            self.before_heartbeats.pop(oldest, None)
+        return ended

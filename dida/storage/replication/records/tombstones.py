@@ -1,0 +1,131 @@
+"""Forgets deleted keys without ever using a version number twice.
+
+A deletion is a version without a value, a *tombstone*. While some member may still send an older version of the key,
+the tombstone must stay, or that version would come back. After that it is *collected*, and only the highest number of
+all collected tombstones is kept. A key without any version begins above that number.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from itertools import islice, takewhile
+from math import inf
+
+from dida.base.timestamps import Timestamp, covers, merged
+from dida.base.versions import Version
+from dida.protocols.replication.keys import LEDGER
+from dida.storage.replication.records.prepared import PreparedTable
+from dida.storage.replication.records.store import Store
+
+COLLECTED = 1000
+"""The most tombstones that are collected at once."""
+SHORT_RETENTION = 1.0
+"""For so many seconds beyond the gossip delay, a tombstone is kept while memory is short."""
+
+
+class Tombstones:
+    """Decides when the tombstones in a store are collected. The highest numbers survive every view and restart."""
+
+    def __init__(self) -> None:
+        self.highest_deleted = 0
+        """The highest number of a collected tombstone among users' keys."""
+        self.highest_deleted_row = 0
+        """The same for the ledger's keys, whose deletions must not show in users' version numbers."""
+        self.version_floor = 0
+        """New versions of users' keys have higher numbers. Only a recovery sets it, to skip those of lost updates."""
+        self.memory_short_until = -inf
+        """Until this time, tombstones are collected early."""
+        self._deleted: deque[tuple[float, str]] = deque()
+        """The keys whose retention is running, each with the time at which it began."""
+        self._candidates: dict[str, Version] = {}
+        """The tombstones whose retention is over."""
+        self._awaited: Timestamp = {}
+        """What the members had when those were chosen. It may include older versions, so it must be applied first."""
+
+    def next_number(self, store: Store, key: str, base: Version | None) -> int:
+        """Return the number of the version after `base`, which no version of that key has had before."""
+        number = base.number if base is not None else 0
+        if store.newest(key) is None:
+            number = max(number, self.highest_deleted_row if key.startswith(LEDGER) else self.highest_deleted)
+        if number < self.version_floor and not key.startswith(LEDGER):
+            number = self.version_floor
+        return number + 1
+
+    def skip_numbers(self, deleted: int = 0, deleted_row: int = 0, floor: int = 0) -> None:
+        """Raise the three limits to those of a snapshot, a checkpoint or a recovery."""
+        self.highest_deleted = max(self.highest_deleted, deleted)
+        self.highest_deleted_row = max(self.highest_deleted_row, deleted_row)
+        self.version_floor = max(self.version_floor, floor)
+
+    def on_memory_short(self, until: float) -> None:
+        """Collect early until that time."""
+        self.memory_short_until = until
+
+    def retention(self, session_ttl: float, gossip_delay: float, now: float) -> float:
+        """Return the seconds for which a user's tombstone is kept."""
+        if now < self.memory_short_until:
+            return min(session_ttl, SHORT_RETENTION + gossip_delay)
+        return session_ttl
+
+    def is_due(self, retention: float, now: float) -> bool:
+        """Return True if the retention of some tombstone is over."""
+        return bool(self._deleted) and now >= self._deleted[0][0] + retention
+
+    def choose(self, store: Store, members_have: Iterable[Timestamp], retention: float, now: float) -> None:
+        """Make candidates of the users' tombstones that are due and that all members have, unless there are some."""
+        if store.deleted_lately:
+            self._deleted.extend((now, key) for key in store.deleted_lately)
+            store.deleted_lately.clear()
+        if self._candidates or not self.is_due(retention, now):
+            return
+
+        self._awaited = {}
+        for have in members_have:
+            self._awaited = merged(self._awaited, have)
+        while len(self._candidates) < COLLECTED and self.is_due(retention, now):
+            _, key = self._deleted.popleft()
+            newest = store.newest(key)
+            if newest is None or newest.value is not None:
+                continue
+            if newest.ts is None:  # every member has it, on its disk if it has one
+                self._candidates[key] = newest.version
+            else:
+                self._deleted.append((now, key))
+
+    def take_safe(self, store: Store, prepared: PreparedTable, applied: Timestamp, now: float) -> tuple[str, ...]:
+        """Return the candidates that can be collected, once no older version of them can be on its way here."""
+        if not self._candidates or not covers(applied, self._awaited):
+            return ()
+
+        candidates, self._candidates = self._candidates, {}
+        safe = []
+        for key, version in candidates.items():
+            if prepared.for_key(key) is not None:
+                self._deleted.append((now, key))
+            elif (newest := store.newest(key)) is not None and newest.version == version:
+                safe.append(key)
+        return tuple(safe)
+
+    def collect(self, store: Store, keys: Iterable[str]) -> None:
+        """Remove these tombstones from the store, and remember only their highest number."""
+        for key in keys:
+            newest = store.newest(key)
+            if newest is None:
+                continue
+            if key.startswith(LEDGER):
+                self.highest_deleted_row = max(self.highest_deleted_row, newest.number)
+            else:
+                self.highest_deleted = max(self.highest_deleted, newest.number)
+            store.remove(key)
+
+    def on_new_view(self, due_since: float) -> None:
+        """Have the candidates chosen again, since what they waited for may name streams that have ended."""
+        self._deleted.extendleft((due_since, key) for key in self._candidates)
+        self._candidates = {}
+
+
+def safe_ledger_tombstones(store: Store) -> tuple[str, ...]:
+    """Return the ledger's tombstones that all members have. Only commits write there, so nothing older can arrive."""
+    stable = takewhile(lambda key: store.versions(key)[0].ts is None, store.ledger_tombstones)
+    return tuple(islice(stable, COLLECTED))
