@@ -96,3 +96,15 @@ def test_an_idle_node_works_off_the_backlog_that_came_during_a_checkpoint(tmp_pa
     writer._write(tmp_path, 0, 0)
     assert len(started) == 2
     assert started[-1] == segments(tmp_path)[-1]
+
+
+def test_an_idle_node_hears_that_its_checkpoint_has_found_rot(tmp_path, monkeypatch):
+    batches, replies = [writer.HEADER.pack(4, True), b"one\n", b""], []
+    process = Mock(returncode=os.EX_DATAERR, stderr=Mock(read=lambda: b"a segment is damaged\n"))
+    monkeypatch.setattr(select, "poll", lambda: Mock(poll=lambda timeout=None: timeout is None))
+    monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
+    monkeypatch.setattr(subprocess, "Popen", Mock(return_value=process))
+    for name, value in {"SEGMENT": 0, "RESERVED": 1024, "_say": replies.append}.items():
+        monkeypatch.setattr(writer, name, value)
+    writer._write(tmp_path, 0, 0)
+    assert replies == ["done", "rot a segment is damaged"]

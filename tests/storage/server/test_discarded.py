@@ -76,6 +76,18 @@ def write_a_part(path, content):
     raise OSError(errno.ENOSPC, "no room")
 
 
+def fill_only(directory, monkeypatch):
+    """Let backups fail in this directory, but not in those below it."""
+    usual = archive.save
+
+    def save(recovered, owner, file, *arguments):
+        if file.parent == directory:
+            raise OSError(errno.ENOSPC, "no room")
+        usual(recovered, owner, file, *arguments)
+
+    monkeypatch.setattr(archive, "save", save)
+
+
 def verdict(node):
     return str(health_of([node.cmd_status(Status()).object | {"state": "ready", "ready": True}]))
 
@@ -100,6 +112,15 @@ def test_a_node_without_a_disk_names_a_private_backup_in_its_log_and_status(disk
     assert (file.suffix, file.stat().st_mode & 0o777) == (".discarded", 0o600)
     assert [event["file"] for event in logged_errors] == [str(file)]
     assert restored(diskless.node, tmp_path) == "value"
+
+
+def test_a_node_without_a_disk_saves_in_the_temporary_directory_if_its_own_is_full(diskless, tmp_path, monkeypatch):
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    monkeypatch.setenv("TMPDIR", str(elsewhere))
+    fill_only(tmp_path, monkeypatch)
+    diskless.lose()
+    assert [file.suffix for file in elsewhere.iterdir()] == [".discarded"]
+    assert restored(diskless.node, elsewhere) == "value"
 
 
 def test_no_backup_replaces_another(diskless, tmp_path):
@@ -160,6 +181,17 @@ def test_a_state_that_cannot_be_saved_stays_in_memory_and_is_reported_until_it_i
     assert restored(diskless.node, tmp_path) == "value"
 
 
+@pytest.mark.parametrize("problem", [MemoryError(), RuntimeError("can't start new thread")])
+def test_the_attempts_go_on_after_one_has_lacked_memory_or_a_thread(diskless, full_disk, tmp_path, problem):
+    diskless.lose()
+    full_disk.clear()
+    diskless.getThreadPool = Mock(side_effect=[problem, Mock()])
+    diskless.advance(discarded.RETRY_INTERVAL)
+    assert "only in memory" in verdict(diskless.node)
+    diskless.advance(discarded.RETRY_INTERVAL)
+    assert restored(diskless.node, tmp_path) == "value"
+
+
 @pytest.mark.parametrize("has_room", [False, True])
 def test_a_stop_makes_a_last_attempt_and_its_exit_status_tells(diskless, full_disk, tmp_path, has_room):
     diskless.lose()
@@ -199,6 +231,18 @@ def test_a_node_with_a_disk_exits_if_it_cannot_save(machine, full_disk, tmp_path
     logged_errors.clear()
     assert machine.exits == [FAILED]
     assert set(tmp_path.iterdir()) == before
+
+
+def test_a_node_with_a_disk_saves_nowhere_else(machine, tmp_path, monkeypatch, logged_errors):  # noqa: F811
+    """In a container, any other directory would be lost with the process."""
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir(elsewhere)
+    monkeypatch.setenv("TMPDIR", str(elsewhere))
+    fill_only(tmp_path, monkeypatch)
+    machine.serve()
+    give_up(machine, monkeypatch, Discarded(machine.node.replica.state))
+    logged_errors.clear()
+    assert (machine.exits, list(elsewhere.iterdir())) == ([FAILED], [])
 
 
 def test_a_backup_is_enough_if_there_is_no_room_for_the_orphans_too(machine, monkeypatch, logged_errors):  # noqa: F811
