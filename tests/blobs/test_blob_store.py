@@ -5,6 +5,7 @@ import io
 import os
 import zipfile
 from hashlib import sha256
+from math import inf
 from threading import Thread
 
 import pytest
@@ -87,6 +88,15 @@ def test_another_directory_at_the_same_path_is_refused(tmp_path):
     prepare(str(tmp_path))
     with pytest.raises(Unavailable, match=r"does not see the blob store.*restored it, run dida restart"):
         put(store_at(f"0123456789abcdef@{tmp_path}"), b"x")
+
+
+@pytest.mark.parametrize(("blocks", "free", "room"), [(400, 300, 200 * 4096), (400, 50, 0), (0, 0, inf)])
+def test_the_room_is_what_is_free_beyond_the_headroom_if_the_disk_has_a_size(tmp_path, monkeypatch, blocks, free, room):
+    """Some network file systems report none. The scheduler would drop every result that it has moved there."""
+    directory = store_at(prepare(str(tmp_path))).files
+    space = os.statvfs_result((4096, 4096, blocks, blocks, free, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: space)
+    assert directory.room() == room
 
 
 def test_small_blobs_leave_some_inodes_free(store, monkeypatch):

@@ -2,9 +2,13 @@
 
 import subprocess
 import sys
+from types import ModuleType, SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from celery.local import Proxy
 
+from dida.celery import second_applications
 from tests.support.apps import write
 from tools.harness.nodes import environment
 
@@ -38,3 +42,12 @@ def test_a_second_application_needs_the_transport_or_its_import(tmp_path, broker
     command = [sys.executable, "-m", "dida.cli.main", "check"]
     done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, check=True)
     assert ("senders:sender has no broker_transport" in done.stdout + done.stderr) == is_named
+
+
+def test_the_search_evaluates_no_lazy_object(monkeypatch):
+    """One may connect to a database, or raise outside a request."""
+    module, evaluate = ModuleType("shop"), Mock()
+    module.current_user = Proxy(evaluate)
+    monkeypatch.setattr(second_applications, "sys", SimpleNamespace(modules={"shop": module}))
+    assert list(second_applications.missing_transports(None)) == []
+    evaluate.assert_not_called()

@@ -10,10 +10,12 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from pathlib import Path
 from queue import Queue
 from threading import Semaphore
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import pytest_twisted
@@ -26,6 +28,7 @@ from dida.machine.pcs.launch import node_arguments
 from dida.machine.pcs.log_folder import LogFolder
 from dida.machine.pcs.messages import Elsewhere, NodeEntry, Start
 from dida.machine.pcs.node import PcsNode
+from dida.machine.pcs.node_process import NodeProcess
 from dida.machine.pcs.processes import LineWriter, OutputFile, listens, start_time
 from dida.machine.pcs.table import Processes, Timing
 from dida.protocols.lines import LineServerFactory
@@ -710,3 +713,16 @@ def test_the_status_has_the_replication_factor_of_its_storage_nodes(
     options = [("storage", f"--replication-factor={value}") for value in values]
     table = Processes(Clock(), str(tmp_path), most=1, keep=False, node_options=options)
     assert PcsNode("pcs", table).cmd_status(Status()).object["replication_factor"] == factor
+
+
+def test_a_node_keeps_the_environment_but_its_threads_begin_with_empty_contexts(tmp_path, monkeypatch):
+    """A worker without [app] runs tasks itself, and a pool's thread would belong to its first task for ever."""
+    monkeypatch.setenv("PYTHON_THREAD_INHERIT_CONTEXT", "1")
+    monkeypatch.setattr("dida.machine.pcs.node_process.link_to", Mock())
+    spawn = Mock(side_effect=OSError("no process is started"))
+    entry = NodeEntry("w1", "worker", "localhost:1", 0, "starting", log=str(tmp_path / "w1.log"))
+    node = NodeProcess(Mock(spawnProcess=spawn), entry, Mock(), grace=0.0)
+    with closing(node.output), pytest.raises(OSError, match="no process"):
+        node.start(["worker"])
+    given = spawn.call_args.kwargs["env"]
+    assert (given["PYTHON_THREAD_INHERIT_CONTEXT"], given["PATH"]) == ("0", os.environ["PATH"])

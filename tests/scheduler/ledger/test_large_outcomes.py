@@ -4,6 +4,7 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from dida.blobs.files import Directory
@@ -174,12 +175,16 @@ class Mover:
         it.environment.catalog.blobs = prepare(str(directory))
         machine = Mock(election=Mock(environment=it.environment), runs=Mock(catalog=it.environment.catalog))
         machine.election.state.ledger = it.ledger
+        self.delay = None
+        """A Deferred that deletions wait for."""
         self._it, self._directory = it, directory
         self._clock = Clock()
         self._clock.callFromThread = partial(self._clock.callLater, 0)
         self.overflow = overflow.Overflow(self._clock, machine, Mock(erase=self._erase), 100 * SIZE)
 
     async def _erase(self, unwanted):
+        if self.delay is not None:
+            await self.delay
         for digest in unwanted:
             (self._directory / digest).unlink()
 
@@ -229,3 +234,13 @@ def test_moved_values_take_a_quarter_of_the_free_space_and_give_it_back_when_the
         mover.tick(overflow.MEASURE_INTERVAL)
         it.advance(1)
     assert mover.stored < 3.1 * SIZE
+
+
+def test_no_more_values_move_to_a_small_disk_while_a_deletion_is_under_way(it, mover, monkeypatch):
+    monkeypatch.setattr(Directory, "room", lambda directory: 40 * SIZE - mover.stored)
+    monkeypatch.setattr(overflow, "ERASE_INTERVAL", 0.0)
+    mover.delay = Deferred()
+    for _ in range(40):
+        ended(it)
+        mover.tick(1.0)
+    assert 7 * SIZE < mover.stored < 10.1 * SIZE

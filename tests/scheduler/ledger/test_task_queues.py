@@ -8,10 +8,11 @@ from dida.errors import BadRequest
 from dida.protocols.wire.bundles import version_of
 from dida.protocols.wire.deployments import Deploy, Manifest
 from dida.protocols.wire.durable import ChangeQueue, Retry
+from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.runs import Cancel
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
-from dida.scheduler.ledger.store.rows import Queue
+from dida.scheduler.ledger.store.rows import Format, Queue
 from dida.scheduler.runs.declared_code import OwnCode
 from tests.support.ledgers import StoredLedger
 from tests.support.specs import list_code
@@ -186,6 +187,26 @@ def test_a_table_that_no_code_names_creates_no_queue_but_limits_the_one_that_a_s
     assert "mail" not in it.jobs.backlogs
     it.answer(ChangeQueue("set", "mail"))
     assert concurrency(it) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("rate", 2.0), ("per_key", 1), ("on", "gpu"), ("fair", True), ("per_key_rate", 2.0)]
+)
+def test_any_limit_of_new_code_reaches_the_queue_also_if_it_is_the_only_one(it, name, value):
+    it.ledger.table.put(Format("ledger", LEDGER_FORMAT))
+    it.answer(ChangeQueue("set", "mail"))
+    release(it, queues=(ChangeQueue("set", "mail", **{name: value}),))
+    it.advance()
+    assert getattr(it.jobs.backlogs["mail"].settings, name) == value
+
+
+def test_the_limits_beside_a_workers_own_code_do_not_apply_while_a_deployment_is_current(it):
+    declared = it.environment.catalog.declared
+    declared.on_bundle("v1", Manifest({"a": "a.py"}))
+    declared.on_deployed("v1", 0.0)
+    release(it, queues=(MAIL,))
+    it.answer(ChangeQueue("set", "mail"))
+    assert concurrency(it) == 0
 
 
 def test_a_limit_that_somebody_has_removed_does_not_return_with_new_code(it):

@@ -5,6 +5,7 @@ import sys
 from contextvars import Context
 from threading import Event, Thread
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import pytest_twisted
@@ -155,6 +156,19 @@ def test_spare_threads_do_not_hide_that_the_usual_ones_stay_blocked(loop, releas
     assert "raise executor-threads under [worker] from 1" in watch.look([], loop, holdups.LONG_HOLD)[0]
 
 
+def test_a_spare_thread_that_comes_free_does_not_restart_the_clock(loop, released):
+    loop.asyncio.set_default_executor(executor := SharedExecutor(size=1))
+    watch, entered = holdups.Holdups(), Event()
+    in_task("slow", "r1", executor.submit, lambda: (entered.set(), released.wait()))
+    entered.wait()
+    in_task("slow", "r2", executor.submit, released.wait)
+    assert not watch.look([], loop, 0.0)
+
+    for run in ("r3", "r4"):  # the second call starts only when the first one's thread counts as free
+        in_task("quick", run, executor.submit, int).result(30)
+    assert "raise executor-threads" in " ".join(watch.look([], loop, holdups.LONG_HOLD))
+
+
 def test_a_usual_thread_that_comes_free_restarts_the_clock(loop, released):
     loop.asyncio.set_default_executor(executor := SharedExecutor(size=1))
     watch, first, second = holdups.Holdups(), Event(), Event()
@@ -237,6 +251,15 @@ def test_runners_that_stop_answering_again_and_again_are_reported_for_a_while(ru
     assert "again and again" in runners.holdups()[0]
     runners._reactor.advance(silences.WINDOW)
     assert not runners.holdups()
+
+
+@pytest_twisted.ensureDeferred
+async def test_a_silence_counts_also_if_a_timeout_is_the_first_to_notice_it(runners):
+    for _ in range(silences.REPEATED):
+        runner = Mock(retired=False, has_green_threads=False, steps=["r1", "r2"], is_silent=lambda *seconds: True)
+        await runners._too_late(runner, Mock(budget=Mock(runners_lost=0)), Mock(begun=True), 1.0)
+        assert runner.retired
+    assert "again and again" in " ".join(runners.holdups())
 
 
 def test_gevent_is_named_at_the_first_silence_until_the_code_is_replaced(runners):
