@@ -33,6 +33,7 @@ from dida.testing.simulator.plan import NEVER, OBSTACLES, Plan
 from dida.testing.simulator.refusals import StorageRefusals
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
+from dida.testing.simulator.slowness import ABSENCE
 from dida.testing.simulator.start_orders import StartOrders
 from dida.testing.simulator.verdict import Verdict, check_note, goes_on, invariants, quiet
 
@@ -243,7 +244,9 @@ class Simulation:
         clients.settle()
         cluster.run(cluster.now + ANSWER_WITHIN, lambda: clients.answered)
         self.wrong += [f"not answered at last: {event}" for event in clients.unanswered]
-        if not cluster.run(cluster.now + END_WITHIN, lambda: self.runs.answered):
+        # A try that spans an absence of all schedulers earns a turn of twice that length, which the staller uses up.
+        longest_turn = 2 * ABSENCE if self.plan.starved and self.plan.waiters else 0.0
+        if not cluster.run(cluster.now + END_WITHIN + longest_turn, lambda: self.runs.answered):
             self.wrong += [f"has not ended: {run}" for run in self.runs.unfinished()]
         self.runs.end()
         clients.stop()
