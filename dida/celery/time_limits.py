@@ -27,9 +27,11 @@ def with_limits_of_code(message: TaskMessage, task: Any, retry_id: str) -> TaskM
         return message
     conf = task.app.conf
     in_code = task.time_limit or conf.task_time_limit, task.soft_time_limit or conf.task_soft_time_limit
-    pairs = zip(message.headers.get("timelimit") or (None, None), in_code, strict=False)
-    limits = [max(filter(None, pair), default=None) for pair in pairs]
-    return replace(message, headers={**message.headers, "timelimit": limits})
+    sent = message.headers.get("timelimit") or (None, None)
+    hard, soft = (max(filter(None, pair), default=None) for pair in zip(sent, in_code, strict=True))
+    if hard and sent[1] and soft >= hard:  # the task would be killed before it could handle its soft limit
+        soft = sent[1]
+    return replace(message, headers={**message.headers, "timelimit": [hard, soft]})
 
 
 def made_after(message: TaskMessage, retry_id: str) -> TaskMessage:

@@ -55,7 +55,7 @@ def app_of(folder: Path, celery: str = "") -> App:
     Raises UserError and OSError.
     """
     app = app_by_manage_script(folder, celery)
-    if app.django and app.celery:  # the worker may have settings of its own
+    if app.django and app.celery and not _env_file_names_settings(folder):  # the worker may have settings of its own
         roots = [folder / each for each in app.path] or [_default_root(folder)]
         if settings := _settings_of_celery(app.celery, roots):
             return structs.replace(app, django=_exported_settings() or settings)
@@ -115,8 +115,10 @@ def _is_in_source(folder: Path, pattern: re.Pattern[bytes]) -> bool:
 
 
 def warn_of_foreign_settings(folder: Path, app: App) -> None:
-    """Warn if DJANGO_SETTINGS_MODULE names nothing that the project can import."""
+    """Warn if DJANGO_SETTINGS_MODULE names nothing that the project can import, or manage.py has other settings."""
     value = os.environ.get("DJANGO_SETTINGS_MODULE", "")
+    if app.django and (usual := app_by_manage_script(folder, app.celery).django) != app.django:
+        warn(f"note: the workers get {app.django}, as Celery's do, although manage.py uses {usual}: check {CONFIG}")
     if value and not _exported_settings():
         warn("warning: DJANGO_SETTINGS_MODULE is not a module name, so it was not used")
     elif value and app.django == value and not _has_exported_settings(folder, *app.path):
@@ -187,13 +189,21 @@ def _settings_in(manage: Path) -> str:
 
 
 def _settings_of_celery(celery: str, roots: list[Path]) -> str:
-    """Return the project's settings module that the module of a Celery application names, if it names one."""
+    """Return the project's settings module that the module of a Celery application names, if there is no doubt."""
     files = {module: path for root in reversed(roots) for module, path in _modules_in(root)}
     name = celery.partition(":")[0]
     for module in (name, f"{name}.celery", name.rpartition(".")[0]):  # the forms of celery -A
-        if module in files and (found := _SETTINGS.search(files[module].read_text(errors="replace"))):
-            return found[1] if found[1] in files else ""
+        if module in files and (found := set(_SETTINGS.findall(files[module].read_text(errors="replace")))):
+            settings = found.pop()
+            # Several names depend on a condition, and an empty package only holds the real settings.
+            return settings if not found and settings in files and files[settings].read_bytes().strip() else ""
     return ""
+
+
+def _env_file_names_settings(folder: Path) -> bool:
+    with suppress(OSError):
+        return bool(re.search(rb"(?m)^\s*(export\s+)?DJANGO_SETTINGS_MODULE\s*=", (folder / ".env").read_bytes()))
+    return False
 
 
 def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:

@@ -29,7 +29,12 @@ def task(app, seen):  # noqa: F811
 
 @pytest.mark.parametrize(
     ("sent", "code", "expected"),
-    [((2, 1), (60, 50), (60, 50)), ((9, 1), (3, 2), (9, 2)), ((2, None), (None, 1), (2, 1))],
+    [
+        ((2, 1), (60, 50), (60, 50)),
+        ((9, 1), (3, 2), (9, 2)),
+        ((2, None), (None, 1), (2, 1)),
+        ((3, 1), (None, 60), (3, 1)),
+    ],
 )
 @pytest.mark.parametrize("in_settings", [False, True])
 def test_each_limit_is_the_larger_one_or_the_only_one(d, task, seen, sent, code, expected, in_settings):  # noqa: F811

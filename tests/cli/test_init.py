@@ -161,5 +161,26 @@ def test_the_settings_of_the_celery_module_come_before_those_of_manage(
 ):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", exported)
     source = f'from celery import Celery\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "{named}")\napp = Celery()'
-    files = {"manage.py": MANAGE, "jobs/celery.py": source, "jobs/settings.py": ""}
+    files = {"manage.py": MANAGE, "jobs/celery.py": source, "jobs/settings.py": "DEBUG = False"}
     assert init(write(tmp_path, files)).app.django == expected
+
+
+@pytest.mark.parametrize(
+    ("named", "env", "expected"),
+    [
+        (["jobs.prod"], "", "jobs.prod"),
+        (["jobs.prod", "jobs.dev"], "", "mysite.settings.dev"),
+        (["jobs"], "", "mysite.settings.dev"),
+        (["jobs.prod"], "DJANGO_SETTINGS_MODULE=jobs.dev", "mysite.settings.dev"),
+    ],
+)
+def test_other_settings_than_those_of_manage_are_announced_and_never_guessed(
+    tmp_path, monkeypatch, named, env, expected
+):
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    lines = [f'os.environ.setdefault("DJANGO_SETTINGS_MODULE", "{name}")' for name in named]
+    files = {"manage.py": MANAGE, ".env": env, "jobs/__init__.py": "", "jobs/prod.py": "A = 1", "jobs/dev.py": "A = 2"}
+    write(tmp_path, files | {"jobs/celery.py": "\n".join(["from celery import Celery", *lines, "app = Celery()"])})
+    output = CliRunner().invoke(main, ["init", str(tmp_path)]).output
+    assert load(tmp_path / "dida.toml", Project).app.django == expected
+    assert ("although manage.py uses" in output) == (expected == "jobs.prod")

@@ -455,8 +455,7 @@ class WorkerNode(NodeCommands):
             "build": self.build,
             **tables,
             "sensitive": request.semantics and tables["sensitive"],
-            "named_queues": request.semantics and self._new_queues(names.queues),
-            "other_queues": request.semantics and self._other_queues(names.queues),
+            **(self._queue_requests(names) if request.semantics else {}),
             "queues": self._queues,
             "aliases": request.semantics and names.aliases,
             "processes": request.semantics and self.operators.processes.size,
@@ -483,18 +482,17 @@ class WorkerNode(NodeCommands):
             **{name: value for name, value in more.items() if value},
         )
 
-    def _new_queues(self, names: Collection[str]) -> list[Any]:
-        """Return the requests that create the queues which the code names, with the limits that it comes with."""
-        if not names:
-            return []
-        declared = self._declaration.queues if self._declaration else self._project_queues.read()
-        limited = {queue.name: queue for queue in declared}
-        return [grammar.unstructure(limited.get(name) or ChangeQueue("set", name)) for name in names]
+    def _queue_requests(self, names: OperatorNames) -> dict[str, list[Any]]:
+        """Return the requests that create the queues which the code names, and the project's limits for others."""
+        if self._declaration:  # an image declares the others anyway
+            declared, others = self._declaration.queues, []
+        else:
+            declared = self._project_queues.for_code(names.operators, names.queues)
+            others = [queue for queue in declared if queue.name not in names.queues and any(queue.limits)]
 
-    def _other_queues(self, named: Collection[str]) -> list[Any]:
-        """Return the project's limits for queues that its code does not name. An image declares all of them anyway."""
-        declared = () if self._declaration else self._project_queues.read()
-        return [grammar.unstructure(queue) for queue in declared if queue.name not in named and any(queue.limits)]
+        by_name = {queue.name: queue for queue in declared}
+        named = [by_name.get(name) or ChangeQueue("set", name) for name in names.queues]
+        return {"named_queues": [*map(grammar.unstructure, named)], "other_queues": [*map(grammar.unstructure, others)]}
 
     def _check_queues(self, known: Collection[str]) -> None:
         """Warn once about each of its queues that may be misspelt."""

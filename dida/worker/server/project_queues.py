@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,23 +11,26 @@ from dida.errors import DidaError
 from dida.machine.project.config import Project, load
 from dida.machine.project.files import PROJECT_FILE
 from dida.protocols.wire.durable import ChangeQueue
-from dida.worker.runner.code.sources import Stamp, stamp_of
 
 
 class ProjectQueues:
-    """Follows the file of the worker's application, or else that of the `dida up` which has started the worker."""
+    """Reads the file of the worker's application, or else that of the `dida up` which has started the worker.
+
+    It does so only when the code has other tasks or queues than before. Saving the file alone must change no queue.
+    """
 
     def __init__(self, config: str) -> None:
         self._config = config or os.environ.get(PROJECT_FILE, "")
-        self._stamp: Stamp | None = None
+        self._names: tuple[frozenset[str], frozenset[str]] | None = None
         self._queues: tuple[ChangeQueue, ...] = ()
 
-    def read(self) -> tuple[ChangeQueue, ...]:
-        """Return the queues of the file, as it was when it was last valid."""
-        with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
-            if (stamp := stamp_of(os.stat(self._config))) != self._stamp:
-                self._queues = _requests(load(Path(self._config), Project))
-                self._stamp = stamp
+    def for_code(self, operators: Iterable[str], queues: Iterable[str]) -> tuple[ChangeQueue, ...]:
+        """Return the queues that came with the code that has these names. An invalid file changes nothing."""
+        names = frozenset(operators), frozenset(queues)
+        if names != self._names:
+            self._names = names
+            with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
+                self._queues = _requests(load(Path(self._config), Project)) if self._config else ()
         return self._queues
 
 
