@@ -57,11 +57,12 @@ class LastCopies:
         if node.replica.context.disk is not None:
             return
         for state in self._states_of(node):
-            only_here = set(updates_of(state))
+            # Another side may have prepared the same request as another version, which is no copy of this one.
+            only_here = set(_versions_of(state))
             for other in self.nodes:
                 if other is not node and only_here:
-                    only_here.difference_update(*map(updates_of, self._states_of(other)))
-            self._ended |= only_here
+                    only_here.difference_update(*map(_versions_of, self._states_of(other)))
+            self._ended.update(update for update, _ in only_here)
             if only_here:
                 self._note_replaced(state)
 
@@ -93,12 +94,18 @@ class LastCopies:
 
 
 def updates_of(state: ReplicaState) -> Iterator[Update]:
-    """Yield every version that a state has, including those that are held back or only prepared."""
+    """Yield every update that a state has, including those that are held back or only prepared."""
+    return (update for update, _ in _versions_of(state))
+
+
+def _versions_of(state: ReplicaState) -> Iterator[tuple[Update, Version]]:
     for key in state.store:
         for entry in state.store.versions(key):
-            yield key, entry.value
-    yield from _updates_in(state.held.records.values())
-    yield from _updates_in(each.record for each in state.prepared.by_key.values())
+            yield (key, entry.value), entry.version
+    prepared = (each.record for each in state.prepared.by_key.values())
+    for record in (*state.held.records.values(), *prepared):
+        for write in record.writes:
+            yield (write.key, write.value), Version(write.number, record.replica)
 
 
 def _updates_in(records: Iterable[Record]) -> Iterator[Update]:
