@@ -1,10 +1,10 @@
 """Corners of the rules by which a side gives way, and saves what it gives up."""
 
-from dida.storage.replication import sides
-from dida.storage.replication.messages import Counts, Join, Load
-from dida.storage.replication.outputs import Discarded, LogMessage
-from dida.storage.replication.snapshot import parts_of
-from dida.storage.replication.streams import commit_stream
+from dida.protocols.replication.views import Counts, Join, Load
+from dida.storage.replication.base.outputs import Discarded, LogMessage
+from dida.storage.replication.base.streams import commit_stream
+from dida.storage.replication.state.snapshot import parts_of
+from dida.storage.replication.views import sides
 from tests.support.lone_replica import in_view, member, started, view_of, write_of
 
 
