@@ -21,7 +21,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import (
@@ -69,10 +69,15 @@ from dida.protocols.wire.messages import (
     verb_of,
     vocabulary,
 )
+from dida.protocols.wire.monitor import Caller, Monitor
 from dida.protocols.wire.sensitive import for_viewer
 from dida.protocols.wire.telnet import IAC, NUL, TelnetReader
 from dida.protocols.wire.whole import whole
 from dida.protocols.writing import Writer
+
+if TYPE_CHECKING:
+    from dida.protocols.monitor.readers import LineReader
+    from dida.protocols.monitor.recorder import Recorder
 
 MAX_IN_FLIGHT = 1000
 """The most unanswered requests of one connection; the server reads no more until some are answered."""
@@ -135,7 +140,7 @@ class LineServer(Protocol):
     """The server side of one connection."""
 
     # Python shares the names of only about 30 attributes among instances. Beyond that, each connection doubles in size.
-    __slots__ = ("connected", "factory", "transport")
+    __slots__ = ("caller", "connected", "factory", "link", "monitor", "transport")
 
     factory: LineServerFactory
     _scrape: Any = None
@@ -148,6 +153,12 @@ class LineServer(Protocol):
         self.transport = None
         self.node = node
         self.clock = clock
+        self.caller = ""
+        """The id of the node at the other side, once a request has named it."""
+        self.link = ""
+        """That node's name for this connection, if it has been monitored."""
+        self.monitor: LineReader | None = None
+        """Writes events to this connection, from a `monitor` until the next line."""
         self.introduction: PeerIdentity | None = None
         """The claimed identity of the other side."""
         self.visit: Visit | None = None
@@ -207,6 +218,7 @@ class LineServer(Protocol):
         if self.visit is not None:
             self.visit.leave()
         self._give_up()
+        self._end_monitoring()
         for call in (self._linger, self._resumption, self._hold, self._patience, self._flush_call):
             if call is not None and call.active():
                 call.cancel()
@@ -314,6 +326,10 @@ class LineServer(Protocol):
                 self._stop("order")
             else:
                 line = self._lines.pop()
+                if self.monitor is not None:
+                    self.monitor.finish()
+                    if not line.strip():
+                        continue
                 answer = self._fast_reply(line)
                 if answer is None:
                     looks = 0
@@ -344,7 +360,14 @@ class LineServer(Protocol):
         except DidaError as problem:
             self._refuse(line, problem, ignored)
             return
-        answer = self._serve_several(request) if isinstance(request, Several) else self._carry_out(request)
+        recorder = self.node.recorder
+        answer: Answer
+        if type(request) is Several:
+            answer = self._serve_several(request)
+        elif recorder is not None and (recorder.is_on or type(request) in (Monitor, Caller)):
+            answer = recorder.serve(self, tag, request, self._carry_out)
+        else:
+            answer = self._carry_out(request)
         self._reply(tag, request, answer, ignored)
         if type(request) is Quit:
             self._closing = True
@@ -355,6 +378,8 @@ class LineServer(Protocol):
             self._cut()
             return
 
+        if self.node.recorder is not None and self.node.recorder.is_on:
+            self.node.recorder.on_bad_line(self, problem)
         tag = grammar.tag_of(line)
         if tag is None and isinstance(problem, errors.UnknownVerb):
             problem.object = {"hint": verb_help.hint(problem.words[0], self.node.vocabulary)}
@@ -367,6 +392,8 @@ class LineServer(Protocol):
                 return refusal
             if isinstance(request, Auth):
                 return self.visit.show(request.token)
+        if kind.speaks_for:
+            self.caller = getattr(request, kind.speaks_for)
         try:
             if kind.of_connection:
                 return self.node.peer_request(request, self)
@@ -377,12 +404,16 @@ class LineServer(Protocol):
     def _serve_several(self, several: Several) -> Ok:
         """Carry out requests that share a line. The reply names those that get a separate reply."""
         apart = []
+        recorder = self.node.recorder
         for number, (verb, members) in enumerate(several.lines, several.first):
             request: Request = several
             answer: Answer
             try:
                 request = grammar.decode_wordless(verb, members, self.node.vocabulary)
-                answer = self._carry_out(request)
+                if recorder is not None and (recorder.is_on or type(request) in (Monitor, Caller)):
+                    answer = recorder.serve(self, str(number), request, self._carry_out)
+                else:
+                    answer = self._carry_out(request)
             except DidaError as problem:
                 answer = reply_to(Failure(problem))
             if answer != _PLAIN:
@@ -489,6 +520,12 @@ class LineServer(Protocol):
             self._patience.reset(PATIENCE)
         self._writer.write(b"\r\n".join(output))
 
+    def send_now(self, *lines: bytes) -> None:
+        """Write the replies that have been collected, and then these lines, which answer no request."""
+        self._output += lines
+        if not self._hung_up:
+            self._flush()
+
     def _flush_late(self) -> None:
         self._flush_call = None
         self._flush()
@@ -496,10 +533,20 @@ class LineServer(Protocol):
     def _flush(self) -> None:
         if self._output:
             self._write_output()
-        if (self._closing or self._read_closed) and not (self._waiting or self._lines or self._resumption):
+        is_ending = self._closing or (self._read_closed and self.monitor is None)
+        if is_ending and not (self._waiting or self._lines or self._resumption):
             self._hang_up()
 
     # --- the end of a connection ----------------------------------------------------------------
+
+    @property
+    def is_half_closed(self) -> bool:
+        """True if the client has closed its sending side. It may still read, or be gone."""
+        return self._read_closed
+
+    def _end_monitoring(self) -> None:
+        if self.node.recorder is not None:
+            self.node.recorder.audience.forget(self)
 
     def _unfinished_line(self) -> bytes:
         """Return what the client has sent since its last newline, or nothing if that cannot be a request."""
@@ -525,6 +572,7 @@ class LineServer(Protocol):
         transport = cast(Any, self.transport)
         if not self._hung_up:
             self._hung_up = True
+            self._end_monitoring()
             self._refuse_unfinished_line()
             self._linger = self.clock.callLater(UNREAD, transport.abortConnection)
             transport.unregisterProducer()
@@ -559,7 +607,7 @@ class LineServer(Protocol):
             self._patience = self.clock.callLater(PATIENCE, self._lose_patience)
 
     def _lose_patience(self) -> None:
-        if self._waiting or self._lines or self._stopped_by:
+        if self.monitor is None and (self._waiting or self._lines or self._stopped_by):
             self._give_up()
             self._read_closed = True
             self._flush()
@@ -578,6 +626,11 @@ class LineServer(Protocol):
             self._linger.reset(LINGER)
 
     # --- flow control ---------------------------------------------------------------------------
+
+    @property
+    def is_congested(self) -> bool:
+        """True while the client is behind with reading."""
+        return "transport" in self._stopped_by
 
     def pauseProducing(self) -> None:
         self._stop("transport")
@@ -737,6 +790,8 @@ class NodeCommands:
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
     reads = 0
     """How often bytes have come to the node's port."""
+    recorder: Recorder | None = None
+    """Serves `monitor` and `caller`, if the node has those verbs."""
     about_port: Callable[[], Mapping[str, object]] = dict
     """Returns what `status` says of the ports: who may use them, and `metrics` with the HOST:PORT of that one."""
 

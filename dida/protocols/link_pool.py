@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
 
 from dida.protocols.links import LinkListener, ReconnectingClient, Taker
 from dida.protocols.tls import peer_of
 from dida.protocols.wire.messages import Reply, Request
+
+if TYPE_CHECKING:
+    from dida.protocols.monitor.recorder import Recorder
 
 MAX_LINKS = 256
 """The most links; the least recently used one is dropped first."""
@@ -17,9 +20,10 @@ MAX_LINKS = 256
 class ConnectionPool(LinkListener):
     """A table of links. A node that can't be reached keeps no link: the next request makes a new one."""
 
-    def __init__(self, reactor: Any, max_sent: int = 0) -> None:
-        """`max_sent`: the longest line that these nodes take, as for a `LineClient`."""
+    def __init__(self, reactor: Any, max_sent: int = 0, recorder: Recorder | None = None) -> None:
+        """`max_sent` and `recorder` are those of each `ReconnectingClient`."""
         self._reactor = reactor
+        self._recorder = recorder
         self._max_sent = max_sent
         self._links: dict[tuple[str, int], ReconnectingClient] = {}
 
@@ -46,7 +50,7 @@ class ConnectionPool(LinkListener):
     def _link(self, address: tuple[str, int]) -> ReconnectingClient:
         link = self._links.pop(address, None)
         if link is None:
-            link = ReconnectingClient(self._reactor, *address, self, max_sent=self._max_sent)
+            link = ReconnectingClient(self._reactor, *address, self, max_sent=self._max_sent, recorder=self._recorder)
             if len(self._links) >= MAX_LINKS:
                 self._links.pop(next(iter(self._links))).stop()
         self._links[address] = link  # the most recently used one is the last

@@ -15,7 +15,7 @@ from __future__ import annotations
 import heapq
 import sys
 from collections.abc import Callable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import Raw
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
@@ -48,6 +48,9 @@ from dida.protocols.wire.messages import (
     form_of,
 )
 from dida.protocols.writing import Writer
+
+if TYPE_CHECKING:
+    from dida.protocols.monitor.recorder import Recorder
 
 MAX_WAITING = 100_000
 """The most requests of one connection that wait for replies; further ones are refused."""
@@ -133,14 +136,14 @@ class LineClient(Protocol):
         self.send(request, timeout, lambda came: _fire(answer, came))
         return answer
 
-    def send(self, request: Request, timeout: float, take: Taker) -> None:
-        """Do the same without a Deferred: call `take` once with the outcome, perhaps at once."""
+    def send(self, request: Request, timeout: float, take: Taker) -> int:
+        """Send `request`, and call `take` once with the outcome. Return its tag, or 0 if it has failed at once."""
         if not self._open:
             take(Unreachable("the connection is closed"))
-            return
+            return 0
         if len(self._waiting) >= MAX_WAITING:
             take(Unreachable("too many requests wait for this node's replies"))
-            return
+            return 0
         until = self.clock.seconds() + timeout
         try:
             form = form_of(type(request))
@@ -151,7 +154,7 @@ class LineClient(Protocol):
                 self._output.append(self._checked(grammar.encode(request, str(self._last_tag + 1))))
         except DidaError as problem:
             take(problem)
-            return
+            return 0
         number = self._last_tag = self._last_tag + 1
         self._waiting[number] = take
         self._add_deadline(until, number)
@@ -159,6 +162,7 @@ class LineClient(Protocol):
             self._flush()  # few others are to be expected
         elif self._flush_call is None:
             self._flush_call = self.clock.callLater(0, self._flush)
+        return number
 
     def _checked(self, text: bytes) -> bytes:
         """Refuse what would make the peer cut the connection, with all that is in flight on it."""
@@ -439,14 +443,16 @@ class ReconnectingClient(LineClientListener):
         listener: LinkListener = _NO_LISTENER,
         greeting: Request | None = None,
         max_sent: int = 0,
+        recorder: Recorder | None = None,
     ) -> None:
-        """`max_sent`: as for a `LineClient`."""
+        """`max_sent`: as for a `LineClient`. `recorder` shows the requests to the monitors of the sending node."""
         self.clock: IReactorTime = steady(reactor)
         self.host, self.port = host, port
         self.address = f"{host}:{port}"
         self.client: LineClient | None = None
         self._listener = listener
         self._greeting = greeting
+        self._tap = recorder.tap(self.address) if recorder is not None else None
         self._stopped = False
         self._broke = False
         there = endpoint(reactor, host, port, timeout=CONNECT_TIMEOUT, attemptDelay=ATTEMPT_DELAY)
@@ -481,9 +487,18 @@ class ReconnectingClient(LineClientListener):
     def ask(self, request: Request, timeout: float) -> Deferred[Reply]:
         """Send a request and return its reply; Unreachable without a connection, Unavailable if it breaks, timed-out
         after `timeout` seconds."""
-        if self.client is not None:
-            return self.client.ask(request, timeout)
-        return self._ask_when_up(request, timeout)
+        if self.client is None:
+            return self._ask_when_up(request, timeout)
+        if self._tap is not None and self._tap.recorder.is_on:
+            return self._ask_on(self.client, request, timeout)
+        return self.client.ask(request, timeout)
+
+    def _ask_on(self, client: LineClient, request: Request, timeout: float) -> Deferred[Reply]:
+        if self._tap is None or not self._tap.recorder.is_on:
+            return client.ask(request, timeout)
+        answer: Deferred[Reply] = Deferred()
+        self._tap.send(client, request, timeout, lambda came: _fire(answer, came))
+        return answer
 
     def ask_ok(self, request: Request, timeout: float) -> Deferred[Ok]:
         """Do the same for a request whose only answer is `ok`; raise an `error` reply as a DidaError."""
@@ -491,12 +506,14 @@ class ReconnectingClient(LineClientListener):
 
     def send(self, request: Request, timeout: float, take: Taker) -> None:
         """Do the same without a Deferred, as `LineClient.send`."""
-        if self.client is not None:
-            self.client.send(request, timeout, take)
-        else:
+        if self.client is None:
             answer = self._ask_when_up(request, timeout)
             answer.addErrback(_problem)
             answer.addCallback(take)
+        elif self._tap is not None and self._tap.recorder.is_on:
+            self._tap.send(self.client, request, timeout, take)
+        else:
+            self.client.send(request, timeout, take)
 
     def flush(self) -> None:
         """Write the requests now, not at the end of the turn."""
@@ -511,12 +528,15 @@ class ReconnectingClient(LineClientListener):
         connected = cast("Deferred[LineClient]", self._service.whenConnected(failAfterFailures=1))
         connected.addTimeout(timeout, self.clock)
         return connected.addCallbacks(
-            lambda client: client.ask(request, until - self.clock.seconds()), self._unreachable
+            lambda client: self._ask_on(client, request, until - self.clock.seconds()),
+            lambda failure: self._unreachable(failure, request),
         )
 
-    def _unreachable(self, failure: Failure) -> Any:
+    def _unreachable(self, failure: Failure, request: Request) -> Any:
         if failure.check(CancelledError) and not self._stopped:
             return failure  # the caller has cancelled the request
+        if self._tap is not None and self._tap.recorder.is_on:
+            self._tap.on_unsent(request, Unreachable("no connection"))
         known = failure.value if failure.check(Unreachable, errors.Forbidden) else None  # these explain the refusal
         members = {PORT_IS_CLOSED: True} if failure.check(ConnectionRefusedError) else None
         problem = Failure(known or Unreachable(f"no connection to {self.address}", object=members))

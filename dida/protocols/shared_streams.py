@@ -91,6 +91,11 @@ class StreamWriter:
                 self._unwritten += data
                 self._changed.notify_all()
 
+    @property
+    def unread(self) -> int:
+        """The number of bytes that wait in memory."""
+        return len(self._unwritten)
+
     def watch(self) -> None:
         """Notice that the reader has gone without waiting for the next write."""
         _start_thread(self._watch)

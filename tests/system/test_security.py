@@ -120,7 +120,15 @@ def protected(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Protected]:
 
 @pytest.mark.parametrize(
     ("line", "needed"),
-    [("ping", None), ("read k", "viewer"), ("write k v", "runner"), ("forget s", "runner"), ("slow 0", "admin")],
+    [
+        ("ping", None),
+        ("read k", "viewer"),
+        ("write k v", "runner"),
+        ("forget s", "runner"),
+        ("slow 0", "admin"),
+        ("monitor", "admin"),
+        ("crash-at nowhere", "admin"),
+    ],
 )
 def test_who_may_do_what(protected: Protected, line: str, needed: str | None) -> None:
     """A certificate allows its own permission and all below."""
@@ -200,6 +208,30 @@ def test_a_revoked_token_is_refused_on_open_connections(protected: Protected) ->
         assert connection.ask("status").startswith("ok")
         tokens.revoke(protected.tokens, "guest")
         until("it is refused", lambda: connection.ask("status").startswith("error forbidden"))
+
+
+def test_revoking_a_token_ends_its_monitor(protected: Protected) -> None:
+    connection = protected.connect()
+    with connection.socket:
+        assert connection.ask(f"auth {tokens.new(protected.tokens, Permission.ADMIN, 'watcher')}") == "ok"
+        assert connection.ask("monitor records") == "ok"
+        tokens.revoke(protected.tokens, "watcher")
+        assert connection.line().startswith("error forbidden")
+        protected.ask("read k", "viewer")
+        assert connection.ask("ping") == "ok"
+
+
+def test_a_node_that_crashes_at_a_failpoint_sends_its_last_events_over_tls(tmp_path: Path) -> None:
+    with ExitStack() as cleanup:
+        doomed = Protected(tmp_path)
+        cleanup.callback(doomed.end)
+        monitor, console = doomed.connect("admin"), doomed.connect("admin")
+        cleanup.enter_context(monitor.socket)
+        cleanup.enter_context(console.socket)
+        assert monitor.ask("monitor commit") == "ok"
+        assert console.ask("crash-at heartbeat.send") == "ok"
+        assert monitor.line().endswith("s1  crashes at heartbeat.send")
+        assert monitor.line() == ""
 
 
 def test_strangers_are_refused_in_the_handshake(protected: Protected, tmp_path: Path) -> None:

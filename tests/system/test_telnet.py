@@ -128,3 +128,22 @@ def test_a_last_line_without_a_newline_is_refused(ports, role):
         netcat.send_raw(b"ping")
         netcat.half_close()
         assert "end it with a newline" in netcat.line()
+
+
+def test_monitor_shows_another_client_until_the_next_line(ports, tmp_path):
+    with connected(ports["storage"], tmp_path) as telnet:
+        telnet.type("monitor records\r")
+        telnet.until("\nok")
+        ask(ports["storage"], "write seen 1")
+        telnet.until("client -> storage1  write seen 1")
+        telnet.until("storage1 -> client  ok 1.1")
+        ping(telnet)
+
+
+def test_a_monitor_in_a_pipe_outlives_its_input(ports):
+    with Netcat(ports["storage"]) as netcat:
+        netcat.send("monitor records")
+        netcat.half_close()
+        assert netcat.line() == "ok"
+        ask(ports["storage"], "read piped")
+        assert netcat.line().endswith("client -> storage1  read piped")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
@@ -76,6 +76,9 @@ from dida.protocols.wire.messages import (
     Write,
 )
 
+if TYPE_CHECKING:
+    from dida.protocols.monitor.recorder import Recorder
+
 WATCH_SECONDS = 5.0
 """Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
 
@@ -100,9 +103,11 @@ class StorageClient(AsyncListableStorage):
         max_line: int = grammar.MAX_LINE,
         on_change: Callable[[], None] = lambda: None,
         on_gone: Callable[[Timestamp], None] = lambda lost: None,
+        recorder: Recorder | None = None,
     ) -> None:
         """`on_change` is called when the living nodes change, `on_gone` with streams that this client has seen and
-        that are lost."""
+        that are lost. A node passes its `recorder`, so that its monitors see the requests."""
+        self._recorder = recorder
         self.reactor = steady(reactor)
         self.deadline = deadline
         self.max_line = max_line
@@ -367,7 +372,8 @@ class StorageClient(AsyncListableStorage):
         link = self._links.get(member)
         if link is None:
             listener = _ReplicaListener(self.replicas, member)
-            link = ReconnectingClient(self.reactor, member.address.host, member.address.port, listener)
+            host, port = member.address.host, member.address.port
+            link = ReconnectingClient(self.reactor, host, port, listener, recorder=self._recorder)
             self._links[member] = link
         return link
 

@@ -9,10 +9,14 @@ never comes) or duplicated.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Annotated, ClassVar
 
-from dida.errors import UserError
+from msgspec import Meta
+
+from dida.base.permissions import Permission
+from dida.errors import UserError, shown
 from dida.protocols.replication.messages import PEER
-from dida.protocols.wire.messages import verb_of
+from dida.protocols.wire.messages import Request, Seconds, verb_of
 
 STEPS = ("send", "receive", "reply", "answered")
 ACTIONS = ("kill", "pause", "drop", "duplicate")
@@ -20,12 +24,40 @@ ACTIONS = ("kill", "pause", "drop", "duplicate")
 FAILPOINTS = tuple(f"{verb_of(kind)}.{step}" for kind in PEER for step in STEPS)
 
 
+MAX_COUNT = 10**9
+
+
+def check_name(name: str) -> str:
+    """Return the name of a failpoint. Raises UserError if there is no such place."""
+    if name not in FAILPOINTS:
+        raise UserError(
+            f"unknown failpoint {shown(name)}: expected VERB.STEP, as prepare.send, with {', '.join(STEPS)}"
+        )
+    return name
+
+
+class CrashAt(Request, frozen=True, kw_only=True):
+    """The crash is armed while this request is open. The reply comes when the failpoint is reached.
+
+    It is a verb of its own, because an older node would ignore a member of `crash` and die at once.
+    """
+
+    usage: ClassVar[str] = "crash-at FAILPOINT [COUNT]"
+    about: ClassVar[str] = "die at a failpoint, such as prepare.send, when it is reached for the COUNT-th time from now"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    of_connection: ClassVar[bool] = True
+    held: ClassVar[bool] = True
+    strict: ClassVar[bool] = True
+    failpoint: str
+    count: Annotated[int, Meta(ge=1, le=MAX_COUNT)] = 1
+    deadline: Seconds = 86_400.0
+
+
 def parse(text: str) -> tuple[str, str, int]:
     """Parse `NAME=ACTION`, or `NAME=ACTION@N` for the N-th time that a place is reached. UserError if it is neither."""
     name, _, rest = text.partition("=")
     action, _, times = rest.partition("@")
-    if name not in FAILPOINTS:
-        raise UserError(f"unknown failpoint {name!r}: expected VERB.STEP, as prepare.send, with {', '.join(STEPS)}")
+    check_name(name)
     if action not in ACTIONS or (times and not times.isdecimal()):
         raise UserError(f"invalid failpoint {text!r}: expected NAME=ACTION or NAME=ACTION@N with {', '.join(ACTIONS)}")
     return name, action, int(times or 1)

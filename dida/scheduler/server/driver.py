@@ -15,6 +15,7 @@ from dida.base.addresses import Address
 from dida.client.storage.storage_client import StorageClient
 from dida.errors import INTERNAL, DidaError, Unavailable
 from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.scheduler.core import effects
 from dida.scheduler.core.tasks import Tasks, Work
@@ -42,10 +43,11 @@ class Driver:
         storage: StorageClient,
         keeping: Keeping | None,
         on_event: Callable[[effects.RunEnded | effects.NewRole], None],
+        recorder: Recorder | None = None,
     ) -> None:
         self.tasks = Tasks(self._perform)
         self.journals = Journals(storage)
-        self.schedulers = ConnectionPool(reactor)
+        self.schedulers = ConnectionPool(reactor, recorder=recorder)
         self._reactor = reactor
         self._workers = workers
         self._storage = storage

@@ -24,6 +24,9 @@ from dida.protocols.clock import time_of_day
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, ok
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.monitor.names import Names
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.monitor.runs import MEANINGS
 from dida.protocols.wire import grammar
 from dida.protocols.wire.backups import BackupBlobs, BackupHistory
 from dida.protocols.wire.chains import (
@@ -40,6 +43,7 @@ from dida.protocols.wire.cluster import ClusterSettings
 from dida.protocols.wire.declarations import CODE_IS_DEPLOYED, HAS_DEPLOYMENT
 from dida.protocols.wire.deployments import ListDeployments
 from dida.protocols.wire.messages import NODE, Debug, Ok, Reply, Request, Status, System, vocabulary
+from dida.protocols.wire.monitor import MONITORING, RUNS
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.whole import whole
 from dida.scheduler.core.blobs import named_blobs, result_blobs
@@ -93,7 +97,7 @@ _log = Logger("dida.scheduler.node")
 class SchedulerNode(ClientVerbs):
     """The scheduler. `start_deadline`: time-out for a declared worker to come, in seconds."""
 
-    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *SCHEDULER)
+    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, *SCHEDULER)
 
     def __init__(
         self,
@@ -122,7 +126,8 @@ class SchedulerNode(ClientVerbs):
         self.me = me
         self.runs = runs
         self.max_line = max_line
-        self.storage_client = StorageClient(reactor, storage, on_change=self._storage_changed)
+        self.recorder = Recorder(reactor, me.id, Names(lambda: self.cmd_system(System())), MEANINGS, RUNS)
+        self.storage_client = StorageClient(reactor, storage, on_change=self._storage_changed, recorder=self.recorder)
         report = ReportTo(str(me.address), life=runs.incarnation)
         self.workers = Workers(
             reactor,
@@ -134,10 +139,11 @@ class SchedulerNode(ClientVerbs):
             self,
             timing,
             max_line,
+            self.recorder,
         )
         self._reactor = reactor
         self._keeping = keeping
-        self.driver = Driver(reactor, self.workers, self.storage_client, keeping, self._on_event)
+        self.driver = Driver(reactor, self.workers, self.storage_client, keeping, self._on_event, self.recorder)
         replicas, new_id = self.storage_client.replicas, lambda: secrets.token_hex(3)
         context = Context(me, runs, self.workers, replicas, self.driver.tasks, reactor.seconds, time_of_day, new_id)
         self.machine = SchedulerMachine(context, failover, keeping is not None, max_backlog)
@@ -151,7 +157,7 @@ class SchedulerNode(ClientVerbs):
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
         ended = Ended(self.machine)
-        self._archiver = Archiver(reactor, archive, ended, self._other_schedulers) if archive else None
+        self._archiver = Archiver(reactor, archive, ended, self._other_schedulers, self.recorder) if archive else None
         self._trends = self._archiver.trends if self._archiver else Trends(me.id)
         self._next_sample = float("-inf")
         saved = keeping.saved if keeping is not None else lambda id: None
@@ -243,7 +249,7 @@ class SchedulerNode(ClientVerbs):
         self.storage_client.add(StorageAddress(request.replica, id, address))
         return Ok()
 
-    def cmd_system(self, request: System) -> Answer:
+    def cmd_system(self, request: System) -> Ok:
         workers = [NodeAddress(worker.id, worker.address) for worker in self.workers if worker.there]
         return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
 

@@ -21,6 +21,7 @@ from dida import errors
 from dida.base.addresses import Address, NodeAddress, is_transient
 from dida.errors import BadRequest, DidaError, Unavailable
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire.chains import HOP_TIMEOUT, ReportTo
 from dida.protocols.wire.declarations import Declaration
 from dida.protocols.wire.durable import ChangeQueue
@@ -81,7 +82,9 @@ class Worker(LinkListener):
     def __init__(self, workers: Workers, reactor: Any, id: str, address: Address, named: bool) -> None:
         self.id = id
         self.address = address
-        self.link = ReconnectingClient(reactor, address.host, address.port, self, max_sent=workers.max_line)
+        self.link = ReconnectingClient(
+            reactor, address.host, address.port, self, max_sent=workers.max_line, recorder=workers.recorder
+        )
         self.declared: float = reactor.seconds()
         """When the scheduler learned of it."""
         self.named = named
@@ -192,10 +195,12 @@ class Workers:
         listener: WorkersListener,
         timing: Timing = Timing(),
         max_line: int = 0,
+        recorder: Recorder | None = None,
     ) -> None:
         """`max_line`: the longest line that a worker takes, in bytes."""
         self.start_deadline = start_deadline
         self.max_line = max_line
+        self.recorder = recorder
         self.timing = timing
         self.declared = declared
         self._listener = listener

@@ -20,7 +20,11 @@ from dida.base.addresses import Address, StorageAddress
 from dida.base.metrics import Metric, counter, gauge
 from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
-from dida.protocols.replication.failpoints import Failpoints
+from dida.protocols.monitor import records
+from dida.protocols.monitor.names import Names
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.monitor.replication import Replication
+from dida.protocols.replication.failpoints import CrashAt, Failpoints
 from dida.protocols.replication.messages import PEER
 from dida.protocols.replication.peers import INTRODUCTIONS, Vouch
 from dida.protocols.replication.views import Member
@@ -37,6 +41,7 @@ from dida.protocols.wire.messages import (
     System,
     vocabulary,
 )
+from dida.protocols.wire.monitor import MONITORING, NEW_VIEW, NOTE, RECORDS
 from dida.protocols.wire.whole import Schedulers, whole
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.outputs import (
@@ -55,6 +60,7 @@ from dida.storage.replication.state.recovery import Recovered
 from dida.storage.replication.state.room import used
 from dida.storage.server.discarded import DiscardedStates
 from dida.storage.server.fast_path import FastPath, Token
+from dida.storage.server.faults import Faults
 from dida.storage.server.free_memory import FreeMemory
 from dida.storage.server.peers import Peers
 from dida.storage.server.rescue import rescue
@@ -71,7 +77,7 @@ class StorageNode(NodeCommands):
     """One replica and its connections."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(
-        *NODE, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
+        *NODE, *MONITORING, CrashAt, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
     )
 
     def __init__(
@@ -104,7 +110,11 @@ class StorageNode(NodeCommands):
         self._disk = disk[0] if disk is not None else None
         recovered = disk[1] if disk is not None else None
         self.replica = Replica(config, me, named, now, f"~{token_hex(8)}", recovered)
-        self._peers = Peers(reactor, self.replica, self._turn, named, failpoints or Failpoints(()))
+        names = Names(lambda: self.cmd_system(System()))
+        meanings = {**records.MEANINGS, **Replication(names).meanings}
+        self.recorder: Recorder = Recorder(reactor, me.id, names, meanings, RECORDS)
+        self._faults = Faults(failpoints or Failpoints(()), self.recorder)
+        self._peers = Peers(reactor, self.replica, self._turn, named, self._faults, self.recorder)
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
             self._disk.on_full = self.replica.on_full
@@ -217,6 +227,8 @@ class StorageNode(NodeCommands):
         self._tick_soon()
 
     def fast_reply(self, line: bytes) -> bytes | LateReply | None:
+        if self.recorder.shows_records:
+            return None
         return self._fast_path.answer(line)
 
     def _tick_soon(self) -> None:
@@ -296,6 +308,7 @@ class StorageNode(NodeCommands):
 
     def _say(self, note: LogMessage) -> None:
         _log.info("{text}", text=note.text)
+        self.recorder.note(NEW_VIEW if note.is_new_view else NOTE, note.text)
 
     # --- verbs of every node --------------------------------------------------------------------
 
@@ -328,7 +341,7 @@ class StorageNode(NodeCommands):
         membership = "majority" if replica.config.majority else "available"
         return Ok((), {"membership": membership, "shares_commits": replica.context.me.replica, **ledger})
 
-    def cmd_system(self, request: System) -> LineAnswer:
+    def cmd_system(self, request: System) -> Ok:
         return whole(self.replica.directory.pool(), self._schedulers.living(self._reactor.seconds()))
 
     def cmd_backup_records(self, request: BackupRecords) -> LineAnswer:
@@ -355,4 +368,6 @@ class StorageNode(NodeCommands):
         return self._peers.vouch(request)
 
     def peer_request(self, request: Any, connection: LineServer) -> LineAnswer:
+        if type(request) is CrashAt:
+            return self._faults.arm(request, connection)
         return self._peers.on_request(request, connection)

@@ -6,8 +6,6 @@ peer's requests only once that peer has proved who it is, by its certificate or 
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import Callable, Collection
 from functools import partial
 from secrets import token_hex
@@ -22,20 +20,19 @@ from dida.protocols.introductions import PeerIdentity
 from dida.protocols.lines import Answer, LateReply, LineServer
 from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.links import LinkListener, ReconnectingClient
-from dida.protocols.replication.failpoints import Failpoints
+from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.replication.peers import PROTOCOL, Peer, PeerMessage, Vouch
 from dida.protocols.replication.pings import Heartbeat
 from dida.protocols.replication.views import Join
 from dida.protocols.wire import grammar
-from dida.protocols.wire.messages import Error, No, Ok, Reply, Request, verb_of
+from dida.protocols.wire.messages import Error, No, Ok, Reply, verb_of
 from dida.storage.replication.base.outputs import Output, Send
 from dida.storage.replication.replica import Replica
 from dida.storage.server.fast_path import Token
+from dida.storage.server.faults import Faults
 
 Turn = Callable[[Callable[[], list[Output]]], None]
 """Gives the replica one input, and acts on its outputs."""
-
-_SIGNALS = {"kill": signal.SIGKILL, "pause": signal.SIGSTOP}
 
 _log = Logger("dida.storage.node")
 
@@ -44,13 +41,20 @@ class Peers:
     """Turns the replica's `Send` outputs into lines, and the peers' lines into its inputs."""
 
     def __init__(
-        self, reactor: Any, replica: Replica, turn: Turn, named: tuple[StorageAddress, ...], failpoints: Failpoints
+        self,
+        reactor: Any,
+        replica: Replica,
+        turn: Turn,
+        named: tuple[StorageAddress, ...],
+        faults: Faults,
+        recorder: Recorder,
     ) -> None:
         self._reactor = reactor
         self._replica = replica
         self._turn = turn
         self._named = named
-        self._failpoints = failpoints
+        self._faults = faults
+        self._recorder = recorder
         self._word = token_hex(16)
         """Identifies this node's own connections. Nobody can guess it."""
         self._links: dict[str, ReconnectingClient] = {}
@@ -67,23 +71,11 @@ class Peers:
         for url in [url for url in self._links if Address.parse(url).host in hosts]:
             self._links.pop(url).stop()
 
-    def _failpoint(self, message: Request, step: str) -> str | None:
-        """Return the action of a failpoint that is armed for this step. A kill or a pause happens at once."""
-        if not self._failpoints:
-            return None
-        name = f"{verb_of(type(message))}.{step}"
-        action = self._failpoints.hit(name)
-        if action is not None:
-            _log.info("failpoint {name}: {action}", name=name, action=action)
-            if action in _SIGNALS:
-                os.kill(os.getpid(), _SIGNALS[action])
-        return action
-
     # --- this node's requests -------------------------------------------------------------------
 
     def send(self, send: Send) -> None:
         """Send a message, and give the replica its reply, or the news that none has come."""
-        action = self._failpoint(send.message, "send")
+        action = self._faults.at(send.message, "send") if self._faults.is_armed else None
         if action == "drop":
             self._on_reply(send, None)
             return
@@ -103,13 +95,16 @@ class Peers:
         if link is None:
             address = Address.parse(url)
             greeting = Peer(self._replica.context.me.url, self._word, PROTOCOL)
-            link = ReconnectingClient(self._reactor, address.host, address.port, _Listener(self, url), greeting)
+            listener = _Listener(self, url)
+            link = ReconnectingClient(
+                self._reactor, address.host, address.port, listener, greeting, recorder=self._recorder
+            )
             self._links[url] = link
         return link
 
     def _on_reply(self, send: Send, outcome: Reply | DidaError | None) -> None:
         reply = None if isinstance(outcome, DidaError) else outcome
-        if reply is not None and self._failpoint(send.message, "answered") == "drop":
+        if reply is not None and self._faults.is_armed and self._faults.at(send.message, "answered") == "drop":
             reply = None
 
         now = self._reactor.seconds()
@@ -182,12 +177,12 @@ class Peers:
             raise BadRequest(f"this connection belongs to {url}, not to {sender.url}")
         if isinstance(message, Heartbeat) and message.url not in ("", url):
             raise BadRequest(f"this connection belongs to {url}, not to {message.url}")
-        if self._failpoint(message, "receive") == "drop":
+        if self._faults.is_armed and self._faults.at(message, "receive") == "drop":
             return Deferred()  # it is never answered
 
         token = Token(None)
         self._turn(lambda: self._replica.on_peer(token, message, self._reactor.seconds()))
-        if self._failpoint(message, "reply") == "drop":
+        if self._faults.is_armed and self._faults.at(message, "reply") == "drop":
             return Deferred()
         return token.reply if token.reply is not None else token
 

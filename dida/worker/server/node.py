@@ -27,6 +27,9 @@ from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LineServer, NodeCommands, ok
 from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.monitor.names import Names
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.monitor.runs import MEANINGS
 from dida.protocols.wire import grammar
 from dida.protocols.wire.chains import (
     HOP_TIMEOUT,
@@ -58,6 +61,7 @@ from dida.protocols.wire.messages import (
     System,
     vocabulary,
 )
+from dida.protocols.wire.monitor import MONITORING, RUNS
 from dida.protocols.wire.reservation import doubt_about
 from dida.protocols.wire.runs import Drain, ListOperators
 from dida.protocols.wire.specs import reply_members
@@ -105,7 +109,7 @@ _log = Logger()
 class WorkerNode(NodeCommands):
     """A worker. `gossip_delay` is in seconds; `max_steps` is the most unfinished steps."""
 
-    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, Slow, *WORKER)
+    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, Slow, *WORKER)
 
     def __init__(
         self,
@@ -141,7 +145,9 @@ class WorkerNode(NodeCommands):
         self._usage = Usage(reactor, operators)
         self.max_line = max_line
         self.max_steps = max_steps
-        self.storage_client = StorageClient(reactor, max_line=max_line)
+        names = Names(lambda: self.cmd_system(System()))
+        self.recorder = Recorder(reactor, me.id, names, MEANINGS, RUNS)
+        self.storage_client = StorageClient(reactor, max_line=max_line, recorder=self.recorder)
         name = f"{me.id}.{uuid.uuid4().hex[:6]}"
         self.state = WorkerState(me.id, name, reactor.seconds, Outcomes(max_line), timing, gossip_delay)
         self._queues = tuple(dict.fromkeys(queues))
@@ -168,8 +174,8 @@ class WorkerNode(NodeCommands):
         self._later: IDelayedCall | None = None
         self._schedulers = Schedulers()
         schedulers = list(schedulers)
-        self.registration = Registration(reactor, me, schedulers, timing.register_every, self.ephemeral)
-        self._pool = ConnectionPool(reactor, max_line)
+        self.registration = Registration(reactor, me, schedulers, timing.register_every, self.ephemeral, self.recorder)
+        self._pool = ConnectionPool(reactor, max_line, self.recorder)
         settings, worker = operators.runner_settings, (me.id, str(me.address))
         self.bundles = Bundles(
             reactor,
@@ -541,7 +547,7 @@ class WorkerNode(NodeCommands):
         self._schedulers.note(request.where, self._reactor.seconds())
         return Ok()
 
-    def cmd_system(self, request: System) -> Answer:
+    def cmd_system(self, request: System) -> Ok:
         return whole(self.storage_client.replicas.living, self._schedulers.living(self._reactor.seconds()), [self.me])
 
     def cmd_debug(self, request: WorkerDebug) -> Answer:

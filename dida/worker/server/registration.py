@@ -14,6 +14,7 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress
 from dida.protocols.links import LinkListener, ReconnectingClient, ignored
+from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire import older_texts
 from dida.protocols.wire.chains import HOP_TIMEOUT, Register
 from dida.protocols.wire.declarations import HAS_DEPLOYMENT
@@ -28,10 +29,17 @@ _log = Logger()
 class _Scheduler(LinkListener):
     """One scheduler, with the link to it and the worker's state there."""
 
-    def __init__(self, reactor: Any, address: Address, request: Register, on_fatal: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        reactor: Any,
+        address: Address,
+        request: Register,
+        on_fatal: Callable[[str], None],
+        recorder: Recorder | None,
+    ) -> None:
         self.address = address
         self.state = NOT_REACHED
-        self.link = ReconnectingClient(reactor, address.host, address.port, self)
+        self.link = ReconnectingClient(reactor, address.host, address.port, self, recorder=recorder)
         self._request = request
         self._on_fatal = on_fatal
 
@@ -65,11 +73,18 @@ class Registration:
     """The registration of the worker `me` at all of `schedulers`, repeated every `every` seconds."""
 
     def __init__(
-        self, reactor: Any, me: NodeAddress, schedulers: Iterable[Address], every: float, ephemeral: bool = False
+        self,
+        reactor: Any,
+        me: NodeAddress,
+        schedulers: Iterable[Address],
+        every: float,
+        ephemeral: bool = False,
+        recorder: Recorder | None = None,
     ) -> None:
         self.on_fatal: Callable[[str], None] = lambda text: None
         """Called with each refusal after which a `dida worker` must exit."""
         self._reactor = reactor
+        self._recorder = recorder
         self._request = Register(me.id, str(me.address), ephemeral)
         self._schedulers = [self._scheduler_at(each) for each in dict.fromkeys(schedulers)]
         self._every = every
@@ -77,7 +92,7 @@ class Registration:
         self._repeating.clock = reactor
 
     def _scheduler_at(self, address: Address) -> _Scheduler:
-        return _Scheduler(self._reactor, address, self._request, lambda text: self.on_fatal(text))
+        return _Scheduler(self._reactor, address, self._request, lambda text: self.on_fatal(text), self._recorder)
 
     @property
     def states(self) -> dict[str, str]:

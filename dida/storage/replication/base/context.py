@@ -242,9 +242,9 @@ class ReplicaContext:
         """Return True if what was persisted up to `mark` is on disk, or there is none."""
         return self.disk is None or mark <= self.disk.synced
 
-    def note(self, text: str) -> None:
+    def note(self, text: str, is_new_view: bool = False) -> None:
         """Write a line to the log, and keep the newest ones for `status`."""
-        self.out.append(LogMessage(text))
+        self.out.append(LogMessage(text, is_new_view))
         self.notes.append(text)
         del self.notes[:-20]
 

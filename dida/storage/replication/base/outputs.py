@@ -39,6 +39,7 @@ class LogMessage(Struct, frozen=True):
     """Log something for the people who run the node."""
 
     text: str
+    is_new_view: bool = False
 
 
 class Discarded(Struct, frozen=True):

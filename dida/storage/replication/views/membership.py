@@ -545,7 +545,7 @@ class Membership:
         self.promise.learn(view.ballot)
         context.serving = not follows_another
         self.changing_since = now if follows_another else None
-        context.note(f"view {view.number}: {description}")
+        context.note(f"view {view.number}: {description}", is_new_view=True)
         if context.config.majority and 0 < 2 * view.disks <= len(view.members):
             context.note_once("the group does not survive a restart of all until more than half have --data")
         if view.transactions and not self.state.transactions:

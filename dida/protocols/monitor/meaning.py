@@ -1,0 +1,83 @@
+"""What a message means to somebody who monitors a node.
+
+A line is built from chosen fields only. A verb that nobody has described shows its name and nothing else, so a new verb
+or field cannot reveal a token or the payload of a run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from dida.errors import FORBIDDEN
+from dida.protocols.wire.grammar import quote
+from dida.protocols.wire.messages import Error, No, Ok, Reply, Request, verb_of
+from dida.protocols.wire.monitor import ACKNOWLEDGEMENT, PINGS
+
+MAX_WORD = 40
+"""The most characters that are shown of a key or a value."""
+MAX_LISTED = 5
+"""The most items that are shown of a list."""
+MAX_TEXT = 300
+
+
+def outcome(reply: Ok | No) -> str:
+    """Describe a reply without any of its content."""
+    return ACKNOWLEDGEMENT if type(reply) is Ok else "no"
+
+
+class Meaning(NamedTuple):
+    """The description of one request, and of the replies that it may get."""
+
+    topic: str
+    lines: Sequence[str]
+    """One line for each thing that the request asks. There is at least one."""
+    answer: Callable[[Ok | No], str] = outcome
+    shows_reason: bool = False
+    """True if the words of an `error` reply may be shown."""
+    sender: str = ""
+    """The id of the node that has sent it, if the request tells."""
+    receiver: str = ""
+
+    def of_reply(self, reply: Reply) -> str:
+        """Describe a reply to the request."""
+        if not isinstance(reply, Error):
+            return self.answer(reply)
+        if reply.words and (self.shows_reason or reply.code == FORBIDDEN):
+            return f"error {reply.code}: {' '.join(reply.words)}"
+        return f"error {reply.code}"
+
+
+Meanings = Mapping[type[Request], Callable[[Any], Meaning]]
+"""The function that describes each kind of request."""
+
+
+def routine(request: Request) -> Meaning:
+    """Describe a request by its verb alone, as routine traffic."""
+    return Meaning(PINGS, [verb_of(type(request))])
+
+
+def word(text: str) -> str:
+    """Return a key or a value as it is typed on a line, cut short."""
+    if len(text) > MAX_WORD:
+        return quote(text[:MAX_WORD]) + "…"
+    return text if text.isalnum() else quote(text)
+
+
+def listed(items: Sequence[str], separator: str = ", ") -> str:
+    """Join the first few items, and count the others."""
+    if len(items) <= MAX_LISTED:
+        return separator.join(items)
+    return f"{separator.join(items[:MAX_LISTED])} and {len(items) - MAX_LISTED} more"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun, such as `2 rows`."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def printable(text: str) -> str:
+    """Return the text as one short line, with escapes for whatever a terminal or a page would act on."""
+    if not text.isprintable():
+        text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text[: MAX_TEXT + 1])
+    return text if len(text) <= MAX_TEXT else text[:MAX_TEXT] + "…"

@@ -1,0 +1,47 @@
+"""The ids under which a monitor shows other nodes, which messages name by address or by incarnation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dida.protocols.wire import grammar
+from dida.protocols.wire.messages import Ok
+from dida.protocols.wire.whole import KnownNodes
+
+MAX_NAMES = 10_000
+
+
+class Names:
+    """The nodes that one node knows, or has known. `system` returns its reply to that verb."""
+
+    def __init__(self, system: Callable[[], Ok]) -> None:
+        self._system = system
+        self._by_address: dict[str, str] = {}
+        self._by_replica: dict[str, str] = {}
+
+    def refresh(self) -> None:
+        """Add the nodes that the node knows now. Those that have ended stay, since messages still mention them."""
+        known = grammar.structure(self._system().object, KnownNodes)
+        for member in known.storage:
+            self.add(member.url, member.id)
+            self._by_replica[str(member.replica)] = member.id
+        for node in (*known.schedulers, *known.workers):
+            self.add(node.url, node.id)
+
+    def add(self, address: str, id: str) -> None:
+        """Remember the id of the node at HOST:PORT."""
+        if len(self._by_address) >= MAX_NAMES:
+            self._by_address.clear()
+        self._by_address[address] = id
+
+    def of_address(self, address: str) -> str:
+        """Return the id of the node at HOST:PORT, or else that address."""
+        if address not in self._by_address:
+            self.add(address, address)
+            self.refresh()
+        return self._by_address.get(address, address)
+
+    def of_incarnation(self, incarnation: str) -> str:
+        """Return the id of a storage node, given the name of one of its incarnations."""
+        replica = incarnation.partition(":")[0]
+        return self._by_replica.get(replica, f"replica {replica}")

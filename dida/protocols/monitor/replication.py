@@ -1,0 +1,209 @@
+"""What the messages between storage nodes mean.
+
+The second phase of a commit names a transaction only by its number. So this module remembers the transactions whose
+first phase it has shown, and counts all others, which are the ledger's heartbeats, as routine traffic.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from dida.protocols.monitor.meaning import MAX_LISTED, Meaning, Meanings, counted, listed, outcome, word
+from dida.protocols.monitor.names import Names
+from dida.protocols.monitor.records import assignment, with_words
+from dida.protocols.replication.commit import FenceRun, Forward, Prepare, Release, Wanted
+from dida.protocols.replication.gossip import Fetch, Gossip
+from dida.protocols.replication.keys import ESCAPED, HEARTBEAT_ROWS, RESERVED, client_key
+from dida.protocols.replication.pings import Suspect
+from dida.protocols.replication.records import Range, Record
+from dida.protocols.replication.views import Flush, Install, Join, Level, Load, Member, Stop
+from dida.protocols.wire.messages import No, Ok
+from dida.protocols.wire.monitor import COMMIT, GOSSIP, PINGS, VIEWS
+
+MAX_REMEMBERED = 5000
+"""The most transactions that are remembered."""
+
+
+def _is_users(key: str) -> bool:
+    return not key.startswith(RESERVED) or key.startswith(ESCAPED)
+
+
+def _keys(keys: Sequence[str]) -> str:
+    """Name the users' keys, and count the ledger's."""
+    parts = [word(client_key(key)) for key in keys if _is_users(key)]
+    if len(parts) < len(keys):
+        parts.append(counted(len(keys) - len(parts), "internal row"))
+    return listed(parts)
+
+
+def _update(record: Record) -> str:
+    """Describe the new versions that a record makes."""
+    writes = record.writes
+    parts = [
+        f"{assignment(client_key(each.key), each.value)}, version {each.number}.{record.replica}"
+        for each in writes
+        if _is_users(each.key)
+    ]
+    if len(parts) < len(writes):
+        parts.append(counted(len(writes) - len(parts), "ledger row"))
+    return listed(parts, "; ") or "a part of a run's journal"
+
+
+def _updates(ranges: Iterable[Range]) -> str:
+    """Describe the first few updates that a message carries. The result is empty if all are heartbeats."""
+    records = [record for each in ranges for record in each.records if not record.is_heartbeat]
+    shown = "; ".join(map(_update, records[:MAX_LISTED]))
+    return shown if len(records) <= MAX_LISTED else f"{shown} and {len(records) - MAX_LISTED} more"
+
+
+def _member(reply: Ok | No, name: str) -> Any:
+    """Return a list in a reply as its receiver decodes it. The node that sends it still has structs."""
+    return msgspec.to_builtins(reply.object.get(name, []), enc_hook=str)
+
+
+def _ids(members: Iterable[Member]) -> str:
+    return " ".join(member.id for member in members)
+
+
+def _numbers(txns: Iterable[int]) -> str:
+    return listed([f"#{txn}" for txn in txns], " ")
+
+
+def _gossip(message: Gossip) -> Meaning:
+    if updates := _updates(message.ranges):
+        return Meaning(GOSSIP, [f"gossip {updates}"])
+    return Meaning(PINGS, ["gossip without news"])
+
+
+def _fetched(reply: Ok | No) -> str:
+    count = sum(len(records) for _, _, records in _member(reply, "ranges"))
+    return f"ok, {counted(count, 'update')}"
+
+
+def _forward(message: Forward) -> Meaning:
+    keys = message.transaction.keys if message.transaction is not None else (message.key,)
+    topic = PINGS if HEARTBEAT_ROWS.issuperset(keys) else COMMIT
+    answer = with_words if all(map(_is_users, keys)) else outcome
+    return Meaning(topic, [f"forward {word(message.verb)} {_keys(keys)}"], answer)
+
+
+def _join(message: Join) -> Meaning:
+    line = "join: I have the snapshot" if message.loaded else "join"
+    return Meaning(VIEWS, [line], sender=message.member.id)
+
+
+def _load(message: Load) -> Meaning:
+    part = "the last part" if message.last else f"part {message.part}"
+    return Meaning(VIEWS, [f"load {part} of a snapshot"])
+
+
+def _level(message: Level) -> Meaning:
+    return Meaning(VIEWS, [f"level: catch up on {_updates(message.ranges) or 'routine updates'}"])
+
+
+class Replication:
+    """Describes the messages that one storage node exchanges with its peers."""
+
+    def __init__(self, names: Names) -> None:
+        self._names = names
+        self._shown: OrderedDict[tuple[str, int], str] = OrderedDict()
+        """The updates of the transactions that were shown, by the incarnation of their home and their number."""
+
+    @property
+    def meanings(self) -> Meanings:
+        return {
+            Gossip: _gossip,
+            Fetch: lambda message: Meaning(GOSSIP, ["fetch the updates that I lack"], _fetched),
+            Prepare: self._prepare,
+            Release: self._release,
+            Forward: _forward,
+            FenceRun: lambda message: Meaning(COMMIT, [f"fence {word(message.run)} at epoch {message.epoch.number}"]),
+            Suspect: self._suspect,
+            Join: _join,
+            Load: _load,
+            Stop: lambda message: Meaning(VIEWS, ["stop: I am shutting down"]),
+            Flush: self._flush,
+            Level: _level,
+            Install: self._install,
+        }
+
+    # --- two-phase commit -----------------------------------------------------------------------
+
+    def _prepare(self, message: Prepare) -> Meaning:
+        lines = []
+        if updates := _updates(message.ranges):
+            lines.append(f"catch up on {updates}")
+        if commits := [txn for txn in message.commits if (message.sender, txn) in self._shown]:
+            lines.append(f"commit {_numbers(commits)}")
+        opened = [wanted for wanted in message.keys if not HEARTBEAT_ROWS.issuperset(wanted.keys)]
+        lines += [self._first_phase(message.sender, wanted) for wanted in opened]
+
+        if lines:
+            return Meaning(COMMIT, lines, partial(self._votes, message))
+        if message.keys:
+            return Meaning(PINGS, [f"prepare {_numbers(each.txn for each in message.keys)}: the ledger's heartbeat"])
+        return Meaning(PINGS, [f"commit {_numbers(message.commits)}" if message.commits else "prepare without news"])
+
+    def _first_phase(self, home: str, wanted: Wanted) -> str:
+        update = _update(wanted.record) if wanted.record is not None else ""
+        self._shown[home, wanted.txn] = update
+        if len(self._shown) > MAX_REMEMBERED:
+            self._shown.popitem(last=False)
+        return f"prepare #{wanted.txn}: {update}" if update else f"lock #{wanted.txn}: {_keys(wanted.keys)}"
+
+    def _votes(self, message: Prepare, reply: Ok | No) -> str:
+        votes: dict[str, list[int]] = {}
+        for wanted, grant in zip(message.keys, _member(reply, "grants"), strict=False):
+            if (message.sender, wanted.txn) in self._shown:
+                votes.setdefault(_vote(wanted, grant), []).append(wanted.txn)
+        return "; ".join(vote.format(_numbers(txns)) for vote, txns in votes.items()) or outcome(reply)
+
+    def _release(self, message: Release) -> Meaning:
+        if shown := [each.txn for each in message.keys if (message.sender, each.txn) in self._shown]:
+            return Meaning(COMMIT, [f"release {_numbers(shown)} without a change"])
+        return Meaning(PINGS, [f"release {_numbers(each.txn for each in message.keys)}"])
+
+    # --- failures and views ---------------------------------------------------------------------
+
+    def _suspect(self, message: Suspect) -> Meaning:
+        name = self._names.of_incarnation(message.component)
+        line = f"suspect {name}: have you heard from it?"
+        return Meaning(VIEWS, [line], lambda reply: f"not for {reply.object['silent']:.1f} s")
+
+    def _flush(self, message: Flush) -> Meaning:
+        line = f"flush for view {message.number} ({_ids(message.members)}): what have you prepared?"
+        return Meaning(VIEWS, [line], self._prepared)
+
+    def _prepared(self, reply: Ok | No) -> str:
+        prepared = [f"{self._names.of_incarnation(home)}'s #{txn}" for home, txn, _ in _member(reply, "prepared")]
+        return f"I have prepared {listed(prepared) or 'nothing'}"
+
+    def _install(self, message: Install) -> Meaning:
+        view = message.installs
+        line = f"install view {view.number} ({_ids(view.members)})"
+        if view.found:
+            line += f" and commit {listed([self._transaction(each.home, each.txn) for each in view.found])}"
+        return Meaning(VIEWS, [line])
+
+    def _transaction(self, home: str, txn: int) -> str:
+        name = f"{self._names.of_incarnation(home)}'s #{txn}"
+        update = self._shown.get((home, txn))
+        return f"{name}: {update}" if update else name
+
+
+def _vote(wanted: Wanted, grant: dict[str, Any]) -> str:
+    """Describe a `Grant`, with a place for the numbers of the transactions that got the same one."""
+    if grant.get("prepared"):
+        return "prepared {}"
+    if grant.get("ended"):
+        return "ignored {}, which is out of date"
+    if grant.get("known") is not None or grant.get("expired"):
+        return "refused {}: it was executed before"
+    if grant.get("superseded"):
+        return "refused {}: its run has been fenced"
+    return "locked {}" if wanted.record is None else "refused {}: I have a newer version"

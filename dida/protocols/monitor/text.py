@@ -1,0 +1,21 @@
+"""Events as lines of text."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import lru_cache
+
+from dida.protocols.wire.monitor import Event
+
+
+@lru_cache(maxsize=8)
+def _local_time(second: int) -> str:
+    return datetime.fromtimestamp(second).astimezone().strftime("%H:%M:%S")
+
+
+def line_of(event: Event) -> str:
+    """Return a line such as `12:00:02.337 s3 -> s1  commit #1`."""
+    second, millisecond = divmod(int(event.time * 1000), 1000)
+    if event.receiver:
+        return f"{_local_time(second)}.{millisecond:03} {event.sender} -> {event.receiver}  {event.text}"
+    return f"{_local_time(second)}.{millisecond:03} {event.sender}  {event.text}"

@@ -1,0 +1,88 @@
+"""The verb `monitor`, and the events that it shows. `dida.protocols.monitor` records them."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from msgspec import Struct
+
+from dida.base.permissions import Permission
+from dida.errors import shown
+from dida.protocols.wire.messages import Name, Request
+
+TOPICS = RECORDS, GOSSIP, COMMIT, VIEWS, RUNS, PINGS = "records", "gossip", "commit", "views", "runs", "pings"
+DEFAULT_TOPICS = frozenset(TOPICS) - {PINGS}
+
+REQUEST, REPLY = "request", "reply"
+NOTE, NEW_VIEW, CRASH = "note", "view", "crash"
+"""The kinds of events that happen at one node."""
+
+CLIENT = "client"
+"""The name of every sender that is not known to be a node."""
+ACKNOWLEDGEMENT = "ok"
+"""The text of a reply that says only that its request has arrived."""
+
+
+def check_topic(word: str) -> str:
+    """Return the word if it is a topic. Raises ValueError."""
+    if word not in TOPICS:
+        raise ValueError(f"unknown topic {shown(word)}: expected {', '.join(TOPICS[:-1])} or {TOPICS[-1]}")
+    return word
+
+
+class Monitor(Request, frozen=True):
+    """Without a tag, the events follow the reply as lines. With one, the reply is the next `Events`."""
+
+    usage: ClassVar[str] = "monitor [TOPIC…]"
+    about: ClassVar[str] = f"show this node's messages until the next line; topics: {', '.join(TOPICS)}"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    held: ClassVar[bool] = True
+    topic: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for word in self.topic:
+            check_topic(word)
+
+    @property
+    def topics(self) -> frozenset[str]:
+        """The topics that it asks for."""
+        return frozenset(self.topic) or DEFAULT_TOPICS
+
+
+class Caller(Request, frozen=True):
+    """A monitored node sends this once on each of its connections, so that both ends describe its messages alike."""
+
+    usage: ClassVar[str] = "caller ID LINK"
+    about: ClassVar[str] = "from a monitored node: name this connection for monitors"
+    permission: ClassVar[Permission] = Permission.NODE
+    speaks_for: ClassVar[str] = "id"
+    id: Name
+    link: Name
+    """A random name for the connection."""
+
+
+MONITORING = (Monitor, Caller)
+
+
+class Event(Struct, frozen=True, omit_defaults=True, gc=False):
+    """A message that a node has sent or received, or something that has happened at the node."""
+
+    time: float
+    """Seconds since 1970, on the clock of the node that reports it."""
+    topic: str
+    kind: str
+    sender: str
+    receiver: str
+    """Empty unless the event is a request or a reply."""
+    text: str
+    """What it means, for people."""
+    message: str = ""
+    """Identifies a message between two nodes. Both report it under this name, perhaps as several events."""
+
+
+class Events(Struct, frozen=True):
+    """The reply to a tagged `monitor`: what has happened since the last such reply on this connection."""
+
+    events: list[Event]
+    skipped: int = 0
+    """The number of events before these for which there was no room."""

@@ -1,0 +1,91 @@
+"""The faults that a storage node injects into itself, at the places of `dida.protocols.replication.failpoints`."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+from attrs import define
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from dida.errors import BadRequest, Unavailable, UserError
+from dida.protocols.lines import LineServer
+from dida.protocols.monitor.last_events import send_last_events
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.replication.failpoints import CrashAt, Failpoints, check_name
+from dida.protocols.wire.messages import Ok, Reply, Request, verb_of
+
+MAX_CRASHES = 100
+"""The most crashes that may be armed at once."""
+
+_log = Logger("dida.storage.node")
+
+
+@define(eq=False)
+class _Crash:
+    """An open `crash-at`."""
+
+    request: CrashAt
+    connection: LineServer
+    reply: Deferred[Reply]
+    reached: int = 0
+    """How often its failpoint has been reached."""
+
+
+class Faults:
+    """The failpoints of `--failpoint`, and the crashes that `crash-at` has armed."""
+
+    def __init__(self, failpoints: Failpoints, recorder: Recorder) -> None:
+        self.is_armed = bool(failpoints)
+        """False if `at` has nothing to do."""
+        self._failpoints = failpoints
+        self._recorder = recorder
+        self._crashes: list[_Crash] = []
+
+    def arm(self, request: CrashAt, connection: LineServer) -> Deferred[Reply]:
+        """Arm a crash. The connection cancels the result when it ends, which disarms the crash."""
+        try:
+            check_name(request.failpoint)
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        if len(self._crashes) >= MAX_CRASHES:
+            raise Unavailable(f"{MAX_CRASHES} crashes are armed already")
+
+        crash = _Crash(request, connection, Deferred(lambda reply: self._disarm(crash)))
+        self._crashes.append(crash)
+        self.is_armed = True
+        return crash.reply
+
+    def _disarm(self, crash: _Crash) -> None:
+        self._crashes.remove(crash)
+        self.is_armed = bool(self._crashes or self._failpoints)
+
+    def at(self, message: Request, step: str) -> str | None:
+        """Return the action that is armed for this step of a message. A kill or a pause happens at once."""
+        name = f"{verb_of(type(message))}.{step}"
+        due = []
+        for crash in self._crashes:
+            if crash.request.failpoint == name:
+                crash.reached += 1
+                if crash.reached == crash.request.count:
+                    due.append(crash)
+        action = "kill" if due else self._failpoints.hit(name)
+        if action is None:
+            return None
+
+        _log.info("failpoint {name}: {action}", name=name, action=action)
+        if action == "kill":
+            self._die(name, due)
+        elif action == "pause":
+            os.kill(os.getpid(), signal.SIGSTOP)
+        return action
+
+    def _die(self, name: str, due: list[_Crash]) -> None:
+        try:
+            self._recorder.note_crash(f"crashes at {name}")
+            for crash in due:
+                crash.reply.callback(Ok())
+            send_last_events(self._recorder, [crash.connection for crash in due])
+        finally:
+            os.kill(os.getpid(), signal.SIGKILL)

@@ -1,0 +1,107 @@
+"""How monitoring begins and ends, and what happens to a reader that is slow."""
+
+import json
+
+import pytest
+
+from dida.protocols.monitor.audience import MAX_READERS
+from dida.protocols.monitor.readers import MAX_UNREAD, PATIENCE
+from tests.support.monitored import Group
+
+READ = ["client -> s1  read a", "s1 -> client  error no-such-record: a"]
+
+
+@pytest.fixture
+def group(monkeypatch):
+    return Group(monkeypatch, 1)
+
+
+def read(group, times=1):
+    group.connect("s1").ask("\r\n".join(["read a"] * times))
+
+
+def events_of(line):
+    return json.loads(line.partition(" ok ")[2])
+
+
+def test_the_next_line_ends_it_and_is_served(group):
+    monitor = group.monitor("s1")
+    assert monitor.ask("ping") == ["ok"]
+    read(group)
+    assert monitor.take() == []
+    assert not group.nodes["s1"].recorder.is_on
+
+
+def test_an_empty_line_ends_it_without_an_error(group):
+    monitor = group.monitor("s1")
+    assert monitor.ask("") == []
+    assert not group.nodes["s1"].recorder.is_on
+
+
+def test_closing_ends_it(group):
+    group.monitor("s1").transport.loseConnection()
+    group.network.run()
+    recorder = group.nodes["s1"].recorder
+    assert not (recorder.is_on or recorder.shows_records)
+
+
+def test_an_unknown_topic_is_refused_with_the_list(group):
+    assert "unknown topic 'gosip': expected records, gossip, commit" in group.ask("s1", "monitor gosip")
+
+
+def test_a_half_closed_reader_stays_until_its_place_is_needed(group):
+    first = group.monitor("s1")
+    first.server.readConnectionLost()
+    group.network.run(2 * PATIENCE)
+    read(group)
+    assert first.take() == READ
+
+    others = [group.monitor("s1") for _ in range(MAX_READERS)]
+    assert not first.is_open
+    assert "monitors already: close one" in group.ask("s1", "monitor")
+    assert all(each.is_open for each in others)
+
+
+def test_a_reader_that_falls_behind_is_told_how_much_it_has_missed(group):
+    slow, quick = group.monitor("s1"), group.monitor("s1")
+    slow.server.pauseProducing()
+    for _ in range(6):
+        read(group, 1000)
+    slow.server.resumeProducing()
+    group.network.run(1)
+    assert slow.take() == [f"skipped {12_000 - MAX_UNREAD}", *READ * (MAX_UNREAD // 2)]
+    assert quick.take() == READ * 6000
+
+
+def test_a_reader_that_reads_nothing_for_a_minute_is_disconnected(group):
+    monitor = group.monitor("s1")
+    monitor.server.pauseProducing()
+    group.network.run(PATIENCE - 5)
+    assert monitor.is_open
+    group.network.run(10)
+    assert not monitor.is_open
+    assert not group.nodes["s1"].recorder.is_on
+
+
+def test_with_a_tag_it_waits_for_events_and_keeps_those_between_two_requests(group):
+    poller = group.connect("s1")
+    assert poller.ask('#1 monitor records {"deadline":5}') == []
+    read(group)
+    [first] = poller.take()
+    read(group)
+    assert poller.take() == []
+    [second] = poller.ask('#2 monitor records {"deadline":5}')
+    for reply in (first, second):
+        assert [(each["kind"], each["text"]) for each in events_of(reply)["events"]] == [
+            ("request", "read a"),
+            ("reply", "error no-such-record: a"),
+        ]
+
+
+def test_a_poll_ends_empty_at_its_deadline_and_a_poller_that_stops_is_dropped(group):
+    poller = group.connect("s1")
+    poller.ask('#1 monitor {"deadline":5}')
+    group.network.run(6)
+    assert [events_of(line) for line in poller.take()] == [{"events": [], "skipped": 0}]
+    group.network.run(PATIENCE + 2)
+    assert not poller.is_open
