@@ -156,14 +156,20 @@ def _require_tls(may_be_laptop: bool) -> None:
 @click.command()
 @click.argument("script", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--keep", is_flag=True, help="leave the nodes running at the end")
-def play(script: Path, keep: bool) -> None:
+@click.option("--diagram", metavar="FILE.svg", help="draw the script's messages as a sequence diagram")
+def play(script: Path, keep: bool, diagram: str | None) -> None:
     """Play a puppetmaster script, then stop its nodes."""
     from dida.supervisor.control import start_timeout
 
     app = None
     with suppress(UserError):  # any worker that follows the file reports it
         app = load(Path(CONFIG), Project).app if app_config(Path()) else None
-    _become_puppetmaster(script, f"--deadline={start_timeout(app)}", *(["--keep"] if keep else []))
+    options = [f"--deadline={start_timeout(app)}"]
+    if keep:
+        options.append("--keep")
+    if diagram is not None:
+        options.append(f"--diagram={diagram}")
+    _become_puppetmaster(script, *options)
 
 
 def check_script(script: Path) -> None:

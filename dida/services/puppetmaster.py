@@ -14,6 +14,7 @@ from twisted.logger import ILogObserver
 from dida.base.addresses import Address
 from dida.base.file_modes import PRIVATE_DIRECTORY
 from dida.base.ownership import make_directory
+from dida.console.puppetmaster.monitoring.diagram import check_path
 from dida.console.puppetmaster.session import DEFAULT_LOGS, Session
 from dida.errors import UserError
 from dida.machine.pcs.data_root import check_data_root
@@ -49,6 +50,7 @@ class Options(CommonOptions):
         ["metrics", None, None, "[HOST:]PORT for the local PCS's metrics; its nodes use free ports"],
         ["history", None, "~/.dida_history", "command history file"],
         ["operators", None, None, "operators directory for workers"],
+        ["diagram", None, None, "SVG file in which to draw the script's messages as a sequence diagram"],
     ]
     optParameters += security.PARAMETERS
     optFlags = [
@@ -103,6 +105,9 @@ class Options(CommonOptions):
             self["operators"] = self.rundir.find("operators", self["operators"])
         if self["data"]:
             self["data"] = self.rundir.resolve("data", self["data"])
+        if self["diagram"] is not None:
+            self["diagram"] = self.rundir.resolve("diagram", self["diagram"])
+            check_path(self["diagram"])
         self["history"] = self.rundir.resolve("history", os.path.expanduser(self["history"]))
 
 

@@ -15,6 +15,7 @@ from copy import copy
 from typing import Any, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredLock, succeed
+from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -31,6 +32,7 @@ from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_del
 from dida.errors import DidaError, UserError, plain
 from dida.machine.pcs.client import Pcs, joint_activity
 from dida.machine.pcs.messages import HURRIED, ROLES, STOP_ORDER, CrashNode, Elsewhere, Pause, Resume, Start, Stop
+from dida.protocols.clock import time_of_day
 from dida.protocols.progress import STRETCH, Activity, ProgressDeadline
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
@@ -99,6 +101,8 @@ class Cluster:
         self._regrouped: list[Node] = []
         """The nodes that were restarted when a group was last added."""
         self._listener = listener
+        self.on_ready: Callable[[Node], Coroutine[Any, Any, None]] | None = None
+        """Is awaited for each node that has become ready, before the commands that wait for that node."""
         self._debug_url = debug_url
         self._debugging = False
         """Whether workers report their outputs."""
@@ -348,6 +352,8 @@ class Cluster:
             if node.state != READY:
                 self._listener.node_failed(node)
                 return
+            if self.on_ready is not None:
+                await self.on_ready(node)
             while restarted := [other for other in self._regrouped if not other.answered.happened]:
                 await restarted[0].answered.wait()  # later commands wait only for this node, but need those too
             for scheduler in self.nodes.named("scheduler") if node.role != "scheduler" else ():
@@ -382,7 +388,7 @@ class Cluster:
                 last = f": {entry.line}" if entry.line and not entry.asked else ""
                 node.become(FAILED, f"ended before it was ready ({entry.ended}){last}")
             elif entry.state == "ended" and node.state == READY:
-                self._lose(node, entry.ended, expected=entry.asked)
+                self._lose(node, entry.ended, expected=entry.asked or node.armed_crashes > 0)
 
     def pcs_back(self, pcs: Pcs) -> None:
         """A PCS answers again; it may be a new process, which may not know all of its nodes."""
@@ -414,15 +420,25 @@ class Cluster:
     async def crash(self, id: str) -> None:
         """Kill a node at once."""
         node = self.nodes.running(id)
+        node.killed_at = time_of_day()
         if node.pcs is None and node.taken_up:
             await self.calls.crash_itself(node)
         else:
             await self._pcs_that_started(node).ask(CrashNode(id))
         self._lose(node, CRASHED, expected=True)
 
+    async def await_crash(self, node: Node) -> None:
+        """Return when a node that has reached its failpoint can be started again, which its PCS has to notice."""
+        if node.pcs is not None:
+            with suppress(DeferredTimeout):
+                await node.ended.wait().addTimeout(PROGRESS_TIME, self.reactor)
+        if node.state == READY:
+            self._lose(node, CRASHED, expected=True)
+
     async def stop(self, id: str) -> None:
         """End a node in order."""
         node = self.nodes.running(id)
+        node.is_stopping = True
         await self._pcs_that_started(node).ask(Stop(id=id, deadline=self.deadline))
         self._lose(node, STOPPED, expected=True)
         if error := await self.stop_error(node):

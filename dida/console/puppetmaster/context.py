@@ -6,10 +6,12 @@ from collections.abc import Callable, Collection, Sequence
 
 from attrs import define, field
 
+from dida.console.puppetmaster.armed_crashes import ArmedCrashes
 from dida.console.puppetmaster.client_runs import ClientRuns
 from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.console_storage import ConsoleStorage
 from dida.console.puppetmaster.line_work import LineWork, Output
+from dida.console.puppetmaster.monitoring.monitors import Monitors
 from dida.console.puppetmaster.node_spec import NodeSpec
 from dida.console.syntax import Line
 
@@ -25,6 +27,8 @@ class Context:
     work: LineWork
     storage: ConsoleStorage
     runs: ClientRuns
+    monitors: Monitors
+    crashes: ArmedCrashes
     operators: Callable[[], Collection[str] | None] = tuple
     """Returns the names of the workers' operators, or None if they are unknown."""
     waits_until: float | None = None

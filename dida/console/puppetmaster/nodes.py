@@ -53,6 +53,11 @@ class Node:
     is_launched: bool = False
     """Whether its PCS has been asked to start it."""
     paused: bool = False
+    killed_at: float | None = None
+    """The time of day at which a command began to kill it."""
+    is_stopping: bool = False
+    armed_crashes: int = 0
+    """The number of `crash … at` lines that expect it to die."""
     taken_up: bool = False
     """Whether it ran before the puppetmaster, and goes on after it."""
     owner: str | None = None
@@ -69,6 +74,7 @@ class Node:
     """Happens when it is ready, or has failed."""
     settled: Event = field(factory=Event)
     """Happens when it is ready and the nodes that need to know it do, or when it has failed."""
+    ended: Event = field(factory=Event)
 
     @property
     def id(self) -> str:
@@ -88,10 +94,12 @@ class Node:
         return self.state in (PLANNED, STARTING, READY)
 
     def become(self, state: str, problem: str = "") -> None:
-        """Change the state; fires `answered`."""
+        """Change the state; fires `answered`, and perhaps `ended`."""
         self.state = state
         self.problem = problem
         self.answered.happen()
+        if state == ENDED:
+            self.ended.happen()
 
 
 class Nodes:
@@ -191,6 +199,11 @@ class Nodes:
 
     def _rank(self, node: Node) -> tuple[bool, int]:
         return node.paused, self._silent.index(node.address) if node.address in self._silent else -1
+
+
+def node_line(what: str, node: Node) -> str:
+    """Return what happened to a node, in one line."""
+    return f"{what:<8} {node.id:<6} {node.role:<10} {node.address}"
 
 
 def _short(problem: str) -> str:

@@ -44,6 +44,11 @@ def unknown(id: str, there: Sequence[str]) -> UserError:
     return UserError(f"unknown node {id}: there are {', '.join(there) or 'none yet'}")
 
 
+def no_failpoints(id: str, role: str) -> UserError:
+    """Return the error for `crash ID at` with a node that is no storage node."""
+    return UserError(f"{id} is a {role}: only storage nodes have failpoints")
+
+
 def gone(id: str, how: str) -> UserError:
     """Return the error for a node that has ended."""
     return UserError(f"{id} has ended: {how}")

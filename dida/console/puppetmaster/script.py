@@ -8,11 +8,11 @@ Words are those of `dida.console.words`. A byte-order mark, CRLF, blank lines, a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 
 from dida.console.data_files import MAX_SIZE, decoded_lines
 from dida.console.puppetmaster.commands import BY_NAME, command_class
 from dida.console.puppetmaster.commands.base import Command, command_of
-from dida.console.puppetmaster.commands.faults import DebugCommand
 from dida.console.puppetmaster.commands.nodes import NodeCommand, SchedulerCommand
 from dida.console.syntax import SCRIPT, Line, Syntax
 from dida.console.words import Word, words_of
@@ -65,14 +65,13 @@ def parse_script(data: bytes, file: str = SCRIPT) -> tuple[Line, ...]:
 
 
 def first_members(lines: Iterable[Line]) -> tuple[NodeCommand, ...]:
-    """Return the node commands before the first command of another kind, `debug` aside."""
-    members: list[NodeCommand] = []
-    for line in lines:
-        if isinstance(line.command, NodeCommand):
-            members.append(line.command)
-        elif line.command is not None and not isinstance(line.command, DebugCommand):
-            break
-    return tuple(members)
+    """Return the node commands of the leading block."""
+    return tuple(line.command for line in leading_block(lines) if isinstance(line.command, NodeCommand))
+
+
+def leading_block(lines: Iterable[Line]) -> list[Line]:
+    """Return the lines before the first command that neither starts nodes nor only observes them."""
+    return list(takewhile(lambda line: line.command is None or command_of(line).may_lead, lines))
 
 
 def in_order(lines: Sequence[Line]) -> tuple[Line, ...]:

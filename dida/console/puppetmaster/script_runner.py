@@ -11,15 +11,18 @@ ends. What each command does is in `dida.console.puppetmaster.commands`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from twisted.internet.defer import Deferred, succeed
 
+from dida.console.puppetmaster.armed_crashes import ArmedCrashes
 from dida.console.puppetmaster.client_runs import ClientRuns
 from dida.console.puppetmaster.cluster import Cluster
-from dida.console.puppetmaster.commands.base import Command, Execution, command_of
+from dida.console.puppetmaster.commands.base import Execution, command_of
 from dida.console.puppetmaster.console_storage import ConsoleStorage
 from dida.console.puppetmaster.context import Context
 from dida.console.puppetmaster.line_work import LineWork, Output, copied
+from dida.console.puppetmaster.monitoring.monitors import Monitors
 from dida.console.puppetmaster.nodes import Node
 from dida.console.puppetmaster.script import first_members
 from dida.console.style import GOOD, ODD
@@ -38,7 +41,10 @@ class ScriptRunner:
         self.folders = folders
         self.work = LineWork(output)
         storage = ConsoleStorage(self.cluster, output)
-        self.context = Context(self.cluster, output, folders, self.work, storage, ClientRuns(self.cluster, storage))
+        runs = ClientRuns(self.cluster, storage)
+        self.monitors = Monitors(self.cluster, output)
+        crashes = ArmedCrashes(self.cluster, output, self.work)
+        self.context = Context(self.cluster, output, folders, self.work, storage, runs, self.monitors, crashes)
         self._queued: Deferred[None] = succeed(None)
         """Fires when all queued commands are executed."""
         self._closed = False
@@ -62,15 +68,19 @@ class ScriptRunner:
             await copied(self._queued)
             await execute()
         else:
-            self._queue(line, command, execute)
+            self._queue(line, execute, partial(command.needs_nodes, self.context))
 
-    def _queue(self, line: Line, command: Command, execute: Execution) -> None:
+    def begin_drawing(self, line: Line) -> None:
+        """Let the diagram begin before a line, once the nodes that have been named are ready."""
+        self._queue(line, self.monitors.begin_drawing, lambda: True)
+
+    def _queue(self, line: Line, execute: Execution, needs_nodes: Callable[[], bool]) -> None:
         before = self._queued
         ids = [node.id for node in self.cluster.nodes.named()]
 
         async def in_turn() -> None:
             await copied(before)
-            if command.needs_nodes(self.context):
+            if needs_nodes():
                 for id in ids:  # a node may have been started again meanwhile
                     await self.cluster.nodes[id].settled.wait()
             await execute()
@@ -89,6 +99,7 @@ class ScriptRunner:
         await self.work.wait()
         if late.active():
             late.cancel()
+        await self.context.crashes.finish()
 
     async def close(self) -> None:
         """Cancel what still goes on; runs that are cut off have failed."""
@@ -96,6 +107,8 @@ class ScriptRunner:
         self.work.cancel("interrupted by the puppetmaster's shutdown", lambda line: command_of(line).starts_runs)
         self.work.close()
         self.context.storage.close()
+        await self.context.crashes.close()
+        await self.monitors.hide()
 
     # --- what happens to nodes --------------------------------------------------------------------
 

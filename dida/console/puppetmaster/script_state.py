@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from attrs import define, field
 
 from dida.console.puppetmaster.node_spec import NodeSpec
-from dida.console.puppetmaster.refusals import clash, gone, missing, no_operator, no_pcs, same, unknown
+from dida.console.puppetmaster.refusals import CRASHED, clash, gone, missing, no_operator, no_pcs, same, unknown
 from dida.errors import UserError
 
 
@@ -24,10 +24,15 @@ class ScriptState:
     """Nodes that have ended, and how."""
     ran: dict[str, NodeSpec] = field(factory=dict)
     """Nodes that ran before the script and still do: a script may name them again."""
+    doomed: set[str] = field(factory=set)
+    """Nodes with an armed crash, which may or may not have ended."""
     clients: int = 0
 
     def start(self, command: NodeSpec) -> None:
         """Start a node; UserError if it cannot be in this system."""
+        for id in self.doomed & self.there.keys():
+            if command.id == id or command.address == self.there[id].address:
+                self.end(id, CRASHED)
         if any(same(command, other) for other in self.ran.values()):
             return
         problem = clash(command, self.there.values())
@@ -43,6 +48,7 @@ class ScriptState:
         self.node(id)
         del self.there[id]
         self.ran.pop(id, None)
+        self.doomed.discard(id)
         self.gone[id] = how
 
     def node(self, id: str) -> NodeSpec:

@@ -31,8 +31,9 @@ from dida.console.puppetmaster.cluster import Cluster, ClusterListener
 from dida.console.puppetmaster.commands import COMMANDS, HelpCommand, QuitCommand, command_class
 from dida.console.puppetmaster.debug_port import DebugPorts
 from dida.console.puppetmaster.local_pcs import LocalPcs
+from dida.console.puppetmaster.monitoring.diagram import Diagram
 from dida.console.puppetmaster.nodes import STARTING, Node
-from dida.console.puppetmaster.script import first_members, in_order, parse_line, parse_script
+from dida.console.puppetmaster.script import first_members, in_order, leading_block, parse_line, parse_script
 from dida.console.puppetmaster.script_runner import ScriptRunner
 from dida.console.puppetmaster.session_console import SessionConsole
 from dida.console.stdio import ConsoleListener
@@ -79,6 +80,9 @@ class Session(ConsoleListener):
         self.debug_ports = DebugPorts(reactor, int(options["debug-port"]), self.console.say)
         self.runner = ScriptRunner(self._cluster, folders, self.console)
         self.cluster = self.runner.cluster
+        self.runner.monitors.is_output_behind = self.console.is_behind
+        if options.get("diagram") and not options["check"]:
+            self.runner.monitors.diagram = Diagram(options["diagram"])
         self._known_operators = operators
         self.runner.context.operators = self._operators
         self._typed_lines: DeferredQueue[Line | None] = DeferredQueue(size=MAX_TYPED_AHEAD)
@@ -150,6 +154,8 @@ class Session(ConsoleListener):
     async def _stop(self) -> None:
         self.console.rest()
         await self.runner.close()
+        if not self._write_diagram():
+            atexit.register(_exit, 1)
         self.cluster.end_watch()
         self.local_pcs.end_watch()
         if self._playing is not None:
@@ -168,6 +174,19 @@ class Session(ConsoleListener):
         await self.debug_ports.close()
         if not await self.console.close(patient=self._finished):
             atexit.register(_exit, 1)
+
+    def _write_diagram(self) -> bool:
+        """Write the diagram, if one is wanted and has not been written. Return False if that fails."""
+        diagram, self.runner.monitors.diagram = self.runner.monitors.diagram, None
+        if diagram is None:
+            return True
+        try:
+            diagram.write()
+        except UserError as problem:
+            self.console.say(self.console.page.paint(BAD, printable(str(problem))))
+            return False
+        self.console.say(self.console.page.paint.word(STRONG, printable(f"diagram  {diagram.path}")))
+        return True
 
     async def _stop_nodes(self, running: Sequence[Node]) -> None:
         left = await self.cluster.stop_nodes()
@@ -238,6 +257,8 @@ class Session(ConsoleListener):
     async def _play_typed(self) -> None:
         if not await self._attach():
             return
+        if self.runner.monitors.diagram is not None:
+            await self.runner.monitors.begin_drawing()
         self.console.protocol.prompt()
         while not self._stopping:
             line = await self._typed_lines.get()
@@ -302,20 +323,29 @@ class Session(ConsoleListener):
         if first:
             self.console.say(paint.word(STRONG, f"starting {first}"))
         self.runner.plan(lines)
+        diagram, start = self.runner.monitors.diagram, len(leading_block(lines))
+        if diagram is not None and script_name() != SCRIPT:
+            diagram.title = os.path.basename(script_name())
         try:
-            for line in lines:
+            for number, line in enumerate(lines):
                 if isinstance(line.command, QuitCommand):
                     break
+                if diagram is not None and number == start:
+                    self.runner.begin_drawing(line)
                 if self.options["step"]:
                     self.console.say(f"next     {line}   [Enter]")
                     await self._keys.get()
                 await self.runner.play(line)
             await self.runner.finish()
+            if diagram is not None or not self.options["stay"]:
+                await self.runner.monitors.hide()
         finally:
             tone = BAD if self.runner.work.counts.failed else GOOD
             self.console.say(paint.word(tone, f"played   {self.runner.work.summary()}"))
         if not self.options["stay"]:
             self._end(failed=bool(self.runner.work.counts.failed))
+        elif not self._write_diagram():
+            atexit.register(_exit, 1)
 
     def _check(self, lines: Sequence[Line]) -> None:
         machines = [address.machine for address in self.options["pcs"]]

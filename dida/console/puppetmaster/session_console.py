@@ -28,6 +28,8 @@ OUTPUT_DEADLINE = 2.0
 """Time-out for a slow reader of the last lines after a signal, in seconds."""
 PAGER_DEADLINE = 600.0
 """The same at the normal end of a script, when the reader may be a person with a pager."""
+MAX_UNREAD = 2**20
+"""The bytes of unread output from which on monitored messages are skipped."""
 PROGRESS_INTERVAL = 0.2
 """Time between two updates of the progress line, in seconds."""
 
@@ -120,6 +122,10 @@ class SessionConsole:
         """Print a line. Control characters other than the console's own colours are escaped."""
         if self.protocol.transport is not None:
             self.protocol.say(self.page.paint.escaped(text))
+
+    def is_behind(self) -> bool:
+        """Return True while more than MAX_UNREAD bytes of output wait for their reader."""
+        return self._writer is not None and self._writer.unread > MAX_UNREAD
 
     def say_aside(self, text: str) -> None:
         """Print a line of minor importance."""

@@ -26,6 +26,8 @@ class Command(Syntax):
     holds: ClassVar[bool] = False
     """Whether all later commands, even those that start nodes, wait until it has been executed."""
     starts_runs: ClassVar[bool] = False
+    may_lead: ClassVar[bool] = False
+    """Whether it may stand in a script's leading block, whose nodes know each other from their start."""
 
     @classmethod
     def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:

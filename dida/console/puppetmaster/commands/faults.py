@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Self
 
 from attrs import frozen
 
 from dida.console import fields
 from dida.console.puppetmaster.commands.base import Command, Execution
-from dida.console.puppetmaster.commands.nodes import begin_start, node_line
+from dida.console.puppetmaster.commands.nodes import begin_start
 from dida.console.puppetmaster.context import Context
-from dida.console.puppetmaster.nodes import READY
-from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay
+from dida.console.puppetmaster.nodes import READY, node_line
+from dida.console.puppetmaster.refusals import CRASHED, DELAYED, STOPPED, no_delay, no_failpoints
 from dida.console.puppetmaster.script_state import ScriptState
 from dida.console.style import ODD
 from dida.console.syntax import Line
 from dida.console.tables import counted
+from dida.errors import UserError, shown
+from dida.protocols.replication.failpoints import FAILPOINTS, MAX_COUNT, CrashAt, check_name
 
 
 @frozen
@@ -26,6 +28,7 @@ class DebugCommand(Command):
     about = "show the records that workers output"
     details = "Workers that start later report, too."
     examples = ("debug",)
+    may_lead = True
 
     def prepare(self, context: Context, line: Line) -> Execution:
         """Note the workers that were named before the command. Later ones report once they are ready."""
@@ -41,20 +44,53 @@ class DebugCommand(Command):
         context.say(f"debug    {counted(len(urls), 'worker')} reporting outputs to {', '.join(sorted(set(urls)))}")
 
 
+def _crash_at(word: str) -> CrashAt:
+    name, sign, count = word.partition("@")
+    if sign and not (count.isascii() and count.isdigit() and len(count) < 12 and 1 <= int(count) <= MAX_COUNT):
+        raise UserError(f"invalid count {shown(count)}: write NAME@N with an N from 1, as in prepare.send@2")
+    return CrashAt(failpoint=check_name(name), count=int(count or 1))
+
+
 @frozen
 class CrashCommand(Command):
-    usage = "crash ID"
-    about = "kill a node at once, without clean-up"
-    details = "Like a power cut: the other nodes have to detect it. The node can be started again with its id."
-    examples = ("crash s1",)
+    usage = "crash ID [at NAME[@N]]"
+    about = "kill a node without clean-up: at once, or at a failpoint"
+    details = (
+        "Like a power cut: the other nodes have to detect it. The node can be started again with its id. With at, the "
+        "script goes on, and the storage node dies when it reaches that step of a message for the N-th time from now."
+    )
+    examples = ("crash s1", "crash s4 at prepare.answered@3")
     suggested_for = ("kill",)
     id: fields.Id
+    at: CrashAt | None = None
+
+    @classmethod
+    def parse(cls, name: str, words: Sequence[str]) -> Self:
+        if len(words) == 1:
+            return cls(fields.node_id(words[0]))
+        has_at = len(words) > 1 and words[1].lower() == "at"
+        if not (has_at and len(words) == 3):
+            expected = "crash ID at NAME[@N]" if has_at else "crash ID"
+            raise UserError(f"expected {expected}, got {counted(len(words), 'word')} after {name}")
+        return cls(fields.node_id(words[0]), _crash_at(words[2]))
+
+    @classmethod
+    def completions(cls, context: Context, place: str, prefix: str) -> Iterable[str]:
+        return {"ID": super().completions(context, "ID", prefix), "at": ["at"], "NAME": FAILPOINTS}.get(place, ())
 
     def check(self, state: ScriptState) -> None:
-        state.end(self.id, CRASHED)
+        if self.at is None:
+            state.end(self.id, CRASHED)
+        elif (role := state.node(self.id).role) != "storage":
+            raise no_failpoints(self.id, role)
+        else:
+            state.doomed.add(self.id)
 
     async def execute(self, context: Context, line: Line) -> None:
         node = context.cluster.nodes.running(self.id)
+        if self.at is not None:
+            await context.crashes.arm(line, node, self.at)
+            return
         await context.cluster.crash(node.id)
         context.say(context.output.page.paint.word(ODD, node_line("crashed", node)))
 
@@ -93,7 +129,9 @@ class PauseCommand(Command):
 
     async def execute(self, context: Context, line: Line) -> None:
         await context.cluster.pause(self.id, self.pauses)
-        context.say(node_line("paused" if self.pauses else "resumed", context.cluster.nodes[self.id]))
+        node, state = context.cluster.nodes[self.id], "paused" if self.pauses else "resumed"
+        context.say(node_line(state, node))
+        context.monitors.note(node, f"is {state}")
 
 
 @frozen

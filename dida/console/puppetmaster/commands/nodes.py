@@ -12,15 +12,10 @@ from dida.console import fields
 from dida.console.puppetmaster.commands.base import Command
 from dida.console.puppetmaster.context import Context
 from dida.console.puppetmaster.node_spec import NodeSpec
-from dida.console.puppetmaster.nodes import Node
+from dida.console.puppetmaster.nodes import node_line
 from dida.console.puppetmaster.refusals import same
 from dida.console.puppetmaster.script_state import ScriptState
 from dida.console.syntax import Line
-
-
-def node_line(what: str, node: Node) -> str:
-    """Return what happened to a node, in one line."""
-    return f"{what:<8} {node.id:<6} {node.role:<10} {node.address}"
 
 
 def begin_start(context: Context, line: Line, command: NodeSpec) -> None:
@@ -38,6 +33,7 @@ def begin_start(context: Context, line: Line, command: NodeSpec) -> None:
 class NodeCommand(Command):
     """A command that starts a node. It does not wait for earlier commands, unless the id was used before."""
 
+    may_lead = True
     id: fields.Id
     address: Annotated[Address, fields.address]
 

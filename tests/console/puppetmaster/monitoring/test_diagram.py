@@ -1,0 +1,42 @@
+"""The file that `--diagram` writes."""
+
+from xml.etree import ElementTree
+
+import pytest
+
+from dida.console.puppetmaster.monitoring.diagram import MAX_EVENTS, Diagram, check_path
+from dida.errors import UserError
+from dida.protocols.wire.monitor import Event
+
+
+def written(tmp_path, events, title=""):
+    diagram = Diagram(str(tmp_path / "out.svg"))
+    diagram.title = title
+    diagram.roles = {"s1": "storage"}
+    for event in events:
+        diagram.add(event)
+    diagram.write()
+    return ElementTree.parse(diagram.path).getroot()
+
+
+def test_users_text_stays_text(tmp_path):
+    markup = '</text><script a="b">&'
+    svg = written(tmp_path, [Event(1.0, "records", "request", markup, "s1", markup)], markup + "\x00")
+    assert not [element for element in svg.iter() if element.tag.endswith("script")]
+    assert markup in [element.text for element in svg.iter()]
+
+
+def test_a_long_diagram_says_where_it_is_cut_off(tmp_path):
+    events = [Event(n, "records", "request", "client", "s1", f"read {n}.") for n in range(MAX_EVENTS + 7)]
+    text = "".join(written(tmp_path, events).itertext())
+    assert f"read {MAX_EVENTS - 1}." in text
+    assert f"read {MAX_EVENTS}." not in text
+    assert "cut off here, after 1,000 events: 7 more are left out" in text
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"), [("script", "end its name with .svg"), ("no/a.svg", "there is no folder")]
+)
+def test_a_path_that_would_fail_or_overwrite_a_script_is_refused(tmp_path, name, problem):
+    with pytest.raises(UserError, match=problem):
+        check_path(str(tmp_path / name))
