@@ -88,6 +88,7 @@ def experiments(turns: int, at_once: int = 1) -> dict[str, Any]:
         },
         "worst_case": lambda: scripts.play("worst_case"),
         "worst_case_crash": lambda: scripts.play("worst_case_crash"),
+        "commit_crash": lambda: scripts.play("commit_crash"),
         "best_case": lambda: scripts.play("best_case"),
     }
     played: dict[str, list[Playing]] = defaultdict(list)
@@ -100,7 +101,7 @@ def experiments(turns: int, at_once: int = 1) -> dict[str, Any]:
 
 
 def _summary(name: str, plays: Sequence[Playing]) -> dict[str, Any]:
-    if name.startswith("worst"):
+    if name.startswith(("worst", "commit")):
         values = [play.runs[0].ms for play in plays]  # the one run, from the client command on
     elif name.startswith("best"):
         values = [play.completed_ms for play in plays]

@@ -45,6 +45,8 @@ class Running(NamedTuple):
     """Takes one of the application's measurements."""
     pid: int
     """Of the process that has started last."""
+    port: int = 0
+    """Of the broker, or of DIDA's storage node."""
 
 
 @contextmanager
@@ -75,7 +77,7 @@ def running(library: str, has_slow_syncs: bool = False) -> Iterator[Running]:
             until("Redis listens", lambda: listens(port))
             process = start_process(stack, [sys.executable, "-m", library, *WORKERS[library]], folder, variables)
         measure("rate", 25)
-        yield Running(measure, process.pid)
+        yield Running(measure, process.pid, port)
 
 
 def native(bench: Bench) -> Iterator[Row]:

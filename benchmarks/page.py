@@ -33,12 +33,14 @@ def table(found: dict[str, Any]) -> str:
         "baseline_1": "baseline, 1 storage node",
         "best_case": "best case, to the last completion",
         "worst_case_crash": "worst case with the crash",
-        "worst_case": "worst case without it",
+        "commit_crash": "the same with a crash during the commit",
+        "worst_case": "worst case without a crash",
     }
     for name, text in names.items():
         ms = experiments[name]["ms"]
         span = f"{ms['least']:,.0f} … {ms['most']:,.0f}"
-        lines.append(_columns(text, f"{ms['median']:,.0f}", span, f"{given[name]:,.0f}"))
+        reference = f"{given[name]:,.0f}" if name in given else ""
+        lines.append(_columns(text, f"{ms['median']:,.0f}", span, reference))
     for what, over, under, most in (
         ("baseline, 4 to 1 storage nodes", "baseline", "baseline_1", 1.01),
         ("worst case, with the crash to without", "worst_case_crash", "worst_case", 1.05),

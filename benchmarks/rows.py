@@ -31,6 +31,7 @@ from benchmarks.keys import keys
 from benchmarks.leader import scale
 from benchmarks.live import live
 from benchmarks.load import Load, closed_loop, one_by_one, pipelined
+from benchmarks.monitor import monitor
 from benchmarks.native import native
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
 from benchmarks.report import Beside, Figure, Row, Target
@@ -392,6 +393,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "sleeping": ledger.sleeping,
     "http": http,
     "metrics": metrics,
+    "monitor": monitor,
     "pages": pages,
     "streams": streams,
     "tls": tls,
