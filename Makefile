@@ -27,7 +27,7 @@ DESCRIBED := \#\#
 SCENARIOS := $(shell sed -n 's/^\([a-z]*\):.* $(DESCRIBED) .*/\1/p' Makefile)
 .PHONY: help demo test test-all test-rest unit long check lint docs format lock clean simulate bugs chaos $(SCENARIOS)
 .PHONY: secured engine ray s3 makespan bench compare evaluate wheel lowest django6 mcp celery parity databases manifests
-.PHONY: mutants release-check test-release test-docs ruff check-docs
+.PHONY: mutants release-check test-release test-docs ruff check-docs diagram
 MAKEFLAGS += --no-print-directory
 
 say = @printf '%-10s %s\n'
@@ -274,6 +274,9 @@ s3: $(READY)
 # The part of the SQL contract that CI leaves out: two of the four databases, and the long tests.
 databases: $(READY)
 	@TESTS_DATABASES=all $(pytest) --fail-on-skip $(or $(TESTS),tests/sql -k "pgbouncer or mariadb or long")
+
+diagram: $(READY)
+	@$(BIN)/dida play --diagram docs/images/commit-crash.svg pmscripts/commit_crash
 
 makespan: $(READY)
 	@$(BIN)/python -m tools.makespan

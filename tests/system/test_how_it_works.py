@@ -3,8 +3,10 @@
 import os
 import re
 import signal
+from contextlib import contextmanager, nullcontext
 
-from tests.test_docs import Place, blocks
+from tests.support.monitored import TIME
+from tests.test_docs import Place, alike, blocks
 from tools.doc_tables import DOCS
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import ROOT, until
@@ -12,12 +14,37 @@ from tools.harness.nodes import ROOT, until
 PAGE = DOCS / "daemons" / "how-it-works.md"
 
 
+def is_monitor(block):
+    return "\n> monitor" in block.text
+
+
+@contextmanager
+def monitoring(place, block):
+    """Expect the lines of a block from a monitor that starts before the step above it.
+
+    Their order depends on timing, and so do further lines, such as those of a member that must catch up.
+    """
+    first, command, ok, *lines = block.text.splitlines()
+    expected = [TIME.sub("", line) for line in lines if line != "…"]
+    with Netcat(place.ports[first.split()[-1]]) as netcat:
+        assert netcat.ask(command.removeprefix("> ")) == ok
+        yield
+        while expected:
+            got = TIME.sub("", netcat.line())
+            if match := next((line for line in expected if alike(line, got)), None):
+                expected.remove(match)
+
+
 def test_the_page_works_as_printed(tmp_path):
     assert all((ROOT / path).is_file() for path in re.findall(r"`((?:dida|pmscripts)/\S+)`", PAGE.read_text()))
     place = Place(tmp_path)
     try:
-        for block in blocks(PAGE, "# How it works"):
-            place.run(block)
+        steps = blocks(PAGE, "# How it works")
+        for block, following in zip(steps, [*steps[1:], steps[0]], strict=True):
+            if is_monitor(block):
+                continue
+            with monitoring(place, following) if is_monitor(following) else nullcontext():
+                place.run(block)
     finally:
         place.end()
 
