@@ -33,7 +33,8 @@ COMMANDS = {
     "server": ("server",),
     "worker": ("worker",),
     "deploy": ("deploy",),
-    "runs": ("run", "map", "runs", "show", "cancel", "signal"),
+    "runs": ("run", "map", "runs", "show", "signal"),
+    "cancel": ("cancel",),
     "live": ("logs", "stream", "published", "ask", "upgrade"),
     "failures": ("failures",),
     "retry": ("retry",),
@@ -57,7 +58,7 @@ POSIX_ONLY = ("up", "play", "check", "down", "restart", "service", "server", "wo
 """The commands that work with this machine's nodes, runners or data directories."""
 SECTIONS = {
     "Project": ("start", "local", "check", "restart", "down", "deploy", "service"),
-    "Runs": ("runs", "live", "failures", "debug", "retry", "queues", "outbox"),
+    "Runs": ("runs", "cancel", "live", "failures", "debug", "retry", "queues", "outbox"),
     "Records": ("records",),
     "Nodes": ("nodes",),
     "Cluster": ("cluster", "server", "worker"),

@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import sys
 from functools import cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from dida.cli.connection import asks, system
 from dida.cli.output import emit, warn
-from dida.cli.runs import FAILED, emit_runs, follow, run_named, selection, wait_for, with_filters, with_waiting
+from dida.cli.runs import (
+    FAILED,
+    all_pages,
+    emit_runs,
+    follow,
+    run_named,
+    selection,
+    wait_for,
+    with_filters,
+    with_waiting,
+)
 from dida.errors import BadRequest, NoSuchRun
 
 if TYPE_CHECKING:
@@ -66,8 +77,6 @@ def retry(
 
 
 def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[RunInfo]:
-    from msgspec.structs import replace
-
     archived: list[str] = []
 
     @cache
@@ -84,15 +93,11 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
             return False
         return "parent" not in run or run.phase == "parked" or run.run in compensations(run["parent"])
 
-    page = d.runs(request := selection(**filters))
-    found = list(filter(can_be_retried, page.runs))
-    while page.next and (limit is None or len(found) < limit):
-        page = d.runs(replace(request, from_=page.next))
-        found += filter(can_be_retried, page.runs)
+    found = list(islice(filter(can_be_retried, all_pages(d, selection(**filters))), limit))
     if archived:
         warn(f"archived runs, such as {archived[0]}, are too old to retry and are left out: start them again")
-    retried_with_flow = {id for run in found[:limit] for id in run.get("failed_compensations", ())}
-    return [run for run in found[:limit] if run.run not in retried_with_flow]
+    retried_with_flow = {id for run in found for id in run.get("failed_compensations", ())}
+    return [run for run in found if run.run not in retried_with_flow]
 
 
 def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:

@@ -17,7 +17,6 @@ from dida.cli.connection import F, asks, system
 from dida.cli.inputs import MAX_INPUT, Seconds, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import (
-    NO_SUCH_RUN,
     STATUS,
     TIMED_OUT,
     UNAVAILABLE,
@@ -33,6 +32,7 @@ from dida.protocols.wire.options import Option, RunOptions, sent
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
+    from dida.client.results import RunInfo
     from dida.client.sync import Client, Run
     from dida.console.style import Page
     from dida.protocols.wire.runs import ListRuns
@@ -424,6 +424,17 @@ def selection(app: str | None, since: str | None, until: str | None, state: str 
     return build(ListRuns, application=app, state=state, **filters).at(time_of_day())
 
 
+def all_pages(d: Client, request: ListRuns) -> Iterator[RunInfo]:
+    """Yield every run that matches, newest first."""
+    from msgspec.structs import replace
+
+    page = d.runs(request)
+    yield from page.runs
+    while page.next:
+        page = d.runs(replace(request, from_=page.next))
+        yield from page.runs
+
+
 @click.group(invoke_without_command=True)
 @with_filters
 @with_key
@@ -566,46 +577,6 @@ def whole_id(d: Client, run: str) -> str:
         return d.find(run).outcome(0, fetch=False).id
     except DidaError as problem:
         return str(problem.object.get("run", run))
-
-
-def _cancellation(run: Run, wait: float) -> str:
-    """Return how far an accepted cancellation has come after at most `wait` seconds."""
-    from dida.console.cancellation import ended, requested
-    from dida.protocols.wire.runs import final_phase
-
-    try:
-        outcome = run.outcome(wait, fetch=False)
-    except DidaError as problem:
-        return requested(run.id, problem)
-    return ended(run.id, final_phase(outcome.state, outcome.reason))
-
-
-@click.command()
-@click.argument("runs", nargs=-1, required=True, metavar="RUN...")
-@asks
-def cancel(runs: tuple[str, ...], url: str | None, form: str) -> None:
-    """Cancel runs; their writes remain (verb: cancel)."""
-    from dida.console.cancellation import CANCEL_WAIT
-    from dida.protocols.clock import monotonic
-
-    done: dict[str, bool] = {}
-    unknown: list[DidaError] = []
-    with system(url) as d:
-        for run in [whole_id(d, each) for each in runs]:
-            try:
-                done[run] = d.find(run).cancel()
-            except DidaError as problem:
-                if problem.code != NO_SUCH_RUN:
-                    raise
-                unknown.append(problem)
-        ends = monotonic() + CANCEL_WAIT
-        lines = [
-            _cancellation(d.find(run), max(0.0, ends - monotonic())) if accepted else f"run {run} had already ended"
-            for run, accepted in (done.items() if form == "table" else ())
-        ]
-    emit(form, {"cancelled": done}, lambda page: lines, [run for run, ended in done.items() if ended])
-    if unknown:
-        raise DidaError(NO_SUCH_RUN, ", ".join(problem.words[0] for problem in unknown), *unknown[0].words[1:])
 
 
 @click.command(cls=TakesNumbers)

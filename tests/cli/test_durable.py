@@ -3,12 +3,14 @@
 import json
 import re
 import shutil
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
+from dida.cli.runs import selection
 from tests.support import flows
 from tests.support.apps import write
 from tests.support.whole import Whole
@@ -247,3 +249,26 @@ def test_an_expired_key_starts_a_run_that_can_write(tmp_path):
         until("the key has expired", lambda: not client.runs(key="nightly").runs)
         keyed.call("do", "a")
         assert flows.log(client) == ["a", "a"]
+
+
+def test_cancel_by_a_filter_takes_every_open_match_on_all_pages(url, d, monkeypatch):
+    tagged = d.options(tags={"batch": "b"})
+    ended = tagged.options(durable=True).run("", ["fine"])
+    ended.outcome()
+    matches = {tagged.options(delay=600).run("", ["fine"]).id for _ in range(5)}
+    other = d.options(delay=600).run("", ["fine"])
+    monkeypatch.setattr("dida.cli.cancel.selection", partial(selection, limit=2))
+
+    listed = json.loads(cli(url, "cancel", "--tag", "batch=b", "--dry-run", "-o", "json").stdout)["runs"]
+    assert {run["run"] for run in listed} == matches
+    assert len(d.runs(tags={"batch": "b"}, phase="queued").runs) == 5
+    assert cli(url, "cancel", "--tag", "batch=b").stdout == "cancelled 5 runs\n"
+    assert {run.run for run in d.runs(tags={"batch": "b"}, phase="cancelled").runs} == matches
+    assert other.cancel()
+
+
+@pytest.mark.parametrize(
+    "words", ["", "--dry-run", "--expected", "--queue=", "r1 --queue q", "r1 --dry-run", "--phase failed"]
+)
+def test_cancel_refuses_to_guess(words):
+    assert cli("localhost:1", "cancel", *words.split()).exit_code == 2

@@ -1,0 +1,107 @@
+"""`dida cancel`: stop runs by their ids, or all open runs that match a filter."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dida.cli.connection import asks, system
+from dida.cli.output import emit, warn
+from dida.cli.runs import FAILED, all_pages, emit_runs, selection, whole_id, with_filters, with_key
+from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, NoSuchRun
+
+if TYPE_CHECKING:
+    from dida.client.sync import Client, Run
+
+ENDED = ("done", "failed", "cancelled")
+
+
+@click.command()
+@click.argument("runs", nargs=-1, metavar="[RUN]...")
+@with_filters
+@with_key
+@click.option("--dry-run", is_flag=True, help="with a filter: only list the runs that would be cancelled")
+@asks
+def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **filters: Any) -> None:
+    """Cancel runs, by their ids or by filters; their writes remain (verb: cancel)."""
+    has_filter = any(value for name, value in filters.items() if name != "expected")
+    if has_filter == bool(runs):
+        raise click.UsageError("expected either the ids of runs or a filter, such as --tag map=KEY")
+    if runs and dry_run:
+        raise click.UsageError("--dry-run needs a filter: dida show RUN shows a single run")
+    if filters["state"] in ENDED or filters["phase"] in ENDED or filters["cause"]:
+        raise click.UsageError("only open runs can be cancelled: change --state, --phase or --cause")
+
+    if runs:
+        with system(url) as d:
+            _cancel_by_id(d, runs, form)
+        return
+    request = selection(**filters | {"state": "going on"})
+    with system(url) as d:
+        # All are listed first, so a sender that replaces cancelled runs cannot keep the command going.
+        found = list(all_pages(d, request))
+        if dry_run:
+            emit_runs(form, {"runs": found})
+        else:
+            _cancel_all(d, [each.run for each in found], form)
+
+
+def _cancel_all(d: Client, runs: list[str], form: str) -> None:
+    from dida.console.tables import counted
+
+    done: dict[str, bool] = {}
+    is_any_refused = False
+    try:
+        for run in runs:
+            try:
+                done[run] = d.find(run).cancel()
+            except NoSuchRun:  # only ended runs are dropped
+                done[run] = False
+            except BadRequest as problem:
+                is_any_refused = True
+                warn(f"{run}: {problem.words[-1]}")
+    finally:  # an interrupted command still reports what it has done
+        cancelled = [run for run, is_accepted in done.items() if is_accepted]
+        line = f"cancelled {counted(len(cancelled), 'run')}"
+        if len(cancelled) < len(done):
+            line += f"; {len(done) - len(cancelled)} had ended meanwhile"
+        emit(form, {"cancelled": done}, lambda page: [line], cancelled)
+    if is_any_refused:
+        sys.exit(FAILED)
+
+
+def _cancel_by_id(d: Client, runs: tuple[str, ...], form: str) -> None:
+    from dida.console.cancellation import CANCEL_WAIT
+    from dida.protocols.clock import monotonic
+
+    done: dict[str, bool] = {}
+    unknown: list[DidaError] = []
+    for run in [whole_id(d, each) for each in runs]:
+        try:
+            done[run] = d.find(run).cancel()
+        except DidaError as problem:
+            if problem.code != NO_SUCH_RUN:
+                raise
+            unknown.append(problem)
+    ends = monotonic() + CANCEL_WAIT
+    lines = [
+        _cancellation(d.find(run), max(0.0, ends - monotonic())) if accepted else f"run {run} had already ended"
+        for run, accepted in (done.items() if form == "table" else ())
+    ]
+    emit(form, {"cancelled": done}, lambda page: lines, [run for run, ended in done.items() if ended])
+    if unknown:
+        raise DidaError(NO_SUCH_RUN, ", ".join(problem.words[0] for problem in unknown), *unknown[0].words[1:])
+
+
+def _cancellation(run: Run, wait: float) -> str:
+    """Return how far an accepted cancellation has come after at most `wait` seconds."""
+    from dida.console.cancellation import ended, requested
+    from dida.protocols.wire.runs import final_phase
+
+    try:
+        outcome = run.outcome(wait, fetch=False)
+    except DidaError as problem:
+        return requested(run.id, problem)
+    return ended(run.id, final_phase(outcome.state, outcome.reason))
