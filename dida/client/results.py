@@ -42,6 +42,8 @@ class RunInfo(_Members):
     operators: list[str]
     size: int
     start: float
+    began: float | None
+    """When an open durable run last left its queue."""
     ms: float
     reason: str | None
     cause: str | None

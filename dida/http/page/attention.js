@@ -2,7 +2,7 @@
 import { get, listRuns } from "./api.js";
 import { callOf } from "./calls.js";
 import { h } from "./dom.js";
-import { age, cause, count, phaseOf, plural, took } from "./format.js";
+import { cause, count, elapsed, phaseOf, plural, took } from "./format.js";
 import { polled } from "./poll.js";
 import { link, runLink, runsLink, section, state, table } from "./ui.js";
 
@@ -45,8 +45,8 @@ export function inProgress(signal, onCounted) {
       schedules.filter((it) => it.last_outcome === "failed" && !it.paused).slice(0, SHOWN).map((it) => warning("The last finished run of schedule ", link("schedules", it.name), " failed.")),
       section("In progress",
         h("div", { className: "chips" }, totals.filter(([, total]) => total).map(([phase, total, label = phase]) => runsLink({ state: label === "scheduled" ? label : phase }, state(label), ` ${count(total)}`))),
-        table(["run", "state", "queue", "call:text code call", "details:text", "age:number"],
-          runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(phaseOf(run)), run.queue, callOf(run), cause(run), age(run.start)]), "Nothing is running or waiting.")),
+        table(["run", "state", "queue", "call:text code call", "details:text", "duration:number"],
+          runs.slice(0, SHOWN).map((run) => [runLink(run.run), state(phaseOf(run)), run.queue, callOf(run), cause(run), elapsed(run)]), "Nothing is running or waiting.")),
     ];
   }, { steady: true });
 }

@@ -20,7 +20,9 @@ export function took(ms) {
 }
 
 /** The distance of a time from now, in whole seconds. */
-export const age = (seconds) => took(1000 * Math.max(1, Math.round(Math.abs(now() - seconds))));
+const age = (seconds) => took(1000 * Math.max(1, Math.round(Math.abs(now() - seconds))));
+/** For how long an open run has been running, or else waiting in its queue. */
+export const elapsed = (run) => age((run.phase !== "queued" && run.began) || run.start);
 export const relative = (seconds) => (seconds > now() ? `in ${age(seconds)}` : `${age(seconds)} ago`);
 
 const CLOCK = new Intl.DateTimeFormat([], { timeStyle: "medium", hourCycle: "h23" });

@@ -2,7 +2,7 @@
 import { may } from "./actions.js";
 import { argumentsOf, callOf, nameOf } from "./calls.js";
 import { h, render } from "./dom.js";
-import { age, cause, phaseOf, time, took } from "./format.js";
+import { cause, elapsed, phaseOf, time, took } from "./format.js";
 import { canCancel, canRetry } from "./run-actions.js";
 import { visible } from "./text.js";
 import { runLink, runPath, state } from "./ui.js";
@@ -13,7 +13,7 @@ const MIN_ARGUMENTS = 12; // characters that fit after the longest name
 
 function duration(run) {
   if (run.state !== "going on") return took(run.ms);
-  return phaseOf(run) === "scheduled" ? "–" : age(run.start);
+  return phaseOf(run) === "scheduled" ? "–" : elapsed(run);
 }
 
 export const selectable = (run) => may("runner") && (canCancel(run) || canRetry(run));

@@ -4,7 +4,7 @@ import { get, path, search } from "./api.js";
 import { messageArguments, nameOf } from "./calls.js";
 import { shownOf } from "./masking.js";
 import { h, render } from "./dom.js";
-import { age, awaited, phaseOf, time, took } from "./format.js";
+import { awaited, elapsed, phaseOf, time, took } from "./format.js";
 import { polled } from "./poll.js";
 import { signalForms, toolbar } from "./run-actions.js";
 import { logView, publishedValues, streamView } from "./run-live.js";
@@ -72,7 +72,7 @@ function summary(run) {
     state: [state(phaseOf(run)), run.expected && tag("expected"), run.ignored && tag("ignored")],
     flow: run.flow && (run.remaining?.[0] ?? run.steps.map((step) => step.operator).join(" → ")),
     submitted: run.start > 0 && time(run.start),
-    elapsed: open && run.start > 0 && age(run.start),
+    elapsed: open && run.start > 0 && elapsed(run),
     duration: !open && took(run.ms || null),
     "code version": run.code ? link("operators", code(run.code)) : run.phase === "queued" ? "chosen at start" : "worker's folder",
     queue: run.queue && link("queues", run.queue),

@@ -187,8 +187,8 @@ export default function runs(main, { query, signal }) {
   async function refreshVisible() {
     for (const run of rows.draw().filter((each) => (each.parent && each.state === "going on") || each.phase === "queued" || each.stage)) {
       const asOf = performance.now();
-      const { state, phase, stage, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
-      learn([{ ...run, state, phase, stage, ms, reason, waiting_for, last_error }], asOf);
+      const { state, phase, stage, began, ms, reason, waiting_for, last_error } = await get(path`v1/runs/${run.run}`, signal).catch(() => run);
+      learn([{ ...run, state, phase, stage, began, ms, reason, waiting_for, last_error }], asOf);
     }
     if (shown.length) renew();
   }

@@ -548,4 +548,7 @@ class Backlog:
             return "the run before it" if key[0] else f"key {job.queue_key} in queue {settings.id}"
         if settings.rate and self._slots_taken < (settings.concurrency or threads):
             return f"the rate limit of queue {settings.id}"
-        return f"a free slot in queue {settings.id}"
+        if settings.concurrency and self._slots_taken >= settings.concurrency:
+            return f"a free slot in queue {settings.id}"
+        need = labels.need_of(job)
+        return "a free process of a worker" if need is not None and need.pool else "a free thread"
