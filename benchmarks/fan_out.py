@@ -24,6 +24,7 @@ def fan_out(bench: Bench) -> Iterator[Row]:
     yield from _beside_peers(bench)
     yield from _with_slow_syncs(bench)
     yield from _at_scale(bench)
+    yield _resumed(bench)
 
 
 def _beside_peers(bench: Bench) -> Iterator[Row]:
@@ -72,6 +73,18 @@ def _at_scale(bench: Bench) -> Iterator[Row]:
     what = f"a map of {bench.backlog:,}, CPU time for an item"
     yield Row(group=GROUP, what=what, dida=cpu, beside=(Beside(tenth, smaller_cpu, at_most(1.15)),))
     yield Row(group=GROUP, what="  the sender's memory", dida=peak, beside=(Beside(tenth, smaller_peak, at_most(1.1)),))
+
+
+def _resumed(bench: Bench) -> Row:
+    costs = []
+    for count in (bench.backlog, bench.backlog // 10):
+        with running("dida") as system:
+            system.measure("named_map", count)
+            before = _cpu(system)
+            system.measure("named_map", count)
+            costs.append(Figure(1000 * (_cpu(system) - before) / count, "ms"))
+    what = f"a resumed map of {bench.backlog:,} with item_key, CPU time for an item"
+    return Row(group=GROUP, what=what, dida=costs[0], beside=(Beside("a tenth as many", costs[1], at_most(1.15)),))
 
 
 def _cpu(system: Running) -> float:

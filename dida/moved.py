@@ -28,7 +28,7 @@ chains: scheduler.runs
 chains.activity: scheduler.runs.activity
 chains.adoption: scheduler.runs.adoption
 chains.archived: scheduler.runs.archived
-chains.arguments: scheduler.runs.arguments
+chains.arguments: protocols.wire.arguments
 chains.catalog: scheduler.runs.catalog
 chains.causes: scheduler.runs.causes
 chains.changes: scheduler.runs.changes
@@ -581,6 +581,7 @@ scheduler.presence: scheduler.server.presence
 scheduler.relayed: scheduler.server.relayed
 scheduler.results: scheduler.server.results
 scheduler.routing: scheduler.server.routing
+scheduler.runs.arguments: protocols.wire.arguments
 scheduler.turns: scheduler.core.turns
 scheduler.usage: scheduler.server.usage
 scheduler.verbs: scheduler.server.verbs

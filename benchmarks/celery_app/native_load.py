@@ -124,6 +124,13 @@ def peak_memory(count):
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 
+def named_map(count):
+    """Return the seconds of a map whose items have names. The second call with the same count resumes the first."""
+    began = time.perf_counter()
+    assert sum(echo.options(key=f"named-{count}").map(range(count), item_key=str)) == count * (count - 1) // 2
+    return time.perf_counter() - began
+
+
 if __name__ == "__main__":
     import native_load  # the workers know the task under this name
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+from collections.abc import Sized
 from itertools import count
 from pathlib import Path
 
@@ -61,8 +62,11 @@ def test_values_are_typed_and_in_order():
 
 
 def test_only_sized_inputs_give_a_length():
-    with pytest.raises(TypeError, match="has no length"):
+    assert isinstance(sized := square.map([]), Sized)
+    assert list(sized) == []
+    with pytest.raises(TypeError):
         len(results := square.map(iter([1])))
+    assert not isinstance(results, Sized)
     assert list(results) == [1]
 
 
@@ -387,3 +391,36 @@ def test_rolled_back_runs_of_an_outbox_share_one_wait():
         with pytest.raises(NoSuchRun, match="outbox"):
             drive(talk.ended(run, None))
     assert clock.seconds() == given_up_at
+
+
+def test_any_error_of_an_items_encoding_is_its_own(monkeypatch):
+    def encode(function, args, kwargs, original=map_window.encode_call):
+        return {}["field"] if args[0] == 3 else original(function, args, kwargs)
+
+    monkeypatch.setattr(map_window, "encode_call", encode)
+    assert [type(each) for each in square.map([2, 3, 4], return_exceptions=True)] == [int, KeyError, int]
+    results = square.map([2, 3, 4])
+    assert next(results) == 4
+    with pytest.raises(KeyError):
+        next(results)
+
+
+@dida.flow
+async def late_text(flow: dida.Flow, seconds: int) -> str:
+    await flow.sleep(seconds)
+    return "x" * 10_000
+
+
+def test_results_behind_a_slow_item_are_fetched_before_they_are_dropped(dida_client):
+    results = late_text.map([1000, 1, 2])
+    assert len(next(results)) == 10_000
+    assert dida_client.delete_runs(all=True) == 3
+    assert [len(each) for each in results] == [10_000] * 2
+
+
+def test_no_more_is_sent_while_too_much_is_unread(dida_client, monkeypatch):
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 45_000)
+    results = late_text.map([1000] + [1] * 20, concurrency=2)
+    next(results)
+    assert len(dida_client.runs().runs) == 6
+    assert len(list(results)) == 20

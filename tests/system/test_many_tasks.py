@@ -1,8 +1,11 @@
 """Bulks, maps and their results on real nodes."""
 
+import json
 import os
+import signal
 import subprocess
 import sys
+from subprocess import PIPE
 
 import pytest
 
@@ -48,6 +51,10 @@ def total(count: int) -> float:
 @dida.task(isolation="pool")
 def with_numpy() -> None:
     import numpy
+
+@dida.task(isolation="pool")
+def hold(seconds: float) -> None:
+    time.sleep(seconds)
 
 def send_bulk(count):
     with dida.bulk():
@@ -117,3 +124,81 @@ def test_nothing_is_lost_or_doubled_when_the_leader_and_a_sender_are_killed(proj
         assert bulk.wait(900) == 0
     assert project.notes("bulk") == list(range(count))
     assert sorted(project.notes("map")) == list(range(count))
+
+
+SUMMARIES = """
+import os, time
+from pathlib import Path
+import dida
+
+FIXED = False
+
+@dida.task(queue="afternoon", retries=0)
+def summarise(path: Path) -> str:
+    text = path.read_text()
+    while text == "slow" and not os.path.exists("go"):
+        time.sleep(0.02)
+    if text == "odd" and not FIXED:
+        raise ValueError("cannot read it")
+    with open("completed", "a") as completed:
+        completed.write(path.name + " ")
+    return text.upper()
+
+def start():
+    files = sorted(Path("files").iterdir())
+    print(*summarise.options(key="march").map(files, item_key=str, retry_failed=True, concurrency=12))
+"""
+
+
+FIX = "FIXED = True\n\n@dida.task\ndef fixed() -> None: ..."
+"""The new task shows when the workers have loaded it."""
+
+
+def test_a_batch_survives_an_afternoon(tmp_path):
+    texts = {f"files/{number:02}": {2: "odd", 5: "slow"}.get(number, f"t{number}") for number in range(30)}
+    config = CONFIG.replace("serial", "afternoon")
+    project = Project(write(tmp_path, {"dida.toml": config, "jobs.py": SUMMARIES, **texts}))
+
+    def start():
+        command = [sys.executable, "-c", "import jobs; jobs.start()"]
+        return subprocess.Popen(command, cwd=tmp_path, env=environment(), stdout=PIPE, stderr=PIPE, text=True)
+
+    def count(phase):
+        return len(json.loads(project.dida("runs", "--tag", "map=march", "--phase", phase, "-o", "json"))["runs"])
+
+    project.dida("up", "--detach", "--ports", str(free_port()))
+    try:
+        errors = start().communicate(timeout=120)[1]
+        assert "item 2 of summarise.map, summarise('files/02')" in errors
+        assert "dida cancel --tag map=march stops them" in errors
+
+        (tmp_path / "jobs.py").write_text(SUMMARIES.replace("FIXED = False", FIX))
+        until("the slow item holds the queue", lambda: count("done") == 4 and count("running") == 1)
+        project.dida("queue", "purge", "afternoon")
+        assert count("cancelled") >= 6
+        until("the fix is loaded", lambda: "fixed" in project.dida("tasks"))
+
+        (tmp_path / "files/01").unlink()
+        (tmp_path / "files/00a").write_text("new")
+        interrupted = start()
+        until("the purged items are back", lambda: count("cancelled") == count("failed") == 0)
+        interrupted.send_signal(signal.SIGINT)
+        assert "dida cancel --tag map=march stops them" in interrupted.communicate(timeout=120)[1]
+
+        (tmp_path / "go").touch()
+        output, errors = start().communicate(timeout=120)
+        files = sorted((tmp_path / "files").iterdir())
+        assert output.split() == [file.read_text().upper() for file in files], errors
+        assert "reuses earlier results" in errors
+        assert sorted((tmp_path / "completed").read_text().split()) == sorted(["01", *(file.name for file in files)])
+    finally:
+        project.dida("down", "--wait", "0")
+
+
+def test_a_run_blames_no_queue_without_limits_and_is_timed_from_its_start(project):
+    with dida.connect(project.url) as d:
+        runs = [d.options(durable=True).submit("hold", 600) for _ in range(8)]
+        until("the pool is full", lambda: len(d.runs(operator="hold", phase="running").runs) == 2)
+        assert runs[-1].status().waiting_for == "a free process of a worker"
+        assert all(run.began >= run.start for run in d.runs(operator="hold", phase="running").runs)
+    project.dida("cancel", "--task", "hold")

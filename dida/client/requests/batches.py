@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from dida.client.requests.run_calls import RELAY_TIMEOUT, RunCalls
 from dida.errors import DidaError, NoSuchRun, TimedOut, Unavailable, UnknownOutcome, UnknownVerb
 from dida.functions.origin import waiting_for
 from dida.protocols.wire.batches import MAX_RUNS, AwaitRuns, StartRuns
-from dida.protocols.wire.runs import Run
+from dida.protocols.wire.runs import EARLIER, Run
 
 GLANCE = 0.05
 """The seconds for which a question about a single run waits."""
@@ -29,13 +29,15 @@ class Stored(NamedTuple):
     ids: list[str]
     refusal: str = ""
     """The code of the error that the next run has got, if it has got one."""
+    earlier: Mapping[str, str] | None = None
+    """By id, the `Started.earlier` of those runs for which it is not empty."""
 
 
 def start_runs(talk: RunCalls, requests: Sequence[Run]) -> Call[Stored]:
     """Try once to store durable runs, which have ids. Raises DidaError."""
     deadline = min(talk.deadline, STANDBY_LOOK) if len(talk.nodes.schedulers) > 1 else talk.deadline
     reply = yield from talk._ask_scheduler(StartRuns(tuple(requests), deadline=deadline), talk.now())
-    return Stored(reply.object["runs"], reply.object.get("refused", ""))
+    return Stored(reply.object["runs"], reply.object.get("refused", ""), reply.object.get(EARLIER))
 
 
 class Awaiter:

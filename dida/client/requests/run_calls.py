@@ -33,6 +33,7 @@ from dida.protocols.wire.options import RunOptions, members_at, merged_options, 
 from dida.protocols.wire.run_ids import own_run
 from dida.protocols.wire.runs import (
     DONE,
+    EARLIER,
     MAX_DEADLINE,
     OUTCOME_DROPPED,
     CallInfo,
@@ -253,6 +254,7 @@ class RunCalls(BlobCalls):
             repeated, warning = reply.object.get("repeated", False), reply.object.get("warning", "")
             started = Started(reply.words[0], again, repeated, warning=warning, is_stored=again is None)
             started.is_queue_undeclared = UNDECLARED_QUEUE in reply.object
+            started.earlier = reply.object.get(EARLIER)
             return started
 
     def _pcs_of_leader(self) -> list[Address]:

@@ -61,8 +61,8 @@ class BatchSender:
         """How many of the next sends may be stored already."""
         self._has_batches = True
 
-    def store_first(self, sends: Iterable[Send], may_wait: bool = True) -> list[str]:
-        """Store the first few sends, and return the ids of their runs. Raises the error of the very first one.
+    def store_first(self, sends: Iterable[Send], may_wait: bool = True) -> Stored:
+        """Store the first few sends, and return their runs. Raises the error of the very first one.
 
         Unless it `may_wait`, it stores none while the system is away or full.
         """
@@ -71,7 +71,7 @@ class BatchSender:
         if not stored.ids and (may_wait or stored.refusal != errors.UNAVAILABLE):
             stored = Stored([self._send_alone(batch[0])])
         self.in_doubt = max(0, self.in_doubt - len(stored.ids))
-        return stored.ids
+        return stored
 
     def _try_batch(self, batch: list[Send]) -> Stored:
         try:

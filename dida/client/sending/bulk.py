@@ -146,7 +146,7 @@ class Bulk:
 
     def _store_first(self, sends: list[Send]) -> None:
         try:
-            count, problem = len(self._sender.store_first(sends)), None
+            count, problem = len(self._sender.store_first(sends).ids), None
         except Exception as caught:  # noqa: BLE001 - it is raised in the block
             count, problem = 0, caught
         with self._changed:

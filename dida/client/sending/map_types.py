@@ -23,13 +23,17 @@ class _Task(Protocol[F_co]):
     def _function(self) -> F_co: ...
 
 
-class _Raising(TypedDict, total=False):
+class _Options(TypedDict, total=False):
     concurrency: int | None
+    item_key: Callable[..., object] | None
+    retry_failed: bool
+
+
+class _Raising(_Options, total=False):
     return_exceptions: Literal[False]
 
 
-class _Returning(TypedDict, total=False):
-    concurrency: int | None
+class _Returning(_Options, total=False):
     return_exceptions: Required[bool]
 
 

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from math import inf
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from dida.blobs.references import PREFIX
 from dida.client import calls
@@ -16,14 +21,26 @@ from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Call, Conversation
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
+from dida.client.sending.map_notices import RelativePaths, log_open_runs, name_item
+from dida.client.sending.map_resuming import ENDED_EARLIER, UNSUCCESSFUL, Resumption
 from dida.client.sending.shared import follow_system
-from dida.errors import BadRequest, DidaError, IdInUse, InvalidValue, LineTooLong, NoSuchRun
+from dida.errors import (
+    BadRequest,
+    DidaError,
+    IdInUse,
+    InvalidValue,
+    LineTooLong,
+    NoSuchRun,
+    TimedOut,
+    Unavailable,
+    UnknownOutcome,
+)
 from dida.functions.definition import definition_of, encode_call
 from dida.functions.origin import check_send, open_bulk
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.batches import MAX_RUNS
 from dida.protocols.wire.grammar import SURROGATES
-from dida.protocols.wire.runs import Input
+from dida.protocols.wire.runs import MAP_TAG, CallInfo, Input, Run
 
 if TYPE_CHECKING:
     from dida.client.sync import Client
@@ -31,47 +48,64 @@ if TYPE_CHECKING:
 MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
-MAX_KEY = 190
+MAX_UNREAD_SIZE = 64 * 2**20
+"""The characters of results that may wait for their turn. Beyond that, no more items are read."""
 READING_TIME = 0.05
 """The seconds for which it reads a slow input before it sends what it has, and looks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
-"""The errors that concern only their own item."""
+"""The errors of DIDA that concern only their own item."""
+OUTAGES = (Unavailable, TimedOut, UnknownOutcome)
 
 
-class _Item:
-    __slots__ = ("has_ended", "input", "number", "output", "problem", "run", "send")
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-        self.input: Input | None = None
-        self.send: Send | None = None
-        self.run = Started("")
-        self.has_ended = False
-        self.output: str | None = None
-        self.problem: Exception | None = None
+class _Item(Struct, eq=False):
+    number: int
+    key: str | None = None
+    input: Input | None = None
+    send: Send | None = None
+    run: Started = field(default_factory=lambda: Started(""))
+    retry_refusal: str = ""
+    """Why `retry_failed` has left its earlier failure as it is."""
+    has_ended: bool = False
+    output: str | None = None
+    """Its output, if the news of its end has brought that."""
+    size: int = 0
+    """The characters of its result that have been fetched."""
+    problem: Exception | None = None
+    is_returned: bool = False
+    """True if `problem` is yielded instead of raised."""
 
 
 class MapWindow:
     """`members` are the run options. An error takes the place of its item, so the earlier results come first."""
 
     def __init__(
-        self, function: Callable[..., Any], members: Mapping[str, Any], concurrency: int, return_exceptions: bool
+        self,
+        name: str,
+        function: Callable[..., Any],
+        members: Mapping[str, Any],
+        resumption: Resumption,
+        concurrency: int,
+        return_exceptions: bool,
     ) -> None:
-        if (key := members.get("key")) is not None and not 0 < len(key) <= MAX_KEY:
-            raise BadRequest(f"the key of a map must have 1 to {MAX_KEY} characters, since each item adds its number")
+        self._name = name
         self._function = function
         self._result = definition_of(function).signature.result
         self._members = members
+        self._resumption = resumption
+        self._id = resumption.key or token_hex(5)
+        """The value of its items' tag."""
         self._concurrency = concurrency
-        self._returned: tuple[type[Exception], ...] = ITEM_ERRORS if return_exceptions else ()
+        self._returns_exceptions = return_exceptions
+        self._paths = RelativePaths(name, function)
         self._items: deque[_Item] = deque()
         """All that have not been taken, in order."""
         self._unsent: deque[_Item] = deque()
         self._unsent_size = 0
+        self._to_retry: deque[_Item] = deque()
         self._open: dict[Started, _Item] = {}
+        self._unread_size = 0
         self._count = 0
         self._has_input = True
-        self._input_problem: Exception | None = None
         self._read_at = self._reads_until = -inf
         self._is_input_slow = False
         """True if the last input alone has taken all the time for reading. Results then come first."""
@@ -93,11 +127,11 @@ class MapWindow:
     @property
     def _room(self) -> int:
         """Behind a slow item, others take the place of those that have ended. A slow reader holds the map up."""
-        if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE:
+        if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE or self._unread_size >= MAX_UNREAD_SIZE:
             return 0
         if self.has_result:
             return self._concurrency - len(self._items)
-        unfinished = len(self._open) + len(self._unsent)
+        unfinished = len(self._open) + len(self._unsent) + len(self._to_retry)
         return min(self._concurrency - unfinished, max(MAX_AHEAD, 2 * self._concurrency) - len(self._items))
 
     def begin_reading(self) -> bool:
@@ -120,61 +154,117 @@ class MapWindow:
         """Take the arguments of the next item. They are encoded at once, since their owner may change them."""
         item = self._new_item()
         try:
-            item.input = encode_call(self._function, args, {})[0]
-            str.encode(item.input.text)
-        except InvalidValue as problem:
-            self._fail(item, problem)
-        except UnicodeEncodeError:
-            self._fail(item, InvalidValue(f"the input has {SURROGATES}"))
+            item.input = self._encode(args)
+            item.key = self._resumption.key_of(item.number, args)
+        except Exception as problem:  # noqa: BLE001 - validators and item_key are the user's code
+            self._fail(item, problem, self._returns_exceptions)
         else:
             self._unsent.append(item)
             self._unsent_size += len(item.input.text)
+            self._paths.check(args)
+
+    def _encode(self, args: Sequence[Any]) -> Input:
+        try:
+            input = encode_call(self._function, args, {})[0]
+            str.encode(input.text)
+        except UnicodeEncodeError:
+            raise InvalidValue(f"the input has {SURROGATES}") from None
+        return input
 
     def end_input(self, problem: Exception | None = None) -> None:
         """Note that there are no more inputs, perhaps because reading them has failed."""
         self._has_input = False
         if problem is not None:
-            self._new_item().problem = self._input_problem = problem
-            self._items[-1].has_ended = True
+            item = self._new_item()
+            item.problem, item.has_ended = problem, True
 
     def _new_item(self) -> _Item:
         self._items.append(item := _Item(self._count))
         self._count += 1
         return item
 
-    def _fail(self, item: _Item, problem: Exception) -> None:
-        problem.add_note(f"This concerns item {item.number} of the map.")
-        item.problem, item.has_ended = problem, True
-        if not isinstance(problem, self._returned):
+    def _is_returned(self, problem: Exception) -> bool:
+        return self._returns_exceptions and isinstance(problem, ITEM_ERRORS)
+
+    def _fail(self, item: _Item, problem: Exception, is_returned: bool) -> None:
+        self._explain(item, problem, is_returned)
+        item.problem, item.has_ended, item.is_returned = problem, True, is_returned
+        if not is_returned:
             self._has_input = False
-            while self._unsent and self._unsent[-1].number > item.number:
-                self._unsent.pop()
+            for waiting in (self._unsent, self._to_retry):
+                while waiting and waiting[-1].number > item.number:
+                    waiting.pop()
+
+    def _explain(self, item: _Item, problem: Exception, is_returned: bool) -> None:
+        """Make an error say which item it concerns."""
+        if isinstance(problem, RunFailed) and problem.outcome is item.run.outcome:
+            advice = ""
+            if item.run.earlier in UNSUCCESSFUL:
+                advice = self._resumption.advice(item.retry_refusal, bool(problem.outcome.members.get("expected")))
+            name_item(problem, item.number, self._name, advice)
+            return
+        if isinstance(problem, IdInUse) and item.key is not None:
+            self._resumption.explain(problem, is_returned)
+        problem.add_note(f"This concerns item {item.number} of the map.")
 
     # --- sending --------------------------------------------------------------------------------
 
     @property
     def should_send(self) -> bool:
         """True if `send` has work to do."""
-        return bool(self._unsent) and not self._is_held_up
+        return bool(self._unsent or self._to_retry) and not self._is_held_up
 
     def send(self) -> None:
         """Store the items that have been read. It blocks. A full system holds it up while its own runs make room."""
         if bulk := open_bulk.get():
             bulk.flush()
         while self.should_send:
-            try:
-                ids = self._sender.store_first(self._sends(), may_wait=not self._open)
-            except (DidaError, InvalidValue) as problem:
-                self._fail(self._take_unsent(), problem)
-                continue
-            self._is_held_up = not ids
-            for id in ids:
-                item = self._take_unsent()
-                assert item.send is not None
-                request, item.send = item.send.request, None
-                item.run = Started(id, None if request.durable else request, result=self._result)
-                item.run.is_stored = request.durable
-                self._open[item.run] = item
+            if self._to_retry:
+                self._retry_first()
+            else:
+                self._store_first()
+
+    def _store_first(self) -> None:
+        try:
+            stored = self._sender.store_first(self._sends(), may_wait=not self._open)
+        except (DidaError, InvalidValue) as problem:
+            self._fail(self._take_unsent(), problem, self._is_returned(problem))
+            return
+
+        self._is_held_up = not stored.ids
+        for id, item in [(id, self._take_unsent()) for id in stored.ids]:
+            assert item.send is not None
+            request, item.send = item.send.request, None
+            earlier = item.run.earlier if stored.earlier is None else stored.earlier.get(id, "")
+            item.run = Started(id, None if request.durable else request, result=self._result, earlier=earlier)
+            item.run.is_stored = request.durable
+            self._on_stored(item)
+
+    def _on_stored(self, item: _Item) -> None:
+        try:
+            should_retry = self._resumption.should_retry(item.run.earlier)
+        except BadRequest as problem:
+            self._fail(item, problem, False)
+            return
+        if should_retry:
+            self._to_retry.append(item)
+        else:
+            self._open[item.run] = item
+
+    def _retry_first(self) -> None:
+        item = self._to_retry[0]
+        try:
+            with enqueuing.connected_for(self._function) as client:
+                item.retry_refusal = client._drive(self._resumption.retry(self.talk, item.run))
+        except DidaError as problem:
+            if self._open and isinstance(problem, OUTAGES):
+                self._is_held_up = True
+            else:
+                self._fail(self._to_retry.popleft(), problem, False)
+            return
+        if not item.retry_refusal:
+            item.run.earlier = ""
+        self._open[item.run] = self._to_retry.popleft()
 
     def _sends(self) -> list[Send]:
         """Return the first unsent items. An error is raised only when it is that of the very first."""
@@ -191,11 +281,12 @@ class MapWindow:
 
     def _send_for(self, item: _Item) -> Send:
         assert item.input is not None
-        key = None if self._members.get("key") is None else f"{self._members['key']}:{item.number}"
         input = enqueuing.stored_input(self.talk, self.client._drive, item.input)
-        request = self.talk.request(input, [self._function], key, "")
+        request = self.talk.request(input, [self._function], item.key, "")
+        call = replace(request.call or CallInfo(), map=self._id, map_start=self._resumption.start)
+        request = replace(request, call=call)
         check_send(request, has_key=request.retry)
-        return Send(self.client, request, partial(enqueuing.connected_for, self._function), enqueuing.start_alone)
+        return Send(self.client, request, partial(enqueuing.connected_for, self._function), partial(_start_alone, item))
 
     def _take_unsent(self) -> _Item:
         item = self._unsent.popleft()
@@ -220,33 +311,79 @@ class MapWindow:
         """Wait a while for any item to end, or only look if there are inputs to read."""
         runs = list(islice(self._open, MAX_RUNS))
         ended = (yield from self._awaiter.some_ended(runs, 0.0 if self._room > 0 else inf)) if runs else {}
-        for run, output in ended.items():
-            item = self._open.pop(run)
-            item.has_ended, item.output = True, output
+        items = [self._open.pop(run) for run in ended]
+        for item in items:
+            item.has_ended, item.output = True, ended[item.run]
+            item.size = len(item.output or "")
+            self._unread_size += item.size
         self._is_held_up = False
+
+        with suppress(*OUTAGES):  # `take` waits for the system
+            for item in items:
+                if item.output is None:
+                    yield from self._fetch(item)
+
+    def _fetch(self, item: _Item) -> Call[None]:
+        """Keep an item's outcome here, since the scheduler may drop it before its turn."""
+        try:
+            outcome = yield from self.talk.ended(item.run, 0.0)
+        except OUTAGES:
+            raise
+        except DidaError:  # `take` meets it again, in the item's turn
+            return
+        if outcome.reason:
+            item.size = len(outcome.reason) + sum(len(outcome.members.get(name, "")) for name in ("input", "traceback"))
+        else:
+            item.run.outcome = replace(outcome, members={})  # they have the input, and the output once more
+            item.size = len(outcome.output)
+        self._unread_size += item.size
 
     def take_at_once(self) -> list[Any]:
         """Return the value of the next item in a list, if that needs no request. Raises as `take` does."""
         item = self._items[0]
         if item.problem is None and (item.output is None or PREFIX in item.output):
             return []
-        self._items.popleft()
-        try:
-            if item.problem is not None:
+        self._take_item()
+        if item.problem is not None:
+            if not item.is_returned:
                 raise item.problem
+            return [item.problem]
+        try:
             return [self._result.decode(item.output or "", f"result of run {item.run.id}")]
-        except self._returned as problem:
-            if problem is self._input_problem:
-                raise
-            return [problem]
+        except Exception as problem:  # noqa: BLE001 - it is raised again unless it is to be yielded
+            return [self._as_value(item, problem)]
 
     def take(self) -> Call[Any]:
         """Return the value of the next item, which has ended, or raise its error."""
+        item = self._take_item()
         try:
-            return (yield from calls.value(self.talk, self._items.popleft().run, None))
-        except self._returned as problem:
-            return problem
+            return (yield from calls.value(self.talk, item.run, None))
+        except Exception as problem:  # noqa: BLE001 - it is raised again unless it is to be yielded
+            return self._as_value(item, problem)
+
+    def _take_item(self) -> _Item:
+        item = self._items.popleft()
+        self._unread_size -= item.size
+        return item
+
+    def _as_value(self, item: _Item, problem: Exception) -> Exception:
+        """Return an item's error if the map yields it, and raise it otherwise."""
+        is_returned = self._is_returned(problem)
+        self._explain(item, problem, is_returned)
+        if not is_returned:
+            raise problem
+        return problem
+
+    def on_left(self) -> None:
+        """Say which runs go on although nobody reads their results any more."""
+        if runs := {run.id for run in list(self._open) if run.earlier not in ENDED_EARLIER}:
+            log_open_runs(self._name, len(runs), self._members.get("tags", {}).get(MAP_TAG, self._id))
 
     def drive(self, call: Call[Any]) -> Any:
         """Return the result of a call, blocking."""
         return self.client._drive(follow_system(self.talk, self.client._drive, call))
+
+
+def _start_alone(item: _Item, client: Client, request: Run) -> str:
+    item.run = client._drive(client._talk.start(request, keep_id=request.durable))
+    return item.run.id

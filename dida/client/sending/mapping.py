@@ -4,17 +4,28 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator, Iterable, Mapping, Sequence, Sized
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+    Sized,
+)
 from contextvars import copy_context
 from functools import partial
 from threading import Lock, Timer, current_thread
-from typing import Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from weakref import finalize
 
 from dida.base.step_variables import current_attempt
 from dida.client.requests.streams import check_map_options
 from dida.client.sending import enqueuing
 from dida.client.sending.enqueuing import Function
+from dida.client.sending.map_resuming import Resumption
 from dida.client.sending.map_window import READING_TIME, MapWindow
 from dida.client.sending.shared import test_client
 from dida.errors import BadRequest, Unavailable
@@ -36,6 +47,8 @@ class _Map(ABC):
         iterables: Sequence[Any],
         concurrency: int | None,
         return_exceptions: bool,
+        item_key: Callable[..., object] | None = None,
+        retry_failed: bool = False,
     ) -> None:
         self._name = f"{function.__name__}.{self._method}"
         if not iterables:
@@ -44,15 +57,16 @@ class _Map(ABC):
             raise BadRequest(f"invalid concurrency {concurrency!r}: give a whole number of 1 or more")
         enqueuing.check_sender(function)
         check_map_options(members := enqueuing.members_of(options))
-        self._window = MapWindow(function, members, concurrency or DEFAULT_CONCURRENCY, return_exceptions)
+        resumption = Resumption(self._name, members, item_key, retry_failed)
+        concurrency = concurrency or DEFAULT_CONCURRENCY
+        self._window = MapWindow(self._name, function, members, resumption, concurrency, return_exceptions)
         self._iterables = iterables
         is_in_memory = all(type(each) in (list, tuple, range, set, dict) for each in iterables)
         self._meanwhile = _Meanwhile(self._window, may_block=not is_in_memory and test_client() is None)
         self._is_interrupted = False
         self._prepare()
-        caller = sys._getframe(2)
-        place = f"{caller.f_code.co_filename}, line {caller.f_lineno}"
-        self._warning = finalize(self, advise, NEVER_ITERATED.format(self._name, place))
+        self._warning = finalize(self, advise, NEVER_ITERATED.format(self._name, _place_of_caller()))
+        self._on_left = finalize(self, self._window.on_left)
 
     @abstractmethod
     def _prepare(self) -> None:
@@ -66,12 +80,11 @@ class _Map(ABC):
     def _on_end(self, reason: BaseException) -> None:
         self._meanwhile.stop()
         self._is_interrupted = not isinstance(reason, Exception)
+        self._on_left()
 
-    def __len__(self) -> int:
-        """Return the number of all items. Raises TypeError unless every input has a length."""
-        if not all(isinstance(each, Sized) for each in self._iterables):
-            raise TypeError(f"{self._name} has no length, because one of its inputs has none")
-        return min(map(len, self._iterables))
+    if TYPE_CHECKING:  # a type does not say whether the inputs have a length
+
+        def __len__(self) -> int: ...
 
     def __bool__(self) -> bool:
         return True
@@ -104,6 +117,7 @@ class Results(_Map, Generic[R]):
         """Send no more items. Those that have been sent go on."""
         self._warning.detach()
         self._values.close()
+        self._on_left()
 
 
 class AsyncResults(_Map, Generic[R]):
@@ -131,6 +145,39 @@ class AsyncResults(_Map, Generic[R]):
         """Send no more items. Those that have been sent go on."""
         self._warning.detach()
         await self._values.aclose()
+        self._on_left()
+
+
+class _WithLength:
+    """Only a map whose inputs all have a length may be `Sized`, since libraries take that as a promise."""
+
+    _iterables: Sequence[Any]
+
+    def __len__(self) -> int:
+        """Return the number of all items."""
+        return min(map(len, self._iterables))
+
+
+class SizedResults(_WithLength, Results[R]):
+    """The values of `task.map` over inputs that have a length."""
+
+
+class SizedAsyncResults(_WithLength, AsyncResults[R]):
+    """The values of `task.amap` over inputs that have a length."""
+
+
+def results_class(method: str, iterables: Sequence[Any]) -> type[_Map]:
+    """Return the class of what `map` or `amap` returns for these inputs."""
+    if all(isinstance(each, Sized) for each in iterables):
+        return SizedResults if method == "map" else SizedAsyncResults
+    return Results if method == "map" else AsyncResults
+
+
+def _place_of_caller() -> str:
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}, line {frame.f_lineno}"
 
 
 class _Meanwhile:

@@ -130,25 +130,34 @@ class Enqueuer(Generic[F_co]):
         amap: ClassVar[AsyncMapMethod]
     else:
 
-        def map(self, /, *iterables, concurrency=None, return_exceptions=False):
+        def map(self, /, *iterables, concurrency=None, return_exceptions=False, item_key=None, retry_failed=False):
             """Send a durable run for each item, and iterate over their values in order, as `Executor.map` does.
 
             There is an iterable for each parameter. They are read as you iterate, and at most `concurrency` runs are
-            open at once, by default 500. With the option `key`, item N has the key ``KEY:N``, so a repeat resumes.
+            open at once, by default 500.
+
+            With the option `key`, a repeat resumes. It recognises an item by the name that `item_key` returns for its
+            arguments, or else by its position. `retry_failed` runs those again that an earlier start has left failed.
 
             Raises an item's `RunFailed` when its turn comes, or yields it if you set `return_exceptions`.
             """
-            return _mapping().Results(self._function, self._options, iterables, concurrency, return_exceptions)
+            kind = _results_class("map", iterables)
+            return kind(
+                self._function, self._options, iterables, concurrency, return_exceptions, item_key, retry_failed
+            )
 
-        def amap(self, /, *iterables, concurrency=None, return_exceptions=False):
+        def amap(self, /, *iterables, concurrency=None, return_exceptions=False, item_key=None, retry_failed=False):
             """Like `map`, for ``async for``. The iterables may be asynchronous too."""
-            return _mapping().AsyncResults(self._function, self._options, iterables, concurrency, return_exceptions)
+            kind = _results_class("amap", iterables)
+            return kind(
+                self._function, self._options, iterables, concurrency, return_exceptions, item_key, retry_failed
+            )
 
 
-def _mapping() -> Any:
+def _results_class(method: str, iterables: tuple[Any, ...]) -> Any:
     from dida.client.sending import mapping
 
-    return mapping
+    return mapping.results_class(method, iterables)
 
 
 def _client() -> Any:

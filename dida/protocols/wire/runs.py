@@ -6,6 +6,7 @@ The verbs between the scheduler and its workers are in `dida.protocols.wire.chai
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from operator import attrgetter
 from typing import Annotated, ClassVar, Literal, NamedTuple, Self, get_args
 
@@ -61,6 +62,9 @@ OUTCOME_DROPPED = (
 )
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
+MAP_TAG = "map"
+EARLIER = "earlier"
+"""The member of a reply with the phase of a run that an earlier start of its map has left. It is empty for others."""
 
 
 class Input(NamedTuple):
@@ -99,6 +103,10 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Other operators whose arguments are in the input. A full list counts as having a sensitive one, if any exists."""
     shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
     """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
+    map: ClientId = ""
+    """For an item of `task.map`, the map's key or a generated id. Releases up to 0.9 ignore it."""
+    map_start: ClientId = ""
+    """Identifies one start of a map that has a key. The reply to such a run has the member EARLIER."""
 
     def vouches_for(self, operator: str) -> bool:
         """Return True if the operator's name cannot be misspelt, so a durable run waits for a worker that has it.
@@ -106,6 +114,11 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         Only a sender that has the function knows its file or its full name.
         """
         return self.awaits_operator or bool(self.full_name) or operator in self.files
+
+
+def shown_tags(tags: Mapping[str, str], call: CallInfo | None) -> Mapping[str, str]:
+    """Return a run's own tags together with that of its map, which takes none of their places and gives way to them."""
+    return {MAP_TAG: call.map, **tags} if call is not None and call.map else tags
 
 
 class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

@@ -13,13 +13,13 @@ from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
+from dida.protocols.wire.arguments import arguments_in
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.reasons import ReasonParts
 from dida.protocols.wire.records import Assignment, Step
-from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo
+from dida.protocols.wire.runs import DONE, FAILED, GOING_ON, CallInfo, shown_tags
 from dida.protocols.wire.sensitive import HIDDEN, without_messages
-from dida.scheduler.runs.arguments import arguments_in
 from dida.scheduler.runs.causes import Cause, cause_of
 from dida.scheduler.runs.pools import NO_FREE_PROCESS
 from dida.scheduler.runs.run_record import MAX_SHOWN, RunRecord, cut
@@ -177,7 +177,7 @@ class RunView(Struct, frozen=True):
             run,
             run.current if state == GOING_ON else None,
             failure,
-            tags=run.tags,
+            tags=shown_tags(run.tags, run.call),
             step_context=context,
             call=run.call or NO_CALL,
             ended=0.0 if state == GOING_ON else run.start + run.ms / 1000,
@@ -295,6 +295,7 @@ def summary(run: RunView) -> dict[str, object]:
         "size": len(run.chain),
         "start": run.start,
         "ms": run.ms,
+        **({"began": run.began} if run.began and run.state == GOING_ON else {}),
         **({"reason": cut(run.failure.reason, MAX_REASON)} if run.failure else {}),
         **_optional(run),
     }

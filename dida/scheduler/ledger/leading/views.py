@@ -14,7 +14,7 @@ from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.hidden_errors import FAILED_COMPENSATION
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment
-from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns
+from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns, shown_tags
 from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import is_waiting
@@ -98,7 +98,7 @@ class Views:
             and wanted.queue in (None, job.queue)
             and wanted.sent_by in (None, job.call and job.call.sent_by)
             and (wanted.operator is None or wanted.operator in job.operators)
-            and (not wanted.tags or wanted.tags.items() <= job.option("tags").items())
+            and (not wanted.tags or wanted.tags.items() <= shown_tags(job.option("tags"), job.call).items())
             and (
                 not job.parent
                 or phase in (WAITING, PARKED)
@@ -135,7 +135,7 @@ class Views:
             execution=child,
             current=chain[position] if position < len(chain) and phase not in ENDED else None,
             began=job.began,
-            tags=job.option("tags"),
+            tags=shown_tags(job.option("tags"), job.call),
             call=as_sensitive(job.call) if jobs.sensitivity.covers(job) else job.call or NO_CALL,
             has_sensitive_error=failure is not None and failure.sensitive,
             last_error=wait.error if wait else "",

@@ -1,0 +1,78 @@
+"""What a map tells its user: which item has failed, which runs go on without it, and which paths may be mistaken."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from inspect import unwrap
+from pathlib import Path, PurePath
+from typing import Any
+
+from dida.base.masking import masked_to_fit
+from dida.client.outcomes import RunFailed
+from dida.functions.warnings import log_warning
+from dida.machine.project.locate import project_near
+from dida.protocols.wire.arguments import arguments_in, shortened
+from dida.protocols.wire.runs import MAP_TAG
+
+MAX_SHOWN = 200
+"""The most characters of an item's arguments in its error."""
+
+
+def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> None:
+    """Begin an error's message with its item. With `advice`, it is the failure of an earlier start."""
+    members = problem.outcome.members
+    parts = [f"item {number} of {map_name}"]
+    if not members.get("sensitive") and (arguments := _arguments(members)):
+        parts.append(map_name.rpartition(".")[0] + arguments)
+    if advice:
+        parts.append(f"failed in an earlier start ({advice})")
+    problem.args = (f"{', '.join(parts)}: {problem}",)
+
+
+def _arguments(members: Mapping[str, Any]) -> str:
+    form = members.get("input_form", [""])[0]
+    return shortened(masked_to_fit(arguments_in(members.get("input", ""), form), MAX_SHOWN), MAX_SHOWN)
+
+
+def log_open_runs(map_name: str, count: int, tag: str) -> None:
+    """Say that a map has ended while that many of its runs were open, as far as it knows."""
+    command = f"dida cancel --tag {shlex.quote(f'{MAP_TAG}={tag}')}"
+    if count == 1:
+        log_warning(f"{map_name} was left while 1 run was open, which goes on: {command} stops it")
+    else:
+        log_warning(f"{map_name} was left while {count:,} runs were open, which go on: {command} stops them")
+
+
+class RelativePaths:
+    """Warns once if a relative `Path` means another file to the workers, which run in the project's directory."""
+
+    def __init__(self, map_name: str, function: Callable[..., Any]) -> None:
+        self._map_name = map_name
+        self._function = function
+        self._has_seen_one = False
+
+    def check(self, args: Sequence[Any]) -> None:
+        """Look at an item's arguments, and at the first element of each list among them."""
+        if self._has_seen_one:
+            return
+        for argument in args:
+            value = argument[0] if type(argument) in (list, tuple) and argument else argument
+            if isinstance(value, PurePath) and not value.is_absolute():
+                self._has_seen_one = True
+                self._warn_if_elsewhere()
+                return
+
+    def _warn_if_elsewhere(self) -> None:
+        code = getattr(unwrap(self._function), "__code__", None)
+        try:
+            project = project_near(os.path.dirname(code.co_filename) if code else "")
+            here = Path.cwd()
+        except OSError:  # the working directory is gone
+            return
+        if project is not None and project != here:
+            log_warning(
+                f"{self._map_name} has got a relative Path, which the workers look up in {project},"
+                f" not in {here}: pass path.resolve() if you mean a file here"
+            )

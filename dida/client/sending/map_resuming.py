@@ -1,0 +1,108 @@
+"""The keys of a map's items, and what the map does about the runs that an earlier start has left under them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import blake2b
+from secrets import token_urlsafe
+from typing import Any
+
+from dida.client.outcomes import Started
+from dida.client.requests.conversation import Call, Conversation
+from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun
+from dida.functions.encoding import encode
+from dida.functions.warnings import log_warning
+from dida.protocols.wire.durable import Retry
+
+MAX_KEY = 190
+MAX_PREFIX = 160
+"""The most characters of the map's key that begin the key of a named item. Its digest covers all of them."""
+UNSUCCESSFUL = ("failed", "cancelled")
+ENDED_EARLIER = ("done", "dropped", *UNSUCCESSFUL)
+
+REUSING = (
+    "{name} resumes the key {key!r}, and reuses earlier results, which may come from older code:"
+    " a new key computes them anew"
+)
+SHIFTED = (
+    "the inputs of the map have changed or moved since an earlier start with this key:"
+    " name them with item_key, or use a new key"
+)
+RENAMED = "item_key gives this name to an item with other arguments: make the names unique, or use a new key"
+TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida retry --failed"
+
+
+class Resumption:
+    """One start of the map `name`. `members` are its run options, and without a `key` it resumes nothing."""
+
+    def __init__(
+        self, name: str, members: Mapping[str, Any], item_key: Callable[..., object] | None, retry_failed: bool
+    ) -> None:
+        self.key: str | None = members.get("key")
+        if self.key is not None and not 0 < len(self.key) <= MAX_KEY:
+            raise BadRequest(f"the key of a map must have 1 to {MAX_KEY} characters, since each item adds its number")
+        if item_key is not None and not callable(item_key):
+            raise TypeError("item_key must be a function that takes an item's arguments and returns its name")
+        if self.key is None and (item_key is not None or retry_failed):
+            argument = "retry_failed" if item_key is None else "item_key"
+            raise BadRequest(f"{argument} needs the key of the map: write .options(key=...) before it")
+        if retry_failed and not members["durable"]:
+            raise BadRequest("retry_failed needs durable runs: leave out durable=False")
+
+        self.start = token_urlsafe(9) if self.key is not None else ""
+        """Identifies this start, so that the scheduler can tell its runs and its retries from earlier ones."""
+        self._name = name
+        self._item_key = item_key
+        self._retries_failed = retry_failed
+        self._logged: set[str] = set()
+
+    def key_of(self, number: int, args: Sequence[Any]) -> str | None:
+        """Return an item's idempotency key. Raises what `item_key` raises."""
+        if self.key is None:
+            return None
+        if self._item_key is None:
+            return f"{self.key}:{number}"
+
+        if (name := self._item_key(*args)) is None:
+            raise InvalidValue("item_key has returned None: return the item's name")
+        text = f"{len(self.key)}:{self.key}{encode(name, 'the name that item_key has returned')}"
+        digest = blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()
+        return f"{self.key[:MAX_PREFIX]}/{digest}"  # a positional key ends with a colon and digits
+
+    def should_retry(self, earlier: str | None) -> bool:
+        """Take what the scheduler has said about an item's run, as in `Started.earlier`. Raises BadRequest."""
+        if earlier is None and self._retries_failed:
+            raise BadRequest(TOO_OLD)
+        if self._retries_failed and earlier in UNSUCCESSFUL:
+            return True
+        if earlier:
+            self._log_once(REUSING.format(name=self._name, key=self.key))
+        return False
+
+    def retry(self, talk: Conversation, run: Started) -> Call[str]:
+        """Retry the run of an earlier start. Return why it stays as it is, or an empty string. Raises DidaError."""
+        try:
+            if (yield from talk.progress(run.id, 0.0, fetch=False)).get("expected"):
+                return "its error is expected"
+            yield from talk.ask_leader(Retry(run.id, id=self.start))
+        except (BadRequest, NoSuchRun) as refusal:
+            return refusal.words[-1]
+        return ""
+
+    def advice(self, refusal: str, is_expected: bool) -> str:
+        """Say what becomes of a failure that an earlier start has left."""
+        if is_expected:
+            return "retry_failed leaves expected errors as they are"
+        return f"retry_failed was refused: {refusal}" if refusal else "retry_failed=True runs it again"
+
+    def explain(self, problem: IdInUse, is_returned: bool) -> None:
+        """Replace the scheduler's advice with that for a map. It is logged if the error may never be looked at."""
+        advice = SHIFTED if self._item_key is None else RENAMED
+        problem.words = (*problem.words[:-1], f"{problem.words[-1].partition(': ')[0]}: {advice}")
+        if is_returned:
+            self._log_once(f"{self._name} yields IdInUse, because {advice}")
+
+    def _log_once(self, text: str) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            log_warning(text)
