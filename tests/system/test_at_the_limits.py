@@ -37,7 +37,7 @@ def get_code(loader, name, original=SourceFileLoader.get_code):
 SourceFileLoader.get_code = get_code
 """
 TASKS = """
-import asyncio, os, threading
+import asyncio, os, threading, time
 import dida
 
 everybody = threading.Barrier(20, timeout=10)
@@ -45,6 +45,13 @@ everybody = threading.Barrier(20, timeout=10)
 @dida.task
 def text(size: int, random: int) -> str:
     return os.urandom(random // 2).hex().ljust(size)
+
+@dida.task
+def after(others: int, size: int) -> str:
+    while len(os.listdir("ended")) < others:
+        time.sleep(0.05)
+    open(f"ended/{os.urandom(8).hex()}", "x").close()
+    return os.urandom(size // 2).hex()
 
 @dida.task(retries=0)
 def fail(ballast: str) -> None:
@@ -98,6 +105,7 @@ class Daemons:
         self._variables = {"PYTHONPATH": os.pathsep.join([str(tree), str(folder / "site")])}
         self._scheduler = ""
         write(folder, {"site/sitecustomize.py": SMALLER_LIMITS, "operators/jobs.py": TASKS})
+        (folder / "ended").mkdir()
 
     def node(self, role, id, options):
         port = free_port()
@@ -166,3 +174,45 @@ def test_twenty_runs_meet_in_the_threads_of_asyncio(daemons):
     daemons.start(worker="--executor-threads 32" * (daemons.release == "now"))
     met = daemons.run("result = sum(map(succeeds, [meet.enqueue(number) for number in range(20)]))")
     assert (met == 20) == (daemons.release != "0.9.0" or os.cpu_count() >= 16), met
+
+
+with_maps = pytest.mark.parametrize("code", ["now", pytest.param("0.9.0", marks=pytest.mark.release)], indirect=True)
+
+
+@with_maps
+def test_a_map_keeps_the_results_that_fill_the_room_behind_a_slow_item(daemons):
+    daemons.start()
+    program = """
+results = after.map([200] + [0] * 200, [50_000] * 201, concurrency=4, return_exceptions=True)
+result = sum(isinstance(each, Exception) for each in results)
+"""
+    lost = daemons.run(program)
+    assert (lost == 0) == (daemons.release != "0.9.0"), lost
+
+
+@with_maps
+def test_a_map_and_its_resumption_get_through_a_full_backlog(daemons):
+    daemons.start(scheduler="--max-backlog 10")
+    program = """
+keyed = text.options(key="march")
+result = [sum(map(len, keyed.map(range(count), [0] * count))) for count in (100, 200)]
+"""
+    assert daemons.run(program) == [sum(range(100)), sum(range(200))]
+
+
+def test_a_storage_whose_memory_is_full_keeps_its_records_and_works_again_after_a_delete(daemons):
+    daemons.start(storage="--max-memory 100M --data data")
+    program = """
+written = []
+try:
+    while len(written) < 1000:
+        d.storage.write(f"key/{len(written)}", os.urandom(100_000).hex())
+        written.append(f"key/{len(written)}")
+except DidaError:
+    pass
+kept = sum(len(d.storage.read(key).value) == 200_000 for key in written)
+for key in written:
+    d.storage.delete(key)
+result = [10 < len(written) < 1000, kept == len(written), succeeds(text.enqueue(1, 0))]
+"""
+    assert daemons.run(program) == [True] * 3
