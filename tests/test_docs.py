@@ -808,6 +808,14 @@ def test_status_is_explained(conversed: Place) -> None:
             assert set(netcat.ask_object("status")) <= explained, port
 
 
+def test_the_fields_that_the_verdict_reads_are_explained():
+    source = (ROOT / "dida/client/requests/health.py").read_text()
+    read = set(re.findall(r'node(?:\.get\(|\[)"(\w+)"', source)) | set(
+        re.findall(r'"(\w+)" (?:not )?in node\b', source)
+    )
+    assert {"stalls", "stopping", "is_open"} <= read <= set(re.findall(r"`(\w+)`", STATUS.read_text()))
+
+
 def test_nothing_installs_dida_by_name():
     """The package of that name on PyPI is another project."""
     for path in (*DOCUMENTS, *ROOT.glob("examples/*/*.md"), *ROOT.glob("dida/**/*.py"), *ROOT.glob("benchmarks/*.py")):
