@@ -29,14 +29,14 @@ PUBLISHED = {
         use-a-cluster use-from-python watch-a-system write-a-client write-a-script
         """,
     "reference": """
-        agents app backups celery cli client clusters compatibility configuration console dashboard dask-and-ray
-        deployments django environment errors flows functions glossary guarantees history http large-values limits live
-        metrics monitoring operators options performance protocol python queues records security server sql status
-        task-options tasks testing upgrading worker workflows
+        agents app backups celery cli client clusters compatibility configuration console daemons dashboard
+        dask-and-ray deployments django environment errors flows functions glossary guarantees history http large-values
+        limits live metrics monitoring operators operators-directory options performance protocol python queues records
+        security server sql status task-options tasks testing upgrading upgrading-older worker workflows
         """,
     "tutorial": "puppetmaster telnet web-shop",
 }
-"""The pages of all releases up to 0.9.0, by folder."""
+"""The pages of all releases up to 0.10.0, by folder."""
 
 
 def test_a_published_page_exists_or_redirects():

@@ -42,7 +42,8 @@ defaults = "{defaults}"
 celery = "orders:app"
 fork = true
 """
-PREVIOUS_DEFAULTS = PREVIOUS.version.removesuffix(".0")
+PREVIOUS_DEFAULTS = "0.8"
+"""The latest level that the previous release knows."""
 RESULTS_READ = 2000
 """How many of the old results are read after the upgrade, evenly spread over their age."""
 READ = """
