@@ -93,7 +93,7 @@ class Started(Struct, eq=False, weakref=True):
     is_overdue: bool = False
     """True once a wait for many runs has given up on its outbox row, so reading its result need not wait again."""
     earlier: str | None = None
-    """For an item of a map with a key, the reply's `dida.protocols.wire.runs.EARLIER`. Older schedulers give none."""
+    """For an item of a map, the reply's `dida.protocols.wire.runs.EARLIER`. Older schedulers give none."""
 
 
 def may_have_begun(problem: DidaError) -> bool:

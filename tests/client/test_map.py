@@ -424,3 +424,15 @@ def test_no_more_is_sent_while_too_much_is_unread(dida_client, monkeypatch):
     next(results)
     assert len(dida_client.runs().runs) == 6
     assert len(list(results)) == 20
+
+
+def test_an_input_that_only_seems_to_have_a_length_gives_none():
+    class ProgressBar:
+        def __iter__(self):
+            yield 2
+
+        def __len__(self):
+            raise TypeError
+
+    results = square.map(ProgressBar())
+    assert (isinstance(results, Sized), list(results)) == (False, [4])

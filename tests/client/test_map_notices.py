@@ -124,3 +124,8 @@ def test_a_relative_path_outside_the_projects_directory_is_logged_once(
     monkeypatch.chdir(tmp_path / directory)
     assert list(name_of.map([Path(path)] * 3)) == ["a"] * 3
     assert sum("relative Path" in message for message in caplog.messages) == warnings
+
+
+def test_the_reference_of_a_large_argument_is_not_shown_as_its_value():
+    [error] = parse.map(["x" * 2 * 2**20], return_exceptions=True)
+    assert str(error).startswith("item 0 of parse.map: ")

@@ -10,6 +10,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from dida.base.masking import masked_to_fit
+from dida.blobs.references import value_reference
 from dida.client.outcomes import RunFailed
 from dida.functions.warnings import log_warning
 from dida.machine.project.locate import project_near
@@ -32,17 +33,21 @@ def name_item(problem: RunFailed, number: int, map_name: str, advice: str) -> No
 
 
 def _arguments(members: Mapping[str, Any]) -> str:
-    form = members.get("input_form", [""])[0]
-    return shortened(masked_to_fit(arguments_in(members.get("input", ""), form), MAX_SHOWN), MAX_SHOWN)
+    input, form = members.get("input", ""), members.get("input_form", [""])[0]
+    if value_reference(input):
+        return ""
+    return shortened(masked_to_fit(arguments_in(input, form), MAX_SHOWN), MAX_SHOWN)
 
 
-def log_open_runs(map_name: str, count: int, tag: str) -> None:
-    """Say that a map has ended while that many of its runs were open, as far as it knows."""
-    command = f"dida cancel --tag {shlex.quote(f'{MAP_TAG}={tag}')}"
+def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
+    """Say that a map has ended while that many of its runs were open, as far as it knows. They may have no `tag`."""
+    runs, them = f"{count:,} runs were open, which go on", "them"
     if count == 1:
-        log_warning(f"{map_name} was left while 1 run was open, which goes on: {command} stops it")
-    else:
-        log_warning(f"{map_name} was left while {count:,} runs were open, which go on: {command} stops them")
+        runs, them = "1 run was open, which goes on", "it"
+    advice = f"dida runs --state running lists {them}"
+    if tag is not None:
+        advice = f"dida cancel --tag {shlex.quote(f'{MAP_TAG}={tag}')} stops {them}"
+    log_warning(f"{map_name} was left while {runs}: {advice}")
 
 
 class RelativePaths:

@@ -28,7 +28,10 @@ SHIFTED = (
     "the inputs of the map have changed or moved since an earlier start with this key:"
     " name them with item_key, or use a new key"
 )
-RENAMED = "item_key gives this name to an item with other arguments: make the names unique, or use a new key"
+RENAMED = (
+    "this key has an item of that name whose arguments are encoded differently, or which belongs to another task:"
+    " make the names unique, or use a new key"
+)
 TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida retry --failed"
 
 

@@ -245,7 +245,7 @@ class MapWindow:
             should_retry = self._resumption.should_retry(item.run.earlier)
         except BadRequest as problem:
             self._fail(item, problem, False)
-            return
+            should_retry = False
         if should_retry:
             self._to_retry.append(item)
         else:
@@ -376,8 +376,12 @@ class MapWindow:
 
     def on_left(self) -> None:
         """Say which runs go on although nobody reads their results any more."""
-        if runs := {run.id for run in list(self._open) if run.earlier not in ENDED_EARLIER}:
-            log_open_runs(self._name, len(runs), self._members.get("tags", {}).get(MAP_TAG, self._id))
+        runs = {run.id: run for run in list(self._open) if run.earlier not in ENDED_EARLIER}
+        if not runs:
+            return
+        is_scheduler_older = any(run.is_stored and run.earlier is None for run in runs.values())
+        tag = self._members.get("tags", {}).get(MAP_TAG, None if is_scheduler_older else self._id)
+        log_open_runs(self._name, len(runs), tag)
 
     def drive(self, call: Call[Any]) -> Any:
         """Return the result of a call, blocking."""

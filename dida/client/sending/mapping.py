@@ -168,9 +168,22 @@ class SizedAsyncResults(_WithLength, AsyncResults[R]):
 
 def results_class(method: str, iterables: Sequence[Any]) -> type[_Map]:
     """Return the class of what `map` or `amap` returns for these inputs."""
-    if all(isinstance(each, Sized) for each in iterables):
+    if all(map(_has_length, iterables)):
         return SizedResults if method == "map" else SizedAsyncResults
     return Results if method == "map" else AsyncResults
+
+
+def _has_length(items: object) -> bool:
+    """A progress bar around a generator is `Sized`, and yet has no length."""
+    if not isinstance(items, Sized):
+        return False
+    if isinstance(items, AsyncIterable):  # asking a QuerySet would block the event loop
+        return True
+    try:
+        len(items)
+    except Exception:  # noqa: BLE001 - iterating may work all the same
+        return False
+    return True
 
 
 def _place_of_caller() -> str:

@@ -104,9 +104,12 @@ class CallInfo(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     shape: Annotated[str, msgspec.Meta(max_length=MAX_SHAPE)] = ""
     """How the call was written (`dida.functions.call_shapes`). Releases up to 0.7 send none, and ignore it."""
     map: ClientId = ""
-    """For an item of `task.map`, the map's key or a generated id. Releases up to 0.9 ignore it."""
+    """For an item of `task.map`, the map's key or a generated id. The reply then has the member EARLIER.
+
+    Releases up to 0.9 ignore it.
+    """
     map_start: ClientId = ""
-    """Identifies one start of a map that has a key. The reply to such a run has the member EARLIER."""
+    """Identifies one start of a map that has a key."""
 
     def vouches_for(self, operator: str) -> bool:
         """Return True if the operator's name cannot be misspelt, so a durable run waits for a worker that has it.
