@@ -436,3 +436,8 @@ def test_an_input_that_only_seems_to_have_a_length_gives_none():
 
     results = square.map(ProgressBar())
     assert (isinstance(results, Sized), list(results)) == (False, [4])
+
+
+def test_inputs_that_have_been_sent_make_room_for_more(monkeypatch):
+    monkeypatch.setattr(map_window, "MAX_UNSENT_SIZE", 10)
+    assert list(length.map(["x" * 20] * 3)) == [20] * 3

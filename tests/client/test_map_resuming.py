@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 import dida
-from dida.errors import BadRequest, IdInUse
+from dida.client.sending.map_resuming import Resumption
+from dida.errors import BadRequest, IdInUse, Unavailable
 from dida.scheduler.ledger import ledger
 
 pytestmark = pytest.mark.usefixtures("dida_client")
@@ -173,3 +174,26 @@ def test_no_tag_is_recommended_that_an_older_scheduler_has_ignored(caplog, monke
     with suppress(BadRequest):
         next(nap.options(key=key).map([1, 100], retry_failed=key is not None))
     assert "dida runs --state running lists" in caplog.messages[-1]
+
+
+def test_a_result_that_this_start_has_retried_is_not_called_an_earlier_one(caplog):
+    broken.add(2)
+    list(march.map([2], item_key=str, return_exceptions=True))
+    broken.clear()
+    caplog.clear()
+    assert list(march.map([2, 2], item_key=str, retry_failed=True, concurrency=1)) == [4, 4]
+    assert (executed, caplog.messages) == ([2, 2], [])
+
+
+def test_a_retry_that_meets_an_outage_is_repeated_while_other_items_are_open(monkeypatch):
+    broken.add(2)
+    list(march.map([2], item_key=str, return_exceptions=True))
+    broken.clear()
+    retry = Resumption.retry
+
+    def fail_once(*args):
+        monkeypatch.setattr(Resumption, "retry", retry)
+        raise Unavailable("no scheduler leads")
+
+    monkeypatch.setattr(Resumption, "retry", fail_once)
+    assert list(march.map([3, 2], item_key=str, retry_failed=True)) == [9, 4]
