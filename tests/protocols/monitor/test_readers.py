@@ -1,11 +1,15 @@
 """How monitoring begins and ends, and what happens to a reader that is slow."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
+from twisted.internet.defer import Deferred
 
-from dida.protocols.monitor.audience import MAX_READERS
+from dida.errors import FORBIDDEN, Unavailable
+from dida.protocols.monitor.audience import CHECK_INTERVAL, MAX_READERS
 from dida.protocols.monitor.readers import MAX_UNREAD, PATIENCE
+from dida.protocols.wire.messages import Error, Read
 from tests.support.monitored import Group
 
 READ = ["client -> s1  read a", "s1 -> client  error no-such-record: a"]
@@ -105,3 +109,35 @@ def test_a_poll_ends_empty_at_its_deadline_and_a_poller_that_stops_is_dropped(gr
     assert [events_of(line) for line in poller.take()] == [{"events": [], "skipped": 0}]
     group.network.run(PATIENCE + 2)
     assert not poller.is_open
+
+
+def forbid(session):
+    session.server.visit = Mock(granted=frozenset(), refusal=lambda request: Error(FORBIDDEN, ("revoked",)))
+
+
+@pytest.mark.parametrize("tag", ["", "#1 "])
+def test_it_is_refused_without_the_permission(group, tag):
+    forbid(stranger := group.connect("s1"))
+    assert stranger.ask(f"{tag}monitor") == [f"{tag}error forbidden revoked"]
+    assert not group.nodes["s1"].recorder.is_on
+
+
+@pytest.mark.parametrize("tag", ["", "#1 "])
+def test_it_ends_when_the_permission_is_lost(group, tag):
+    reader = group.connect("s1")
+    reader.ask(tag + 'monitor records {"deadline":30}')
+    forbid(reader)
+    group.network.run(2 * CHECK_INTERVAL)
+    read(group)
+    assert reader.take() == [f"{tag}error forbidden revoked"]
+    assert not group.nodes["s1"].recorder.is_on
+
+
+def test_a_late_error_reaches_both_the_monitor_and_the_client(group):
+    monitor, work, problems = group.monitor("s1"), Deferred(), []
+    answer = group.nodes["s1"].recorder.serve(group.connect("s1").server, None, Read("a"), lambda request: work)
+    answer.addErrback(lambda failure: problems.append(failure.value))
+    work.errback(problem := Unavailable("later"))
+    group.network.run(1)
+    assert problems == [problem]
+    assert monitor.take() == ["client -> s1  read a", "s1 -> client  error unavailable: later"]

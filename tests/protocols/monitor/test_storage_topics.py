@@ -118,3 +118,21 @@ def test_a_bug_in_a_description_does_not_affect_the_request(monkeypatch):
     assert [group.ask("s1", "read a") for _ in range(2)] == ["error no-such-record a"] * 2
     assert monitor.take() == ["s1  cannot describe a message: see this node's log"] * 2
     assert len(failures) == 1
+
+
+def test_an_error_about_the_ledger_shows_only_its_code(group):
+    monitor = group.monitor("s1", "records pings")
+    assert "SECRET" in group.ask("s1", "ledger-read Run/SECRET")
+    lines = monitor.take()
+    assert "s1 -> client  error no-such-record" in lines
+    assert "SECRET" not in "".join(lines)
+
+
+def test_a_row_of_the_ledger_is_not_shown_when_its_home_is_asked_for_it(group):
+    group.ask("s1", 'ledger-commit {"checks":{},"writes":{"Run/r1":"SECRET"}}')
+    monitors = [group.monitor(id, "commit") for id in group.nodes]
+    for id in group.nodes:
+        assert "SECRET" in group.ask(id, 'ledger-read Run/r1 {"latest":true}')
+    text = "\n".join(line for monitor in monitors for line in monitor.take())
+    assert "forward" in text
+    assert "SECRET" not in text

@@ -41,3 +41,19 @@ def test_an_unknown_failpoint_is_refused(group):
 
 def test_the_gateway_relays_neither_it_nor_a_monitor():
     assert not {"crash-at", "monitor"} & relay.VERBS.keys()
+
+
+def test_it_stays_armed_when_another_is_disarmed(group, deaths):
+    staying, leaving = group.connect("s1"), group.connect("s1")
+    for console in (staying, leaving):
+        console.ask("crash-at gossip.send")
+    leaving.transport.loseConnection()
+    group.network.run(1)
+    group.ask("s1", "write a 1")
+    assert deaths == ["gossip.send"]
+
+
+def test_a_node_that_has_reported_its_crash_executes_nothing_more(group):
+    group.nodes["s1"].recorder.note_crash("crashes at gossip.send")
+    assert group.connect("s1").ask("write a 1") == []
+    assert group.ask("s2", "read a") == "error no-such-record a"
