@@ -55,6 +55,10 @@ TIME_OF_DAY = {
     "dida.worker.server.driver",
     "dida.worker.server.node",
     "dida.worker.server.turn_driver",
+    "dida.protocols.monitor.recorder",  # a monitor shows when each message was sent
+    "dida.console.puppetmaster.cluster",  # and when a node was killed
+    "dida.console.puppetmaster.monitoring.feed",
+    "dida.console.puppetmaster.monitoring.monitors",
 }
 """Who asks for the time of day, for people: when a run, or a step, was begun. And for the era of a group that begins
 without some of its members: it must be higher than any before, of which nobody else may know."""

@@ -80,3 +80,8 @@ def unix_time(moment: str | date) -> float:
     """
     parsed = datetime.fromisoformat(moment if isinstance(moment, str) else moment.isoformat())
     return max(0.0, parsed.timestamp())
+
+
+def local_time(seconds: float) -> str:
+    """Return a time of day in this machine's time zone, such as `12:00:02`."""
+    return time.strftime("%H:%M:%S", time.localtime(seconds))

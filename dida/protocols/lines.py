@@ -20,8 +20,9 @@ from __future__ import annotations
 
 import os
 import signal
+import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import (
@@ -74,10 +75,6 @@ from dida.protocols.wire.sensitive import for_viewer
 from dida.protocols.wire.telnet import IAC, NUL, TelnetReader
 from dida.protocols.wire.whole import whole
 from dida.protocols.writing import Writer
-
-if TYPE_CHECKING:
-    from dida.protocols.monitor.readers import LineReader
-    from dida.protocols.monitor.recorder import Recorder
 
 MAX_IN_FLIGHT = 1000
 """The most unanswered requests of one connection; the server reads no more until some are answered."""
@@ -135,6 +132,30 @@ Answer = Reply | Deferred[Reply] | LateReply | None
 """The result of a cmd_ method; None: it has replied already, or never will."""
 
 
+class LineMonitor(typing.Protocol):
+    """Writes a node's events to one connection."""
+
+    def finish(self) -> None:
+        """Write the remaining events, and stop."""
+
+
+class RequestRecorder(typing.Protocol):
+    """What a port needs of `dida.protocols.monitor.recorder`."""
+
+    is_on: bool
+
+    def serve(
+        self, connection: LineServer, tag: str | None, request: Request, carry_out: Callable[[Request], Answer]
+    ) -> Answer:
+        """Answer a request with `carry_out`, and record both."""
+
+    def on_bad_line(self, connection: LineServer, problem: DidaError) -> None:
+        """Record a line that is not a request."""
+
+    def forget(self, connection: LineServer) -> None:
+        """Stop sending events to a connection that is closing."""
+
+
 @implementer(IHalfCloseableProtocol, IPushProducer, IHandshakeListener)
 class LineServer(Protocol):
     """The server side of one connection."""
@@ -157,7 +178,7 @@ class LineServer(Protocol):
         """The id of the node at the other side, once a request has named it."""
         self.link = ""
         """That node's name for this connection, if it has been monitored."""
-        self.monitor: LineReader | None = None
+        self.monitor: LineMonitor | None = None
         """Writes events to this connection, from a `monitor` until the next line."""
         self.introduction: PeerIdentity | None = None
         """The claimed identity of the other side."""
@@ -546,7 +567,7 @@ class LineServer(Protocol):
 
     def _end_monitoring(self) -> None:
         if self.node.recorder is not None:
-            self.node.recorder.audience.forget(self)
+            self.node.recorder.forget(self)
 
     def _unfinished_line(self) -> bytes:
         """Return what the client has sent since its last newline, or nothing if that cannot be a request."""
@@ -790,7 +811,7 @@ class NodeCommands:
     vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE)
     reads = 0
     """How often bytes have come to the node's port."""
-    recorder: Recorder | None = None
+    recorder: RequestRecorder | None = None
     """Serves `monitor` and `caller`, if the node has those verbs."""
     about_port: Callable[[], Mapping[str, object]] = dict
     """Returns what `status` says of the ports: who may use them, and `metrics` with the HOST:PORT of that one."""

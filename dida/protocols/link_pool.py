@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from dida.protocols.links import LinkListener, ReconnectingClient, Taker
+from dida.protocols.links import LinkListener, LinkRecorder, ReconnectingClient, Taker
 from dida.protocols.tls import peer_of
 from dida.protocols.wire.messages import Reply, Request
-
-if TYPE_CHECKING:
-    from dida.protocols.monitor.recorder import Recorder
 
 MAX_LINKS = 256
 """The most links; the least recently used one is dropped first."""
@@ -20,7 +17,7 @@ MAX_LINKS = 256
 class ConnectionPool(LinkListener):
     """A table of links. A node that can't be reached keeps no link: the next request makes a new one."""
 
-    def __init__(self, reactor: Any, max_sent: int = 0, recorder: Recorder | None = None) -> None:
+    def __init__(self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None) -> None:
         """`max_sent` and `recorder` are those of each `ReconnectingClient`."""
         self._reactor = reactor
         self._recorder = recorder

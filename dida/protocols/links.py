@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import heapq
 import sys
+import typing
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from msgspec import Raw
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
@@ -48,9 +49,6 @@ from dida.protocols.wire.messages import (
     form_of,
 )
 from dida.protocols.writing import Writer
-
-if TYPE_CHECKING:
-    from dida.protocols.monitor.recorder import Recorder
 
 MAX_WAITING = 100_000
 """The most requests of one connection that wait for replies; further ones are refused."""
@@ -429,6 +427,28 @@ class LinkListener:
 _NO_LISTENER = LinkListener()
 
 
+class LinkRecorder(typing.Protocol):
+    """What a link needs of `dida.protocols.monitor.recorder`."""
+
+    is_on: bool
+
+    def tap(self, address: str) -> LinkTap:
+        """Return the way by which a link to HOST:PORT sends requests while `is_on`."""
+
+
+class LinkTap(typing.Protocol):
+    """Sends the requests of one link, and records them and their outcomes."""
+
+    @property
+    def recorder(self) -> LinkRecorder: ...
+
+    def send(self, client: LineClient, request: Request, timeout: float, take: Taker) -> None:
+        """Send a request as `LineClient.send` does."""
+
+    def on_unsent(self, request: Request, problem: DidaError) -> None:
+        """Record that a request could not be sent."""
+
+
 class ReconnectingClient(LineClientListener):
     """A connection to one node that is kept up: it connects on first use, and again when it breaks.
 
@@ -443,7 +463,7 @@ class ReconnectingClient(LineClientListener):
         listener: LinkListener = _NO_LISTENER,
         greeting: Request | None = None,
         max_sent: int = 0,
-        recorder: Recorder | None = None,
+        recorder: LinkRecorder | None = None,
     ) -> None:
         """`max_sent`: as for a `LineClient`. `recorder` shows the requests to the monitors of the sending node."""
         self.clock: IReactorTime = steady(reactor)

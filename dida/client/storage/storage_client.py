@@ -13,7 +13,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
@@ -50,7 +50,7 @@ from dida.functions.storage import AsyncListableStorage
 from dida.functions.transactions import Backoff
 from dida.interfaces import IStorage
 from dida.protocols.clock import steady
-from dida.protocols.links import LinkListener, ReconnectingClient
+from dida.protocols.links import LinkListener, LinkRecorder, ReconnectingClient
 from dida.protocols.shortage import Lacking, lack_of_descriptors
 from dida.protocols.wire import grammar
 from dida.protocols.wire.cluster import ClusterSettings
@@ -76,9 +76,6 @@ from dida.protocols.wire.messages import (
     Write,
 )
 
-if TYPE_CHECKING:
-    from dida.protocols.monitor.recorder import Recorder
-
 WATCH_SECONDS = 5.0
 """Time-out for one `watch`, in seconds; a node that does not answer it costs only that."""
 
@@ -103,7 +100,7 @@ class StorageClient(AsyncListableStorage):
         max_line: int = grammar.MAX_LINE,
         on_change: Callable[[], None] = lambda: None,
         on_gone: Callable[[Timestamp], None] = lambda lost: None,
-        recorder: Recorder | None = None,
+        recorder: LinkRecorder | None = None,
     ) -> None:
         """`on_change` is called when the living nodes change, `on_gone` with streams that this client has seen and
         that are lost. A node passes its `recorder`, so that its monitors see the requests."""

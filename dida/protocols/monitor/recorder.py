@@ -125,6 +125,10 @@ class Recorder:
         connection.caller, connection.link = request.id, request.link
         return Ok()
 
+    def forget(self, connection: LineServer) -> None:
+        """Stop sending events to a connection that is closing."""
+        self.audience.forget(connection)
+
     def on_bad_line(self, connection: LineServer, problem: DidaError) -> None:
         """Record a line that is not a request. Nothing of it is shown, since it may be a mistyped token."""
         with self._guarded():

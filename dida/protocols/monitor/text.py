@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from functools import lru_cache
 
+from dida.protocols.clock import local_time
 from dida.protocols.wire.monitor import Event
 
-
-@lru_cache(maxsize=8)
-def _local_time(second: int) -> str:
-    return datetime.fromtimestamp(second).astimezone().strftime("%H:%M:%S")
+_local_time = lru_cache(maxsize=8)(local_time)
 
 
 def line_of(event: Event) -> str:
