@@ -21,7 +21,7 @@ from tests.support.apps import System, write
 
 LISTS = {"celery": of_celery.NAMES, "django": of_django.NAMES, "sql": (*of_sql.SQLALCHEMY, *of_sql.DJANGO)}
 ALL = list(dict.fromkeys(each for names in LISTS.values() for each in names))
-OF_PYTHON = {"_getframe", "_get_running_loop", "_replace", "_asdict"}
+OF_PYTHON = {"_getframe", "_get_running_loop", "_default_executor", "_replace", "_asdict"}
 PACKAGE = Path(dida.__file__).parent
 
 

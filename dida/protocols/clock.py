@@ -84,4 +84,4 @@ def unix_time(moment: str | date) -> float:
 
 def local_time(seconds: float) -> str:
     """Return a time of day in this machine's time zone, such as `12:00:02`."""
-    return time.strftime("%H:%M:%S", time.localtime(seconds))
+    return datetime.fromtimestamp(seconds, UTC).astimezone().strftime("%H:%M:%S")

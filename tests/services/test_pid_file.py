@@ -58,7 +58,7 @@ def test_its_content(tmp_path: Path) -> None:
         (b"nonsense", "it names no process"),
         (b"\xff\xfe", "it names no process"),
         (b"-1\n", "it names no process"),
-        (b"%d\n" % os.getppid(), f"it names process {os.getppid()}, which is another one"),
+        pytest.param(b"%d\n" % os.getppid(), f"it names process {os.getppid()}, which is another one", id="another"),
         (b"99999999", "it names process 99999999, which has ended"),
     ],
 )

@@ -200,5 +200,8 @@ def test_a_run_blames_no_queue_without_limits_and_is_timed_from_its_start(projec
         runs = [d.options(durable=True).submit("hold", 600) for _ in range(8)]
         until("the pool is full", lambda: len(d.runs(operator="hold", phase="running").runs) == 2)
         assert runs[-1].status().waiting_for == "a free process of a worker"
-        assert all(run.began >= run.start for run in d.runs(operator="hold", phase="running").runs)
+        assert {(run.phase, bool(run.began)) for run in d.runs(operator="hold").runs} == {
+            ("running", True),
+            ("queued", False),
+        }
     project.dida("cancel", "--task", "hold")

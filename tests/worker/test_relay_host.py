@@ -17,7 +17,9 @@ class Worker:
         self.clock = Clock()
         self.started = []
         log = SimpleNamespace(of_runner=print)
-        settings = SimpleNamespace(reactor=self.clock, timeout=1, operator_timeout=1, log=log, time_to_end=1)
+        settings = SimpleNamespace(
+            reactor=self.clock, timeout=1, operator_timeout=1, log=log, time_to_end=1, executor_threads=0
+        )
         self.host = RelayHost(settings, CodeSource("."), ".")
 
     def run(self, beats, stuck=False):

@@ -82,7 +82,7 @@ async def test_a_step_is_passed_on(
         file.write_text(
             text.replace("def process", "async def process").replace("self.storage.w", "await self.storage.w")
         )
-        monkeypatch.setattr(Loop, "start_thread", lambda loop: fails(problem)() if once() else start_thread(loop))
+        monkeypatch.setattr(Loop, "start_thread", lambda *args: fails(problem)() if once() else start_thread(*args))
     elif what == "loading":
         operators.loader.threads.start_thread = fails(problem)
     elif what == "thread":

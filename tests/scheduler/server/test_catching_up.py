@@ -66,7 +66,7 @@ class System:
         self.ended.runs_in = lambda pack: self.read.append(pack) or runs_in(pack)
         monkeypatch.setattr(self.scheduler.machine.term, "_perform", self._on_effect)
         monkeypatch.setattr(archiving, "deferToThreadPool", self._in_thread)
-        monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor: SimpleNamespace(ask=self._ask))
+        monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor, recorder: SimpleNamespace(ask=self._ask))
 
     def _on_effect(self, effect):
         if not isinstance(effect, RunEnded):

@@ -85,7 +85,7 @@ def test_a_standby_keeps_a_recovered_history_for_the_same_week(dida_client, cloc
         return Ok((), unstructure(recovered.changes(request.archive, request.cursors)))
 
     monkeypatch.setattr(archiving, "deferToThreadPool", lambda reactor, pool, *call: maybeDeferred(*call))
-    monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor: SimpleNamespace(ask=ask))
+    monkeypatch.setattr(archiving, "ConnectionPool", lambda reactor, recorder: SimpleNamespace(ask=ask))
     ended = Ended(dida_client.system.durable.machine)
     ended.wall = clock.wall
     standby = archiving.Archiver(clock, copy, ended, lambda: [Address("leader", 1)])
