@@ -102,11 +102,11 @@ class Coordinator:
     _running: dict[int, OpenTransaction] = Factory(dict)
     """The transactions that have started, by number."""
     _blocked: dict[int, OpenTransaction] = Factory(dict)
-    """Those that have all votes, and wait for updates to arrive here, at a member or on the disk."""
+    """The transactions that have all votes, and wait for updates to arrive here, at a member or on the disk."""
     _gathered: list[OpenTransaction] = Factory(list)
-    """Those whose round is sent at the next flush."""
+    """The transactions whose round is sent at the next flush."""
     _yielding: list[OpenTransaction] = Factory(list)
-    """Those that let the plain writes behind the previous lock go first, within this turn. Those would else starve."""
+    """The transactions that wait within this turn, so that plain writes behind the previous lock do not starve."""
     _starting: deque[OpenTransaction] = Factory(deque)
     """The one that is being started, and those whose turn has come meanwhile."""
 
