@@ -27,6 +27,7 @@ from dida.scheduler.ledger.store.rows import (
     PARKED,
     QUEUED,
     RUNNING,
+    WAITING,
     Job,
     Postponed,
     Queue,
@@ -252,8 +253,8 @@ class Audit:
         if job.queue == NARROW.name:
             # A waiting flow frees its slot, perhaps within the batch in which it started.
             earlier = [each for each in others if job.operator not in FLOWS or each.began <= job.began]
-            if job.operator in FLOWS:  # a step that has queued again may have got the slot afterwards
-                earlier = [each for each in earlier if not _has_queued_again(before.get(each.id, each), each)]
+            if job.operator in FLOWS:  # a step that has waited for a retry may have got the slot afterwards
+                earlier = [each for each in earlier if not _has_waited(before.get(each.id, each), each)]
             if job.operator in FLOWS and job.ended:  # it may have been cancelled in the instant of its start
                 earlier = [each for each in earlier if each.began < job.ended]
             chains = sum(each.phase == RUNNING and not each.flow and each.child not in slotless for each in earlier)
@@ -333,6 +334,8 @@ class Audit:
                 yield f"the counter {key} is {entry and entry.value}, and the ledger accounts for {expected}"
 
 
-def _has_queued_again(old: Job, new: Job) -> bool:
-    """Return True if a step has waited in the ledger for a retry. One that its worker retries is not fenced."""
+def _has_waited(old: Job, new: Job) -> bool:
+    """Return True if a step has waited in the ledger during a batch. One that its worker retries is not fenced."""
+    if old.phase == WAITING:
+        return True
     return new.attempts[0] > old.attempts[0] and (new.generation, new.epoch) != (old.generation, old.epoch)
