@@ -328,6 +328,24 @@ async def test_an_import_gets_more_time_only_while_its_thread_is_busy(is_busy, m
     imports.threads.stop()
 
 
+@pytest_twisted.ensureDeferred
+async def test_a_stall_of_the_reactor_fails_no_step_that_waits_for_a_busy_import(monkeypatch):
+    clock, begun, imported = Clock(), Event(), Event()
+    clock.callFromThread = reactor.callFromThread
+    monkeypatch.setattr(loader, "find_target", lambda *arguments: begun.set() or imported.wait(30))
+    monkeypatch.setattr(loader, "thread_times", lambda id: thread_times.ThreadTimes(clock.seconds()))
+    imports = loader.Loader(clock, 30.0)
+    first = Deferred.fromCoroutine(imports.find("first", 600.0, None))
+    await until(begun.is_set)
+    clock.advance(5)
+    second = Deferred.fromCoroutine(imports.find("behind it", 600.0, None))
+    clock.pump([1] * 26 + [60] + [1] * 40)
+    imported.set()
+    assert await first
+    assert await second
+    imports.threads.stop()
+
+
 @pytest.mark.parametrize("is_starved", [True, False])
 @pytest_twisted.ensureDeferred
 async def test_a_turn_gets_back_the_time_for_which_it_had_no_core(is_starved, monkeypatch):

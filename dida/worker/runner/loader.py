@@ -58,6 +58,7 @@ class Loader:
         """An import gets more than the timeout while its thread is busy, and so do those that wait behind it."""
         seconds = finite(self.timeout)
         ends = self._now() + min(left, STRETCH * seconds)
+        due = self._now() + seconds
         progress: ProgressDeadline | None = None
 
         def call() -> Target:
@@ -75,7 +76,11 @@ class Loader:
 
         def may_go_on() -> float:
             """Without this, each step that waits for a stuck file would use up a timeout in turn."""
-            return seconds / 2 if self._now() <= self._extended_until else 0.0
+            nonlocal due
+            if due > self._extended_until:  # not the present time, since a stalled reactor also delays the extension
+                return 0.0
+            due = self._now() + seconds / 2
+            return seconds / 2
 
         running = self.threads.run(call, seconds / 2, ends - self._now(), extension=extension)
         try:
