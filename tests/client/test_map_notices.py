@@ -78,6 +78,21 @@ def test_the_call_of_a_sensitive_item_is_not_shown():
     assert "hunter2" not in str(error)
 
 
+def test_an_argument_whose_name_looks_secret_is_masked_in_the_error():
+    @dida.task(retries=0)
+    def log_in(user: str, password: str) -> None:
+        raise ValueError
+
+    @dida.task(retries=0)
+    def verify(token: str) -> None:
+        raise ValueError
+
+    [error] = log_in.map(["ada"], ["hunter2"], return_exceptions=True)
+    assert str(error).startswith("item 0 of log_in.map, log_in(user='ada', password=***): ")
+    [error] = verify.map(["hunter2"], return_exceptions=True)
+    assert str(error).startswith("item 0 of verify.map, verify(***): ")
+
+
 def leave_by_break(results):
     for _ in results():
         break

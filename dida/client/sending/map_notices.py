@@ -9,7 +9,7 @@ from inspect import unwrap
 from pathlib import Path, PurePath
 from typing import Any
 
-from dida.base.masking import masked_to_fit
+from dida.base.masking import MASK, looks_secret, masked
 from dida.blobs.references import value_reference
 from dida.client.outcomes import RunFailed
 from dida.functions.warnings import log_warning
@@ -36,7 +36,9 @@ def _arguments(members: Mapping[str, Any]) -> str:
     input, form = members.get("input", ""), members.get("input_form", [""])[0]
     if value_reference(input):
         return ""
-    return shortened(masked_to_fit(arguments_in(input, form), MAX_SHOWN), MAX_SHOWN)
+    if looks_secret(form.partition(":")[2]):  # the only parameter, whose name the call does not show
+        return f"({MASK})"
+    return shortened(masked(arguments_in(input, form)), MAX_SHOWN)
 
 
 def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
