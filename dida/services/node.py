@@ -258,12 +258,14 @@ class Options(usage.Options):
 
     def _own_files_under_twist(self, twist: usage.Options, name: str) -> None:
         """With `--wait` the node outlives its command, so it gets a daemon's files, for which twist has no options."""
-        if not os.access(os.curdir, os.W_OK):
-            self.warn("the current directory is not writable, so the node has no pid file, and logs where twist does")
-            return
+        log = f"{name}.log"
+        for path, what in ((os.curdir, "the current directory"), (log, log)):
+            if os.path.exists(path) and not os.access(path, os.W_OK):
+                self.warn(f"{what} is not writable, so the node has no pid file, and logs where twist does")
+                return
         twist["pidfile"] = f"{name}.pid"
         if twist["logFile"] is sys.stdout:
-            twist["logfile"] = f"{name}.log"
+            twist["logfile"] = log
 
 
 class NodeOptions(Options):

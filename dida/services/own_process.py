@@ -17,13 +17,14 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import ILogObserver, LogPublisher
 
 from dida.base.file_modes import is_stream, open_missing_streams
+from dida.errors import UserError
 from dida.protocols.clock import steady
 from dida.protocols.forks import leave_nothing_to_children
 from dida.protocols.shortage import raise_descriptor_limit
 from dida.protocols.slowdown import stretched
 from dida.services.account import account_of, acting_as
 from dida.services.logs import STREAMS, NodeLog, observer, open_log
-from dida.services.pid_file import take_over_pid_file
+from dida.services.pid_file import PidFile, take_over_pid_file
 from dida.services.signals import Signals, outlive_signals, postpone_ending
 from dida.services.waiting import fork_and_wait, say_ready
 
@@ -76,7 +77,7 @@ class OwnProcess:
         self._to_console = not (file and file != "-") and not twistd.get("logger") and not twistd.get("syslog")
         if is_twist(twistd) and (log_format == "json" or twistd["logFormat"] == "text"):
             twistd["fileLogObserverFactory"] = lambda file: observer(file, name, log_format)
-        self._twist = twistd if is_twist(twistd) and wait is not None else None
+        self._twist = twistd if is_twist(twistd) and wait is not None and self.pid_file is not None else None
         """The options of twist, if its command returns while the node goes on."""
         if self._in_background and twistd.get("umask") is None:
             twistd["umask"] = _current_umask()  # twistd would give a daemon 077, and users' code with it
@@ -103,7 +104,7 @@ class OwnProcess:
             self._log = open_log(self.log_path, self._account)
             self._check_rotation(self.log_path)
         if self.pid_file is not None:
-            self.pid_file.claim(self.patience, self._say)
+            self._claim(self.pid_file)
         reactor = shared_reactor()
         Signals(reactor, self._log, self.pid_file)
         reactor.callWhenRunning(self._on_running, reactor)
@@ -136,7 +137,7 @@ class OwnProcess:
         a file or to systemd's journal holds nobody up, so the log is still copied there.
         """
         twist, self._twist = self._twist, None
-        if twist is None or self.pid_file is None:
+        if twist is None:
             return
         self.write_pid(reactor)
 
@@ -158,6 +159,16 @@ class OwnProcess:
         waiter, self._waiter = self._waiter, None
         if waiter is not None:
             say_ready(waiter)
+
+    def _claim(self, pid_file: PidFile) -> None:
+        """Under twist, nobody can choose another pid file, so the node does without one that it cannot have."""
+        try:
+            pid_file.claim(self.patience, self._say)
+        except UserError:
+            if self._twist is None:
+                raise
+            self.pid_file = None
+            self._say(f"warning: {pid_file.path} is taken, so this node has no pid file: start it in another directory")
 
     def _check_rotation(self, log: str) -> None:
         if self._account is None or is_stream(log):

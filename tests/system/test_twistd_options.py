@@ -220,6 +220,21 @@ def test_twist_with_wait_has_a_pid_file_and_a_log_and_lets_go_of_a_pipe(name):
         assert not (plugin.folder / "n.pid").exists()
 
 
+def test_twist_with_wait_starts_a_second_node_of_the_same_id_without_a_pid_file():
+    with temporary_plugin("dida-pcs") as plugin:
+        for _ in range(2):
+            plugin.port = free_port()
+            command = [*TWIST, "dida-pcs", "--url", f"localhost:{plugin.port}", "--wait", "60"]
+            done = subprocess.run(command, cwd=plugin.folder, env=environment(), capture_output=True, timeout=90)
+            assert done.returncode == 0, done.stderr
+            assert plugin.is_up()
+        assert b"so this node has no pid file" in done.stderr
+
+        os.kill(int(plugin.read("pcs.pid")), SIGTERM)
+        until("the first has ended", lambda: not (plugin.folder / "pcs.pid").exists())
+        assert plugin.is_up()
+
+
 @pytest.mark.parametrize("is_journal", [False, True])
 def test_twist_with_wait_lets_go_of_a_socket_unless_it_is_the_journal(is_journal):
     """Node.js captures a command's output through a socket."""
