@@ -426,10 +426,33 @@ def test_no_more_is_sent_while_too_much_is_unread(dida_client, monkeypatch):
     assert len(list(results)) == 20
 
 
+def test_as_many_items_as_the_concurrency_are_sent_however_much_is_unread(dida_client, monkeypatch):
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 1)
+    monkeypatch.setattr(map_window, "READING_TIME", 0.0)
+    results = late_text.map([1000] + [0] * 20, concurrency=4)
+    assert len(next(results)) == 10_000
+    assert len(dida_client.runs().runs) == 4
+
+
+def test_a_loop_does_not_ask_its_input_for_a_length():
+    class Rows:
+        cursor = iter([1, 2, 3])
+
+        def __iter__(self):
+            return self.cursor
+
+        def __len__(self):
+            return sum(1 for _ in self.cursor)
+
+    assert sum(square.map(Rows())) == 14
+
+
 def test_an_input_that_only_seems_to_have_a_length_gives_none():
     class ProgressBar:
+        iterable = iter([2])
+
         def __iter__(self):
-            yield 2
+            return self.iterable
 
         def __len__(self):
             raise TypeError

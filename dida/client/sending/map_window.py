@@ -49,7 +49,7 @@ MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
 MAX_UNREAD_SIZE = 64 * 2**20
-"""The characters of results that may wait for their turn. Beyond that, no more items are read."""
+"""The characters of results that may wait for their turn. Beyond that, their items count towards the concurrency."""
 READING_TIME = 0.05
 """The seconds for which it reads a slow input before it sends what it has, and looks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
@@ -127,9 +127,9 @@ class MapWindow:
     @property
     def _room(self) -> int:
         """Behind a slow item, others take the place of those that have ended. A slow reader holds the map up."""
-        if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE or self._unread_size >= MAX_UNREAD_SIZE:
+        if not self._has_input or self._unsent_size >= MAX_UNSENT_SIZE:
             return 0
-        if self.has_result:
+        if self.has_result or self._unread_size >= MAX_UNREAD_SIZE:
             return self._concurrency - len(self._items)
         unfinished = len(self._open) + len(self._unsent) + len(self._to_retry)
         return min(self._concurrency - unfinished, max(MAX_AHEAD, 2 * self._concurrency) - len(self._items))

@@ -174,10 +174,10 @@ def results_class(method: str, iterables: Sequence[Any]) -> type[_Map]:
 
 
 def _has_length(items: object) -> bool:
-    """A progress bar around a generator is `Sized`, and yet has no length."""
+    """Only a progress bar is asked, which is `Sized` even around a generator. Others may query or consume to count."""
     if not isinstance(items, Sized):
         return False
-    if isinstance(items, AsyncIterable):  # asking a QuerySet would block the event loop
+    if not hasattr(items, "iterable"):  # what tqdm wraps
         return True
     try:
         len(items)
