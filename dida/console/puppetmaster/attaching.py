@@ -16,7 +16,7 @@ from dida.base.addresses import Address, StorageAddress, node_id
 from dida.client.requests.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.console.puppetmaster.line_work import all_of
-from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unreachable, UserError
+from dida.errors import TIMED_OUT, TLS_REQUIRED, DidaError, SpeaksHttp, Unreachable, UserError
 from dida.machine.pcs.gateway_link import link_to
 from dida.machine.pcs.messages import ROLES, Elsewhere, NodeEntry, Nodes
 from dida.protocols.wire import grammar
@@ -269,6 +269,8 @@ def _addresses(urls: Iterable[str]) -> list[Address]:
 def _nobody(address: Address, problem: DidaError) -> UserError:
     if isinstance(problem, Unreachable) and not isinstance(problem, SpeaksHttp):
         return UserError(f"cannot connect to {address}: name a running node, or a PCS")
+    if problem.code == TLS_REQUIRED:
+        return UserError(f"{address} requires TLS: add --tls with the folder that has puppetmaster.pem")
     if problem.code == TIMED_OUT:
         return UserError(f"no reply from {address}: whatever listens there is paused, or not a node of DIDA")
     return UserError(f"unexpected reply from {address}: not a node of DIDA, check the URL")

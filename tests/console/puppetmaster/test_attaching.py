@@ -18,6 +18,7 @@ from dida.errors import UserError
 from dida.machine.pcs.messages import NodeEntry
 from dida.machine.pcs.node import PcsNode
 from dida.protocols.lines import Answer, NodeCommands, ok
+from dida.protocols.tls import REFUSAL
 from dida.protocols.wire.chains import AddStorage, AddWorker, WorkerDebug
 from dida.protocols.wire.messages import NODE, Request, Slow, Status, System, vocabulary
 from tests.console.puppetmaster.test_script_runner import Scene
@@ -189,6 +190,14 @@ class Stranger(Protocol):
         self.transport.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
 
+class Secured(Protocol):
+    """A node that has TLS."""
+
+    def dataReceived(self, data):
+        self.transport.write(REFUSAL)
+        self.transport.loseConnection()
+
+
 class Silent(Protocol):
     """A server that says nothing."""
 
@@ -200,6 +209,8 @@ async def test_wrong_urls(running: Running) -> None:
     ports = [reactor.listenTCP(0, Factory.forProtocol(kind), interface="127.0.0.1") for kind in (Stranger, Silent)]
     odd = Peer("odd", "gateway", 5)
     wrong = {Address("127.0.0.1", port.getHost().port): "not a node of DIDA" for port in ports}
+    ports.append(reactor.listenTCP(0, Factory.forProtocol(Secured), interface="127.0.0.1"))
+    wrong[Address("127.0.0.1", ports[-1].getHost().port)] = "requires TLS: add --tls"
     wrong[odd.address] = "unexpected role gateway"
     closed = refused()
     wrong[closed] = f"cannot connect to {closed}: name a running node, or a PCS"
