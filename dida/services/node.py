@@ -404,7 +404,7 @@ class Listening(Port):
 def default_reactor(reactor: Any, options: NodeOptions) -> Any:
     """`reactor`, or the one that twistd installed; then the process is this node's alone."""
     try:
-        security.protect(options, options["id"])
+        security.protect(options, options["id"], options.warn)
         if reactor is not None or options.process is None:
             return reactor or shared_reactor()
         return options.process.begin()

@@ -157,7 +157,7 @@ def makeService(options: Options, reactor: Any = None) -> PuppetMasterService:
             fail(options.command, f"a console needs both standard input and standard output: {name} is closed")
     try:
         check_data_root(options["data"])
-        security.protect(options, "puppetmaster")
+        security.protect(options, "puppetmaster", options.warn)
     except UserError as problem:
         fail(options.command, str(problem))
     options.provide("logs", is_required=False)  # only a PCS that it starts writes there as the account

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,7 @@ FLAGS = [["insecure-network", None, "allow network ports without TLS: anyone who
 _log = Logger()
 
 
-def protect(options: Mapping[str, Any], name: str) -> None:
+def protect(options: Mapping[str, Any], name: str, warn: Callable[[str], None] = lambda text: None) -> None:
     """Use the certificates of the node `name` from now on, if there are any; UserError if they are not all there."""
     for option, variable in (("tls", TLS), ("tokens", TOKENS)):
         if options[option]:
@@ -41,6 +41,8 @@ def protect(options: Mapping[str, Any], name: str) -> None:
     if where := os.environ.get(TLS):
         folder = Path(where)
         if folder.is_file():  # a client's certificate, which is in the same folder
+            if options["tls"] and folder.stem != name:
+                warn(f"--tls: this process uses {name}.pem and its rights, not {folder.name}: name the directory")
             folder = folder.parent
         from dida.protocols.security.client import require_tls  # a node without TLS loads nothing of that package
 
