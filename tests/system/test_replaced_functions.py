@@ -6,11 +6,22 @@ from tests.support.apps import System, write
 from tools.doc_tables import DOCS
 
 APPLICATION = """
-import asyncio, os, sys
+import asyncio, functools, linecache, os, sys
 import dida
+
+def is_cached_from_outside(value):
+    "A cache has no code of its own. A public function that the standard library itself caches is decorated."
+    if type(value) is not type(functools.cache(int)) or getattr(value, "__name__", "").startswith("_"):
+        return False
+    code = getattr(value.__wrapped__, "__code__", None)
+    if code is None:
+        return True
+    return linecache.getline(code.co_filename, code.co_firstlineno).lstrip().startswith("def ")
 
 def is_didas(value):
     value = getattr(value, "__func__", value)
+    if is_cached_from_outside(value):
+        return True
     if type(value).__name__ == "partial":
         value = value.func
     code = getattr(value, "__code__", None) if callable(value) else None
