@@ -93,6 +93,15 @@ def test_an_argument_whose_name_looks_secret_is_masked_in_the_error():
     assert str(error).startswith("item 0 of verify.map, verify(***): ")
 
 
+def test_a_long_secret_leaves_room_for_the_arguments_behind_it():
+    @dida.task(retries=0)
+    def fetch(token: str, page: int) -> None:
+        raise ValueError
+
+    [error] = fetch.map(["x" * map_notices.MAX_SHOWN], [7], return_exceptions=True)
+    assert str(error).startswith("item 0 of fetch.map, fetch(token=***, page=7): ")
+
+
 def leave_by_break(results):
     for _ in results():
         break
