@@ -129,6 +129,19 @@ def test_nodes_in_one_folder_do_not_share_files(parent: Any, pidfile: str, logfi
     assert parent["pidfile"] == ""
 
 
+@pytest.mark.parametrize(("refused", "what"), [(".", "the current directory"), ("t1.log", "t1.log")])
+def test_under_twist_a_node_does_without_files_that_it_cannot_write(refused, what, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "access", lambda path, mode: path != refused)  # root may write anywhere
+    (tmp_path / "t1.log").touch()
+    options = TeaOptions()
+    options.parent = {"reactorName": "default", "logFile": sys.stdout, "logFormat": "text"}
+
+    options.parseOptions([*GOOD, "--wait", "60"])
+    assert (options.process.pid_file, options.process.log_path) == (None, None)
+    assert f"warning: {what} is not writable" in capsys.readouterr().err
+
+
 # --- the port -----------------------------------------------------------------------------------
 
 
