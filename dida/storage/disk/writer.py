@@ -147,6 +147,7 @@ class _Checkpoints:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._seen = -1
+        self._has_failed = False
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -170,10 +171,10 @@ class _Checkpoints:
                 note = f"rot {lines[-1]}"
             elif self._process.returncode:
                 note = f"note the log could not be shortened: {lines[-1] if lines else self._process.returncode}"
-                self._seen = -1 if is_trial else self._seen
+                self._has_failed = True
             self._process = None
-        if start != self._seen:
-            self._seen = start
+        if start != self._seen or (is_trial and self._has_failed):
+            self._seen, self._has_failed = start, False
             if start - segments(self._folder)[0] >= SEGMENT:
                 command = [sys.executable, "-m", "dida.storage.disk.checkpoint", str(self._folder), str(start)]
                 self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE)  # noqa: S603

@@ -108,3 +108,17 @@ def test_an_idle_node_hears_that_its_checkpoint_has_found_rot(tmp_path, monkeypa
         monkeypatch.setattr(writer, name, value)
     writer._write(tmp_path, 0, 0)
     assert replies == ["done", "rot a segment is damaged"]
+
+
+def test_a_checkpoint_that_failed_while_the_node_was_idle_is_tried_again_with_each_trial(tmp_path, monkeypatch):
+    """A full node takes no writes, so no new segment would start the checkpoint that gives it room."""
+    write, trial = [writer.HEADER.pack(4, True), b"one\n"], [writer.HEADER.pack(0, True), b""]
+    batches = [*write, *write, *trial, *trial, b""]
+    start = Mock(return_value=Mock(returncode=1, stderr=Mock(read=lambda: b"no space left\n")))
+    monkeypatch.setattr(select, "poll", lambda: Mock(poll=lambda timeout=None: timeout is None))
+    monkeypatch.setattr(sys, "stdin", Mock(buffer=Mock(read=lambda length: batches.pop(0))))
+    monkeypatch.setattr(subprocess, "Popen", start)
+    for name, value in {"SEGMENT": 0, "RESERVED": 1024, "_say": print}.items():
+        monkeypatch.setattr(writer, name, value)
+    writer._write(tmp_path, 0, 0)
+    assert start.call_count == 3
