@@ -28,7 +28,7 @@ chains: scheduler.runs
 chains.activity: scheduler.runs.activity
 chains.adoption: scheduler.runs.adoption
 chains.archived: scheduler.runs.archived
-chains.arguments: protocols.wire.arguments
+chains.arguments: base.arguments
 chains.catalog: scheduler.runs.catalog
 chains.causes: scheduler.runs.causes
 chains.changes: scheduler.runs.changes
@@ -340,6 +340,7 @@ protocols.system: console.puppetmaster.cluster System=Cluster
 protocols.terminal: console.terminal
 protocols.threads: worker.runner.threads client.storage.blocking Late=TimedOut Job=Task
 protocols.trials: console.puppetmaster.commands.expectations console.puppetmaster.client_runs
+protocols.wire.arguments: base.arguments
 protocols.worker: worker.server.node worker.core.attempts worker.core.step
 protocols.workers: scheduler.server.workers
 puppetmaster: console.puppetmaster
@@ -581,7 +582,7 @@ scheduler.presence: scheduler.server.presence
 scheduler.relayed: scheduler.server.relayed
 scheduler.results: scheduler.server.results
 scheduler.routing: scheduler.server.routing
-scheduler.runs.arguments: protocols.wire.arguments
+scheduler.runs.arguments: base.arguments
 scheduler.turns: scheduler.core.turns
 scheduler.usage: scheduler.server.usage
 scheduler.verbs: scheduler.server.verbs
@@ -722,7 +723,7 @@ timestamps: base.timestamps
 versions: base.versions
 wire: protocols.wire.grammar
 wire.app: protocols.wire.app
-wire.arguments: protocols.wire.arguments
+wire.arguments: base.arguments
 wire.backups: protocols.wire.backups
 wire.bundles: protocols.wire.bundles
 wire.cluster: protocols.wire.cluster

@@ -12,12 +12,12 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.utils import json
 from msgspec import Struct
 
+from dida.base.arguments import shortened
 from dida.base.records import is_operator_name
 from dida.celery.reprs import arguments_of
 from dida.compat import attrs_compatible
 from dida.errors import InvalidValue
 from dida.protocols.clock import time_of_day
-from dida.protocols.wire.arguments import shortened
 from dida.protocols.wire.options import MAX_DELAY
 from dida.protocols.wire.runs import MAX_SUMMARY
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from dida.protocols.wire.arguments import MAX_ARGUMENTS, join_arguments
+from dida.base.arguments import MAX_ARGUMENTS, join_arguments
 
 _TOKEN = re.compile(r"""'(?P<key>\w+)': |'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|(?P<open>[(\[{])|(?P<close>[)\]}])""")
 

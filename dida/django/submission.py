@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.utils import timezone
 from msgspec.structs import replace
 
+from dida.base.arguments import format_arguments
 from dida.blobs.references import MAX_ON_LINE, size_on_line
 from dida.client.lowlevel import run_request, store_input
 from dida.client.sending.shared import submit
@@ -23,7 +24,6 @@ from dida.django.results import new_result, update
 from dida.errors import NoSuchOperator
 from dida.functions.origin import bulk_for_send, with_origin
 from dida.protocols.clock import monotonic
-from dida.protocols.wire.arguments import format_arguments
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo, Run
 

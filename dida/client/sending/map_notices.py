@@ -9,12 +9,12 @@ from inspect import unwrap
 from pathlib import Path, PurePath
 from typing import Any
 
+from dida.base.arguments import arguments_in, shortened
 from dida.base.masking import MASK, looks_secret, masked
 from dida.blobs.references import value_reference
 from dida.client.outcomes import RunFailed
 from dida.functions.warnings import log_warning
 from dida.machine.project.locate import project_near
-from dida.protocols.wire.arguments import arguments_in, shortened
 from dida.protocols.wire.runs import MAP_TAG
 
 MAX_SHOWN = 200

@@ -13,9 +13,9 @@ from typing import Annotated, ClassVar, Literal, NamedTuple, Self, get_args
 import msgspec
 from msgspec.structs import force_setattr, replace
 
+from dida.base.arguments import MAX_ARGUMENTS
 from dida.base.permissions import Permission
 from dida.base.records import MAX_OPERATORS, is_operator_name
-from dida.protocols.wire.arguments import MAX_ARGUMENTS
 from dida.protocols.wire.messages import Name, Request, Seconds, Timestamp
 from dida.protocols.wire.options import MAX_DEADLINE as MAX_DEADLINE
 from dida.protocols.wire.options import MAX_DELAY as MAX_DELAY

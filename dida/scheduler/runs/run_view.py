@@ -8,12 +8,12 @@ from typing import ClassVar, NamedTuple
 from msgspec import Struct, to_builtins
 
 from dida import errors
+from dida.base.arguments import arguments_in
 from dida.base.masking import masked_to_fit
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.errors import DidaError
 from dida.functions.warnings import MAX_WARNINGS
-from dida.protocols.wire.arguments import arguments_in
 from dida.protocols.wire.hidden_errors import hide_reason, hide_traceback
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.reasons import ReasonParts

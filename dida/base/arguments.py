@@ -1,10 +1,9 @@
-"""Formats a run's arguments, or its input, as they would be written in a call, such as `(7, force=True)`."""
+"""Formats a run's arguments as they would be written in a call, such as `(7, force=True)`."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
-
-import msgspec
 
 MAX_ARGUMENTS = 2000
 """The most characters of formatted arguments."""
@@ -35,9 +34,9 @@ def arguments_in(input: str, form: str) -> str:
     if kind == "text":
         return format_arguments([input], {})
     try:
-        value = msgspec.json.decode(input or "{}")
+        value = json.loads(input or "{}")
         if kind in ("named", "kwargs") and isinstance(value, dict):
             return format_arguments([], value)
         return format_arguments(value if kind == "args" and isinstance(value, list) else [value], {})
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except (ValueError, RecursionError):
         return ""
