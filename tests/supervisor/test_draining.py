@@ -35,6 +35,14 @@ def test_plain_steps_are_interrupted_once_the_last_durable_one_had_time_to_repor
     assert "interrupt resize (run r2);" in lines[-1]
 
 
+def test_plain_steps_are_named_if_the_drain_ends_before_the_time_to_report():
+    """On a slow machine, the time to report is stretched."""
+    watch, lines = watching(Awaited.DURABLE)
+    watch.on_status(DURABLE | PLAIN, 20.0)
+    watch.on_status(PLAIN | {"drain_left": 1}, 21.0)
+    assert "interrupt resize (run r2);" in lines[-1]
+
+
 def test_plain_steps_alone_get_one_second():
     watch, _ = watching(Awaited.DURABLE)
     watch.on_status(PLAIN, 1.0)

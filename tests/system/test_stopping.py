@@ -26,7 +26,7 @@ def identity():
 
 note(f"import {identity()}")
 
-@dida.operator
+@dida.operator(timeout=600)  # the default would run out before a drain of the same length
 def held(name: str) -> None:
     note(f"{name} begins")
     while not os.path.exists(name):

@@ -21,6 +21,7 @@ REPORT_TIME = 5.0
 LAST_SECOND = 1
 """The `drain_left` at which a worker is about to interrupt its steps."""
 RAISE_DRAIN = "to allow more time, raise drain under [worker] in dida.toml"
+ONLY_DURABLE = "only durable runs are awaited, and dida down --wait lets all runs finish"
 DEADLOCKED = "a step is waiting for work that no worker can do during this stop; dida down --wait lets runs finish"
 SET_DEFAULTS = f'dida down --wait lets runs finish, and defaults = "{LATEST}" under [app] makes every stop wait'
 
@@ -78,7 +79,9 @@ class DrainWatch:
                 self.name_interrupted(RAISE_DRAIN)
         elif now >= self._hurries_at(has_plain_steps=bool(plain)):
             self.must_hurry = True
-            self.name_interrupted("only durable runs are awaited, and dida down --wait lets all runs finish")
+            self.name_interrupted(ONLY_DURABLE)
+        elif plain and seconds <= LAST_SECOND:  # on a slow machine, the time to report may outlast the drain
+            self.name_interrupted(ONLY_DURABLE)
 
     def name_interrupted(self, why: str) -> None:
         """Name the steps that were running at the last look, once."""
