@@ -78,7 +78,7 @@ def commit() -> str:
     """Return the commit of this source tree, with a + if files were changed since."""
     try:
         words = ["git", "-C", str(ROOT), "describe", "--always", "--abbrev=12", "--dirty=+"]
-        return subprocess.run(words, check=True, capture_output=True, text=True, timeout=10).stdout.strip()
+        return subprocess.run(words, check=True, capture_output=True, text=True, timeout=600).stdout.strip()
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 
