@@ -6,7 +6,7 @@ import pytest
 
 from dida.protocols import tls
 from dida.protocols.security import credentials
-from dida.services import node, security
+from dida.services import node, puppetmaster, security
 from dida.services.puppetmaster import Options
 
 
@@ -34,3 +34,16 @@ def test_a_node_that_starts_with_a_clients_certificate_prints_the_warning(tmp_pa
 
     node.default_reactor(Mock(), options)
     assert "uses w1.pem and its rights, not alice.pem" in capsys.readouterr().err
+
+
+def test_a_console_that_starts_with_a_clients_certificate_prints_the_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(security.TLS, "")
+    monkeypatch.setattr(tls, "use", Mock())
+    monkeypatch.setattr(credentials, "Credentials", Mock())
+    (tmp_path / "alice.pem").touch()
+    options = Options()
+    options.parseOptions(["--tls", "alice.pem"])
+
+    puppetmaster.makeService(options, Mock())
+    assert "uses puppetmaster.pem and its rights, not alice.pem" in capsys.readouterr().err
