@@ -46,7 +46,7 @@ everybody = threading.Barrier(20, timeout=10)
 def text(size: int, random: int) -> str:
     return os.urandom(random // 2).hex().ljust(size)
 
-@dida.task
+@dida.task(retries=0, timeout=180)
 def after(others: int, size: int) -> str:
     while len(os.listdir("ended")) < others:
         time.sleep(0.05)
@@ -188,6 +188,15 @@ result = sum(isinstance(each, Exception) for each in results)
 """
     lost = daemons.run(program)
     assert (lost == 0) == (daemons.release != "0.9.0"), lost
+
+
+@with_maps
+def test_an_item_of_a_map_can_wait_for_more_later_results_than_fit_in_memory(daemons, tmp_path):
+    (tmp_path / "site/sitecustomize.py").unlink()  # this program runs at the real limits
+    (blobs := tmp_path / "blobs").mkdir()
+    daemons.start(scheduler=f"--blobs {blobs}")
+    program = "result = sum(map(len, after.map([750] + [0] * 750, [200_000] * 751, concurrency=4)))"
+    assert daemons.run(program) == 751 * 200_000
 
 
 @with_maps

@@ -52,6 +52,14 @@ def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
     log_warning(f"{map_name} was left while {runs}: {advice}")
 
 
+def log_no_spool(map_name: str, problem: OSError) -> None:
+    """Say that a map cannot move its unread results out of memory."""
+    log_warning(
+        f"{map_name} cannot keep its unread results in temporary files ({problem}),"
+        " so a slow item may hold up the later ones: set TMPDIR to a directory with more room"
+    )
+
+
 class RelativePaths:
     """Warns once if a relative `Path` means another file to the workers, which run in the project's directory."""
 

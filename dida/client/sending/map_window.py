@@ -12,18 +12,19 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from dida.blobs.references import PREFIX
 from dida.client import calls
-from dida.client.outcomes import RunFailed, Started
+from dida.client.outcomes import Outcome, RunFailed, Started
 from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Call, Conversation
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
-from dida.client.sending.map_notices import RelativePaths, log_open_runs, name_item
+from dida.client.sending.map_notices import RelativePaths, log_no_spool, log_open_runs, name_item
 from dida.client.sending.map_resuming import ENDED_EARLIER, UNSUCCESSFUL, Resumption
 from dida.client.sending.shared import follow_system
+from dida.client.sending.spool import Spool, Spooled
 from dida.errors import (
     BadRequest,
     DidaError,
@@ -48,8 +49,10 @@ if TYPE_CHECKING:
 MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
-MAX_UNREAD_SIZE = 64 * 2**20
-"""The characters of results that may wait for their turn. Beyond that, their items count towards the concurrency."""
+SPOOL_THRESHOLD = 64 * 2**20
+"""The characters of results that wait for their turn in memory. Further ones wait in temporary files."""
+MAX_UNREAD_SIZE = 128 * 2**20
+"""The limit in memory if those files have no room. Beyond it, unread items count towards the concurrency."""
 READING_TIME = 0.05
 """The seconds for which it reads a slow input before it sends what it has, and looks for results."""
 ITEM_ERRORS = (RunFailed, InvalidValue, IdInUse, LineTooLong, NoSuchRun)
@@ -69,7 +72,9 @@ class _Item(Struct, eq=False):
     output: str | None = None
     """Its output, if the news of its end has brought that."""
     size: int = 0
-    """The characters of its result that have been fetched."""
+    """The characters of its result that are in memory."""
+    spooled: Spooled | None = None
+    """Its output and its run's outcome, while they are in a file."""
     problem: Exception | None = None
     is_returned: bool = False
     """True if `problem` is yielded instead of raised."""
@@ -104,6 +109,8 @@ class MapWindow:
         self._to_retry: deque[_Item] = deque()
         self._open: dict[Started, _Item] = {}
         self._unread_size = 0
+        self._spool = Spool()
+        self._has_spool_failed = False
         self._count = 0
         self._has_input = True
         self._read_at = self._reads_until = -inf
@@ -314,8 +321,8 @@ class MapWindow:
         items = [self._open.pop(run) for run in ended]
         for item in items:
             item.has_ended, item.output = True, ended[item.run]
-            item.size = len(item.output or "")
-            self._unread_size += item.size
+            if item.output is not None:
+                self._keep(item, len(item.output))
         self._is_held_up = False
 
         with suppress(*OUTAGES):  # `take` waits for the system
@@ -332,15 +339,43 @@ class MapWindow:
         except DidaError:  # `take` meets it again, in the item's turn
             return
         if outcome.reason:
-            item.size = len(outcome.reason) + sum(len(outcome.members.get(name, "")) for name in ("input", "traceback"))
+            size = len(outcome.reason) + sum(len(outcome.members.get(name, "")) for name in ("input", "traceback"))
         else:
             item.run.outcome = replace(outcome, members={})  # they have the input, and the output once more
-            item.size = len(outcome.output)
-        self._unread_size += item.size
+            size = len(outcome.output)
+        self._keep(item, size)
+
+    def _keep(self, item: _Item, size: int) -> None:
+        """Keep an item's result of that many characters until its turn."""
+        if self._unread_size < SPOOL_THRESHOLD or not self._move_to_spool(item):
+            item.size = size
+            self._unread_size += size
+
+    def _move_to_spool(self, item: _Item) -> bool:
+        """Return False if the result has to stay in memory."""
+        fields = None if item.run.outcome is None else astuple(item.run.outcome)
+        try:
+            item.spooled = self._spool.write([item.output, fields])
+        except OSError as problem:
+            if not self._has_spool_failed:
+                log_no_spool(self._name, problem)
+            self._has_spool_failed = True
+            return False
+        item.output = item.run.outcome = None
+        return True
+
+    def _next_item(self) -> _Item:
+        """Return the item whose turn it is, with its result in memory."""
+        item = self._items[0]
+        if item.spooled is not None:
+            item.output, fields = item.spooled.read()
+            item.run.outcome = None if fields is None else Outcome(*fields)
+            item.spooled = None
+        return item
 
     def take_at_once(self) -> list[Any]:
         """Return the value of the next item in a list, if that needs no request. Raises as `take` does."""
-        item = self._items[0]
+        item = self._next_item()
         if item.problem is None and (item.output is None or PREFIX in item.output):
             return []
         self._take_item()
@@ -362,7 +397,8 @@ class MapWindow:
             return self._as_value(item, problem)
 
     def _take_item(self) -> _Item:
-        item = self._items.popleft()
+        item = self._next_item()
+        self._items.popleft()
         self._unread_size -= item.size
         return item
 
@@ -373,6 +409,10 @@ class MapWindow:
         if not is_returned:
             raise problem
         return problem
+
+    def close(self) -> None:
+        """Free the memory and the files of the results that have not been read."""
+        self._items.clear()
 
     def on_left(self) -> None:
         """Say which runs go on although nobody reads their results any more."""

@@ -15,6 +15,7 @@ from collections.abc import (
     Sequence,
     Sized,
 )
+from contextlib import closing
 from contextvars import copy_context
 from functools import partial
 from threading import Lock, Timer, current_thread
@@ -237,20 +238,21 @@ class _Meanwhile:
 
 def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[Any, None, None]:
     window.connect()
-    while not window.is_finished:
-        is_reading = meanwhile.begin_reading()
-        while is_reading:
-            try:
-                is_reading = meanwhile.take(next(inputs, None))
-            except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
-                is_reading = meanwhile.take(None, problem)
-        _check_attempt()
-        if window.should_send:
-            window.send()
-        if window.has_result:
-            yield from window.take_at_once() or [window.drive(window.take())]
-        else:
-            window.drive(window.wait())
+    with closing(window):
+        while not window.is_finished:
+            is_reading = meanwhile.begin_reading()
+            while is_reading:
+                try:
+                    is_reading = meanwhile.take(next(inputs, None))
+                except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
+                    is_reading = meanwhile.take(None, problem)
+            _check_attempt()
+            if window.should_send:
+                window.send()
+            if window.has_result:
+                yield from window.take_at_once() or [window.drive(window.take())]
+            else:
+                window.drive(window.wait())
 
 
 def _check_attempt() -> None:
@@ -270,21 +272,22 @@ async def _awaited_values(
         work = partial(meanwhile.take, args, problem)
         return await enqueuing.off_loop(work) if meanwhile.turn.locked() else work()
 
-    while not window.is_finished:
-        is_reading = meanwhile.begin_reading()
-        while is_reading:
-            try:
-                is_reading = await take([await anext(each) for each in inputs])
-            except StopAsyncIteration:
-                is_reading = await take(None)
-            except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
-                is_reading = await take(None, problem)
-        if window.should_send:
-            await enqueuing.off_loop(window.send)
-        if window.has_result:
-            yield (window.take_at_once() or [await drive(window.take())])[0]
-        else:
-            await drive(window.wait())
+    with closing(window):
+        while not window.is_finished:
+            is_reading = meanwhile.begin_reading()
+            while is_reading:
+                try:
+                    is_reading = await take([await anext(each) for each in inputs])
+                except StopAsyncIteration:
+                    is_reading = await take(None)
+                except Exception as problem:  # noqa: BLE001 - it is raised after the earlier results
+                    is_reading = await take(None, problem)
+            if window.should_send:
+                await enqueuing.off_loop(window.send)
+            if window.has_result:
+                yield (window.take_at_once() or [await drive(window.take())])[0]
+            else:
+                await drive(window.wait())
 
 
 async def _as_async(items: Iterable[Any]) -> AsyncIterator[Any]:

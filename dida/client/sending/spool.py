@@ -1,0 +1,71 @@
+"""Temporary files for the results that wait behind a slow item of a map.
+
+The files have no names, so they cannot outlive the process. Each is closed once nothing refers to a value in it, which
+lets an endless map give its space back as it goes.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from shutil import disk_usage
+from tempfile import TemporaryFile, gettempdir
+from typing import Any
+from weakref import WeakSet, finalize
+
+from attrs import frozen
+
+FILE_SIZE = 64 * 2**20
+"""The bytes at which a file takes no more values."""
+DISK_SHARE = 0.25
+"""The part that a spool may take of the space that would be free without it."""
+
+
+class _File:
+    def __init__(self) -> None:
+        self.size = 0
+        self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - the finalizer closes it
+        finalize(self, self._file.close)
+
+    def append(self, data: bytes) -> Spooled:
+        offset = self._file.seek(self.size)
+        if self._file.write(data) != len(data):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self.size += len(data)
+        return Spooled(self, offset, len(data))
+
+    def read(self, offset: int, length: int) -> bytes:
+        self._file.seek(offset)
+        return self._file.read(length)
+
+
+@frozen
+class Spooled:
+    """A value in a spool, which keeps its file open."""
+
+    _file: _File
+    _offset: int
+    _length: int
+
+    def read(self) -> Any:
+        """Return the value."""
+        return json.loads(self._file.read(self._offset, self._length))
+
+
+class Spool:
+    """Keeps JSON values on disk. They may be read in any order."""
+
+    def __init__(self) -> None:
+        self._files: WeakSet[_File] = WeakSet()
+
+    def write(self, value: Any) -> Spooled:
+        """Store a value. Raises OSError if there is no room for it, which leaves the others as they are."""
+        data = json.dumps(value).encode()
+        used = sum(file.size for file in self._files)
+        if used + len(data) > DISK_SHARE * (used + disk_usage(gettempdir()).free):
+            raise OSError(f"they would take over {DISK_SHARE:.0%} of the free space in {gettempdir()}")
+
+        file = next((each for each in self._files if each.size < FILE_SIZE), None) or _File()
+        self._files.add(file)
+        return file.append(data)

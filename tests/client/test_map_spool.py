@@ -1,0 +1,133 @@
+"""Behind a slow item, a map keeps large results in temporary files and goes on."""
+
+import asyncio
+import io
+import tempfile
+from types import SimpleNamespace
+
+import pytest
+
+import dida
+from dida.client.sending import map_notices, map_window, spool
+
+DELAYS = [1000, *range(20, 0, -1)]
+
+
+def text_for(seconds, size):
+    return f'{seconds} "é\n'.ljust(size, "x")
+
+
+@dida.flow
+async def late(flow: dida.Flow, seconds: int, size: int = 10_000) -> str:
+    await flow.sleep(seconds)
+    return text_for(seconds, size)
+
+
+@dida.flow
+async def late_failure(flow: dida.Flow, seconds: int, ballast: str) -> None:
+    await flow.sleep(seconds)
+    raise ValueError(f"after {seconds} s")
+
+
+@pytest.fixture(autouse=True)
+def files(monkeypatch):
+    """The temporary files that have been opened, under small limits."""
+    opened = []
+
+    def open_file(**options):
+        opened.append(tempfile.TemporaryFile(**options))  # noqa: SIM115 - the spool closes it
+        return opened[-1]
+
+    monkeypatch.setattr(map_window, "SPOOL_THRESHOLD", 25_000)
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 45_000)
+    monkeypatch.setattr(spool, "FILE_SIZE", 30_000)
+    monkeypatch.setattr(spool, "TemporaryFile", open_file)
+    return opened
+
+
+@pytest.mark.parametrize(("size", "count"), [(10_000, 20), (500, 120)])
+def test_a_map_goes_on_behind_a_slow_item_and_keeps_every_result(dida_client, size, count):
+    delays = [10_000, *range(count, 0, -1)]
+    results = late.map(delays, [size] * len(delays), concurrency=4)
+    first = next(results)
+    assert dida_client.delete_runs(all=True) == len(delays)
+    assert [first, *results] == [text_for(each, size) for each in delays]
+
+
+def test_failures_come_back_whole(dida_client):
+    results = late_failure.map(DELAYS, ["x" * 10_000] * 21, concurrency=2, return_exceptions=True)
+    first = next(results)
+    assert len(dida_client.runs().runs) == 21
+    for number, (seconds, error) in enumerate(zip(DELAYS, [first, *results], strict=True)):
+        assert str(error).startswith(f"item {number} of late_failure.map")
+        assert f"after {seconds} s" in error.reason
+        with pytest.raises(dida.RunFailed) as original:
+            dida_client.find(error.outcome.id).value()
+        assert error.outcome == original.value.outcome
+
+
+def test_results_that_are_read_in_time_need_no_file(dida_client, files):
+    assert len(list(late.map(DELAYS, concurrency=1))) == 21
+    assert files == []
+
+
+def test_a_long_map_closes_the_files_that_it_has_read(dida_client, files, monkeypatch):
+    monkeypatch.setattr(map_window, "MAX_AHEAD", 21)
+    open_files = [sum(not file.closed for file in files) for _ in late.map(DELAYS * 4, concurrency=2)]
+    assert 1 < max(open_files) < len(files) / 2
+    assert open_files[-1] == 0
+
+
+def test_closing_a_map_closes_its_files(dida_client, files):
+    results = late.map(DELAYS, concurrency=2)
+    next(results)
+    results.close()
+    assert {file.closed for file in files} == {True}
+
+
+def test_closing_an_async_map_closes_its_files(dida_client, files):
+    async def main():
+        results = late.amap(DELAYS, concurrency=2)
+        assert [await anext(results) for _ in range(10)] == [text_for(each, 10_000) for each in DELAYS[:10]]
+        await results.aclose()
+        assert {file.closed for file in files} == {True}
+
+    asyncio.run(main())
+
+
+def test_without_room_a_map_waits_says_so_once_and_loses_nothing(dida_client, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(map_notices, "log_warning", warnings.append)
+    monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=0))
+    results = late.map(DELAYS * 2, concurrency=2)
+    first = next(results)
+    assert len(dida_client.runs().runs) == 6
+    assert [first, *results] == [text_for(each, 10_000) for each in DELAYS * 2]
+    [warning] = warnings
+    assert "TMPDIR" in warning
+
+
+def test_a_spool_takes_a_quarter_of_the_free_space(monkeypatch):
+    kept = []
+    monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=400_000 - 10_000 * len(kept)))
+    store = spool.Spool()
+    while len(kept) < 10:
+        kept.append(store.write("x" * 9998))
+    with pytest.raises(OSError, match="25% of the free space"):
+        store.write("x")
+    kept.clear()
+    assert store.write("x").read() == "x"
+
+
+def test_a_partial_write_is_refused_and_harms_no_other_value(monkeypatch):
+    class SmallFile(io.BytesIO):
+        def write(self, data):
+            return super().write(data[:20])
+
+    monkeypatch.setattr(spool, "TemporaryFile", lambda **options: SmallFile())
+    store = spool.Spool()
+    before = store.write("before")
+    with pytest.raises(OSError, match="No space"):
+        store.write("x" * 100)
+    after = store.write("after")
+    assert (before.read(), after.read()) == ("before", "after")
