@@ -131,3 +131,43 @@ def test_a_partial_write_is_refused_and_harms_no_other_value(monkeypatch):
         store.write("x" * 100)
     after = store.write("after")
     assert (before.read(), after.read()) == ("before", "after")
+
+
+def test_a_write_after_a_read_overwrites_no_value():
+    store = spool.Spool()
+    first, second = store.write("first"), store.write("second")
+    assert first.read() == "first"
+    third = store.write("third")
+    assert (second.read(), third.read()) == ("second", "third")
+
+
+def test_a_spool_keeps_a_lone_surrogate():
+    name = "caf\udce9.txt"
+    assert spool.Spool().write(name).read() == name
+
+
+@pytest.mark.parametrize(("size", "count"), [(10_000, 20), (500, 120)])
+def test_spooled_results_leave_memory(dida_client, monkeypatch, size, count):
+    items = []
+    item_class = map_window._Item
+
+    def new_item(*args, **fields):
+        items.append(item_class(*args, **fields))
+        return items[-1]
+
+    monkeypatch.setattr(map_window, "_Item", new_item)
+    results = late.map([10_000, *range(count, 0, -1)], [size] * (count + 1), concurrency=4)
+    next(results)
+    spooled = [item for item in items if item.spooled is not None]
+    assert spooled
+    assert all(item.output is None and item.run.outcome is None for item in spooled)
+    results.close()
+
+
+def test_a_map_spools_again_once_there_is_room(dida_client, monkeypatch):
+    free = iter([0])
+    monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=next(free, 2**30)))
+    results = late.map(DELAYS, concurrency=2)
+    first = next(results)
+    assert len(dida_client.runs().runs) == len(DELAYS)
+    assert [first, *results] == [text_for(each, 10_000) for each in DELAYS]
