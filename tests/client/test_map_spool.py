@@ -2,6 +2,8 @@
 
 import asyncio
 import io
+import subprocess
+import sys
 import tempfile
 from types import SimpleNamespace
 
@@ -125,6 +127,7 @@ def test_a_partial_write_is_refused_and_harms_no_other_value(monkeypatch):
             return super().write(data[:20])
 
     monkeypatch.setattr(spool, "TemporaryFile", lambda **options: SmallFile())
+    monkeypatch.delattr(spool.os, "pread")  # as on Windows
     store = spool.Spool()
     before = store.write("before")
     with pytest.raises(OSError, match="No space"):
@@ -171,3 +174,37 @@ def test_a_map_spools_again_once_there_is_room(dida_client, monkeypatch):
     first = next(results)
     assert len(dida_client.runs().runs) == len(DELAYS)
     assert [first, *results] == [text_for(each, 10_000) for each in DELAYS]
+
+
+@dida.flow
+async def late_emoji(flow: dida.Flow, seconds: int) -> str:
+    await flow.sleep(seconds)
+    return "🙂".ljust(1000)
+
+
+def test_wide_characters_count_with_their_size_in_memory(dida_client, files):
+    assert list(late_emoji.map(DELAYS, concurrency=2)) == ["🙂".ljust(1000)] * 21
+    assert files
+
+
+def test_a_forked_process_neither_moves_nor_extends_the_file_that_it_shares(files, monkeypatch):
+    store = spool.Spool()
+    first, second = store.write("first"), store.write("second")
+    position = files[0].tell()
+    with monkeypatch.context() as child:
+        child.setattr(spool.os, "getpid", lambda: -1)
+        third = store.write("third")
+        assert [third.read(), second.read(), first.read()] == ["third", "second", "first"]
+    assert files[0].tell() == files[0].seek(0, io.SEEK_END) == position
+
+
+@pytest.mark.system
+def test_a_value_can_be_read_while_the_process_exits():
+    program = """
+import atexit
+atexit.register(lambda: print(kept.read()))
+from dida.client.sending.spool import Spool
+kept = Spool().write("last")
+"""
+    done = subprocess.run([sys.executable, "-W", "error", "-c", program], capture_output=True, text=True, timeout=200)
+    assert (done.stdout, done.stderr) == ("last\n", "")

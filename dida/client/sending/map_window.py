@@ -9,6 +9,7 @@ from functools import partial
 from itertools import islice
 from math import inf
 from secrets import token_hex
+from sys import getsizeof
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
@@ -50,7 +51,7 @@ MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
 SPOOL_THRESHOLD = 64 * 2**20
-"""The characters of results that wait for their turn in memory. Further ones wait in temporary files."""
+"""The bytes of results that wait for their turn in memory. Further ones wait in temporary files."""
 MAX_UNREAD_SIZE = 128 * 2**20
 """The limit in memory if those files have no room. Beyond it, unread items count towards the concurrency."""
 READING_TIME = 0.05
@@ -72,7 +73,7 @@ class _Item(Struct, eq=False):
     output: str | None = None
     """Its output, if the news of its end has brought that."""
     size: int = 0
-    """The characters of its result that are in memory."""
+    """The bytes of its result that are in memory."""
     spooled: Spooled | None = None
     """Its output and its run's outcome, while they are in a file."""
     problem: Exception | None = None
@@ -322,7 +323,7 @@ class MapWindow:
         for item in items:
             item.has_ended, item.output = True, ended[item.run]
             if item.output is not None:
-                self._keep(item, len(item.output))
+                self._keep(item, item.output)
         self._is_held_up = False
 
         with suppress(*OUTAGES):  # `take` waits for the system
@@ -339,17 +340,16 @@ class MapWindow:
         except DidaError:  # `take` meets it again, in the item's turn
             return
         if outcome.reason:
-            size = len(outcome.reason) + sum(len(outcome.members.get(name, "")) for name in ("input", "traceback"))
+            self._keep(item, outcome.reason, outcome.members.get("input", ""), outcome.members.get("traceback", ""))
         else:
             item.run.outcome = replace(outcome, members={})  # they have the input, and the output once more
-            size = len(outcome.output)
-        self._keep(item, size)
+            self._keep(item, outcome.output)
 
-    def _keep(self, item: _Item, size: int) -> None:
-        """Keep an item's result of that many characters until its turn."""
+    def _keep(self, item: _Item, *texts: str) -> None:
+        """Keep an item's result until its turn. `texts` are its parts that may be large."""
         if self._unread_size < SPOOL_THRESHOLD or not self._move_to_spool(item):
-            item.size = size
-            self._unread_size += size
+            item.size = sum(map(getsizeof, texts))
+            self._unread_size += item.size
 
     def _move_to_spool(self, item: _Item) -> bool:
         """Return False if the result has to stay in memory."""

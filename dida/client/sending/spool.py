@@ -12,7 +12,7 @@ import os
 from shutil import disk_usage
 from tempfile import TemporaryFile, gettempdir
 from typing import Any
-from weakref import WeakSet, finalize
+from weakref import WeakSet
 
 from attrs import frozen
 
@@ -23,10 +23,21 @@ DISK_SHARE = 0.25
 
 
 class _File:
+    """A fork shares the file and its position, so only its creator writes, and reading does not use the position."""
+
     def __init__(self) -> None:
         self.size = 0
-        self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - the finalizer closes it
-        finalize(self, self._file.close)
+        self._creator = os.getpid()
+        self._file = TemporaryFile(buffering=0)  # noqa: SIM115 - `__del__` closes it
+
+    def __del__(self) -> None:
+        """Unlike `weakref.finalize`, this leaves the file open for the program's exit handlers."""
+        if hasattr(self, "_file"):  # opening it may have failed
+            self._file.close()
+
+    @property
+    def is_writable(self) -> bool:
+        return self.size < FILE_SIZE and self._creator == os.getpid()
 
     def append(self, data: bytes) -> Spooled:
         offset = self._file.seek(self.size)
@@ -36,7 +47,9 @@ class _File:
         return Spooled(self, offset, len(data))
 
     def read(self, offset: int, length: int) -> bytes:
-        self._file.seek(offset)
+        if hasattr(os, "pread"):
+            return os.pread(self._file.fileno(), length, offset)
+        self._file.seek(offset)  # Windows has neither pread nor fork
         return self._file.read(length)
 
 
@@ -66,6 +79,6 @@ class Spool:
         if used + len(data) > DISK_SHARE * (used + disk_usage(gettempdir()).free):
             raise OSError(f"they would take over {DISK_SHARE:.0%} of the free space in {gettempdir()}")
 
-        file = next((each for each in self._files if each.size < FILE_SIZE), None) or _File()
+        file = next((each for each in self._files if each.is_writable), None) or _File()
         self._files.add(file)
         return file.append(data)
