@@ -42,3 +42,37 @@ def test_the_first_runs_of_new_code_obey_its_limits(tmp_path, command):
         assert place.shell(f'python -c "{script}"') == "[None, None, None, None]\n"
     finally:
         place.shell("dida down")
+
+
+def test_a_deleted_queue_comes_back_with_what_its_table_says_now(tmp_path):
+    place = Place(tmp_path)
+    tables = dict.fromkeys(("kept", "changed", "emptied", "removed", "native", "removed_later"), "concurrency = 1")
+
+    def save():
+        write(tmp_path, {"dida.toml": CONFIG + "".join(f"[queues.{name}]\n{tables[name]}\n" for name in tables)})
+
+    def send(*names):
+        place.shell(f'python -c "import jobs; [jobs.idle.apply_async(queue=name).get(60) for name in {names}]"')
+
+    tasks = "import dida\n@app.task\ndef idle(): pass\n@dida.task(queue='native')\ndef native(): pass\n"
+    write(tmp_path, {"jobs.py": OLD + tasks})
+    save()
+    place.shell(f"dida up --detach --ports {free_port()} --http {free_port()}")
+    try:
+        names = list(tables)
+        tables.update(changed="concurrency = 2", emptied="")
+        del tables["removed"], tables["native"]
+        save()
+        for name in names:
+            place.shell(f"dida queue delete {name}")
+        place.shell('python -c "import jobs; jobs.native.enqueue().value()"')
+        send("kept", "changed", "emptied", "removed")
+
+        del tables["removed_later"]
+        save()
+        send("removed_later")
+
+        script = "import dida; print(sorted((q.name, q.concurrency) for q in dida.connect().queues() if q.concurrency))"
+        assert place.shell(f'python -c "{script}"') == "[('changed', 2), ('kept', 1)]\n"
+    finally:
+        place.shell("dida down")

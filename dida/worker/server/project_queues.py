@@ -16,22 +16,42 @@ from dida.protocols.wire.durable import ChangeQueue
 class ProjectQueues:
     """Reads the file of the worker's application, or else that of the `dida up` which has started the worker.
 
-    It does so only when the code has other tasks or queues than before. Saving the file alone must change no queue.
+    Saving the file alone must change no queue, and the leader applies a report to every queue that never had limits. So
+    a queue gains limits here only when the code has other tasks or queues than before. Limits that are already reported
+    follow the file: they can only reach a queue that is created later, as after `dida queue delete`.
     """
 
     def __init__(self, config: str) -> None:
         self._config = config or os.environ.get(PROJECT_FILE, "")
         self._names: tuple[frozenset[str], frozenset[str]] | None = None
         self._queues: tuple[ChangeQueue, ...] = ()
+        self._content: bytes | None = None
+        """The file as `_follow_file` last saw it."""
 
     def for_code(self, operators: Iterable[str], queues: Iterable[str]) -> tuple[ChangeQueue, ...]:
-        """Return the queues that came with the code that has these names. An invalid file changes nothing."""
+        """Return the remaining queues that came with the code that has these names. An invalid file changes nothing."""
         names = frozenset(operators), frozenset(queues)
-        if names != self._names:
-            self._names = names
-            with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
-                self._queues = _requests(load(Path(self._config), Project)) if self._config else ()
+        with suppress(OSError, DidaError):  # the commands that apply the file say what is wrong with it
+            if names != self._names:
+                self._names = names
+                self._content = None
+                self._queues = self._read()
+            elif self._queues:
+                self._follow_file()
         return self._queues
+
+    def _follow_file(self) -> None:
+        content = Path(self._config).read_bytes()
+        if content == self._content:
+            return
+        self._content = content
+
+        tables = {queue.name: queue for queue in self._read()}
+        remaining = [queue for queue in self._queues if queue.name in tables]
+        self._queues = tuple(tables[queue.name] if any(queue.limits) else queue for queue in remaining)
+
+    def _read(self) -> tuple[ChangeQueue, ...]:
+        return _requests(load(Path(self._config), Project)) if self._config else ()
 
 
 def _requests(project: Project) -> tuple[ChangeQueue, ...]:
