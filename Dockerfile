@@ -3,6 +3,9 @@ FROM python:3.13-slim
 RUN --mount=target=/src,rw \
     pip install --no-cache-dir --require-hashes -r /src/requirements/image.lock \
     && pip install --no-cache-dir --no-index --no-build-isolation '/src[tls,s3]'
+# This appends ~/.local to sys.path, since PYTHONUSERBASE below would hide the libraries that an image has there.
+RUN --mount=target=/src \
+    cp /src/tools/image/*_dida_image.* "$(python -c 'import site; print(site.getsitepackages()[0])')"
 # This writes Twisted's plugin cache, which the user below cannot do.
 RUN twistd --help > /dev/null
 # The compose.yaml of release 0.4.0 needs /run/invitation, and its volumes belong to user 1000.

@@ -1,10 +1,10 @@
-"""What differs on Windows, where clients and tests run but nodes do not, and on free-threaded Python."""
+"""What differs on Windows, where only clients and tests run, on free-threaded Python, and in DIDA's image."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from dida.errors import UserError
 
@@ -15,9 +15,31 @@ except ImportError:
 else:
     WINDOWS = sys.platform == "win32"
 
-EMPTY_THREAD_CONTEXTS = {"PYTHON_THREAD_INHERIT_CONTEXT": "0"}
+INHERIT_CONTEXT = "PYTHON_THREAD_INHERIT_CONTEXT"
+EMPTY_THREAD_CONTEXTS = {INHERIT_CONTEXT: "0"}
 """The environment of every process that runs tasks. Free-threaded Python otherwise copies the current context into each
 new thread, so a pool's thread would belong for ever to the task that happened to start it."""
+_GIVEN_INHERIT_CONTEXT = "_DIDA_GIVEN_INHERIT_CONTEXT"
+"""Tells a node what its PCS has overridden."""
+
+
+def asks_to_inherit_contexts(variables: Mapping[str, str]) -> bool:
+    """Return True if the user has turned on what `EMPTY_THREAD_CONTEXTS` turns off."""
+    return "1" in (variables.get(INHERIT_CONTEXT), variables.get(_GIVEN_INHERIT_CONTEXT))
+
+
+def node_environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a node of a PCS that has these variables."""
+    environment = {**variables, **EMPTY_THREAD_CONTEXTS}  # a worker without [app] runs tasks itself
+    if asks_to_inherit_contexts(variables):
+        environment[_GIVEN_INHERIT_CONTEXT] = "1"
+    return environment
+
+
+def image_home_packages() -> str:
+    """Return the directory in `~/.local` that DIDA's image appends to `sys.path`, or an empty string."""
+    image = sys.modules.get("_dida_image")  # from tools/image, which only the Dockerfile installs
+    return image.hidden_packages() if image else ""
 
 
 def require_posix(what: str) -> None:

@@ -79,7 +79,7 @@ def project(tmp_path):
 
 
 @pytest.mark.parametrize("django", [False, True], ids=["plain", "django"])
-def test_executor_threads_is_the_size_of_the_executor_and_threads_begin_with_empty_contexts(project, django):
+def test_executor_threads_is_the_size_of_the_executor_and_threads_begin_with_empty_contexts(project, django, tmp_path):
     files = {"jobs.py": TASKS, "settings.py": 'SECRET_KEY = "x"\n'}
     place = project(files, 'django = "settings"\n' * django + "[worker]\nexecutor-threads = 20\n")
     script = "from jobs import *; print(sum(meet.map(range(20))))"
@@ -87,6 +87,8 @@ def test_executor_threads_is_the_size_of_the_executor_and_threads_begin_with_emp
     script = "from jobs import *; print([each.enqueue().value() for each in (in_thread, in_pool, in_process)])"
     assert place.shell(f"python -c '{script}'") == "['0', '0', '0']\n"
     assert "raise executor-threads under [worker]" in place.shell("! dida run '' too_many")
+    (log,) = tmp_path.rglob("w1.log")
+    assert log.read_text().count("PYTHON_THREAD_INHERIT_CONTEXT=1 is overridden") == 1
 
 
 def test_the_status_names_gevent(project):

@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.addresses import Address
-from dida.base.platforms import EMPTY_THREAD_CONTEXTS
+from dida.base.platforms import node_environment
 from dida.errors import TIMED_OUT, DidaError
 from dida.machine.pcs.gateway_link import link_to
 from dida.machine.pcs.kept_table import KeptEntry
@@ -126,7 +126,7 @@ class NodeProcess:
         child = Child(self._on_end)
         with self.output.begin() as output, open(os.devnull, "rb") as nothing:
             files = {0: nothing.fileno(), 1: output.fileno(), 2: output.fileno()}
-            environment = {**os.environ, **EMPTY_THREAD_CONTEXTS}  # a worker without [app] runs tasks itself
+            environment = node_environment(os.environ)
             process = self.reactor.spawnProcess(child, arguments[0], arguments, env=environment, childFDs=files)
         self._process = child
         self.start_time = start_time(process.pid)

@@ -22,6 +22,7 @@ from packaging.utils import canonicalize_name
 from twisted.logger import Logger
 
 import dida
+from dida.base.platforms import image_home_packages
 from dida.errors import BadRequest
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.requirements import Requirements
@@ -55,6 +56,8 @@ class Environment:
         inputs = sorted({name for line in lines if line.path for name in files if line.needs(name)})
         package = os.path.realpath(os.path.dirname(dida.__file__))
         sites = {*site.getsitepackages(), site.getusersitepackages()}
+        if home_packages := image_home_packages():
+            sites.add(home_packages)
         layers = list(dict.fromkeys(os.path.realpath(each) for each in sys.path if each in sites))
         content = [
             [sys.version, sys.base_prefix, sysconfig.get_platform(), dida.__version__, package, layers],
