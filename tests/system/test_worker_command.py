@@ -82,7 +82,7 @@ def test_a_worker_serves_logs_and_finishes_its_tasks_after_sigterm(server, conta
     with dida.connect(server.variables["DIDA_URL"], token=server.variables["DIDA_TOKEN"]) as client:
         early = client.options(durable=True).submit("double", "before any worker has it")
     with_newline = {"DIDA_TOKEN": server.variables["DIDA_TOKEN"] + "\n"}  # as `echo TOKEN | base64` leaves it
-    process = container.start(server.variables | with_newline)
+    process = container.start(server.variables | with_newline | {"PYTHON_THREAD_INHERIT_CONTEXT": "1"})
     until("it is ready", lambda: container.probe("/readyz") == 200, 60)
     with dida.connect(server.variables["DIDA_URL"], token=server.variables["DIDA_TOKEN"]) as client:
         large = client.submit("double", "x" * 2_000_000)
@@ -101,6 +101,7 @@ def test_a_worker_serves_logs_and_finishes_its_tasks_after_sigterm(server, conta
         assert slow.value(60) == "finished"
     assert (process.communicate()[1], process.returncode) == ("", 0)
     assert [path.name for path in container.files() if path.is_file()] == ["go", "out", "dida.toml", "tasks.py"]
+    assert (container.root / "out").read_text().count("PYTHON_THREAD_INHERIT_CONTEXT=1 is overridden") == 1
 
 
 @pytest.mark.parametrize("has_server", [True, pytest.param(False, marks=pytest.mark.long)])
