@@ -22,6 +22,7 @@ from dida.base.ownership import make_directory, make_empty_file, staging_directo
 from dida.errors import Damaged, UserError
 from dida.protocols.replication.keys import stored_key
 from dida.protocols.replication.views import NO_BALLOT, Ballot, Member, View
+from dida.protocols.wire import grammar
 from dida.storage.disk.checkpoint import FILE, Checkpoint, loaded, recover
 from dida.storage.disk.copying import copy_file
 from dida.storage.disk.folder import (
@@ -58,6 +59,12 @@ _ROWS = {
     "Bundle/": "version{} of deployed code",
 }
 _PACKS_OF_RUNS = ("Pack/Run/", "Pack/Call/")
+_PAGE_BYTES = 4096
+_SCHEMA_BYTES = 16 * _PAGE_BYTES
+_ROW_BYTES = 32
+"""What SQLite adds to a row or an index entry, including its numbers."""
+_MAX_INLINE_KEY_BYTES = 1000
+"""A longer index entry continues on a page of its own."""
 
 
 @frozen
@@ -71,6 +78,35 @@ class Saved:
     """Why others may have newer records; empty if no reason is known."""
     ledger: tuple[str, ...] = ()
     """What it has beside users' records."""
+
+
+@frozen
+class Sizes:
+    """The bytes that a state takes on a disk."""
+
+    snapshot: int
+    """As lines of JSON, in a log."""
+    checkpoint: int
+    """In a checkpoint or a backup, at most."""
+
+
+def sizes_of(state: ReplicaState, now: float) -> Sizes:
+    """Return the room that a state would take, without writing it. It reads all records."""
+    snapshot = sum(len(grammar.encode_object(part)) for part in parts_of(state, now))
+
+    # SQLite's pages are half full at worst, and a long row fills all of its pages but one.
+    overhead = _SCHEMA_BYTES + snapshot // 100  # the pages' headers
+    for key, versions in state.store.dump(list(state.store)):
+        key_bytes = len(key.encode()) + _ROW_BYTES
+        index_bytes = 2 * key_bytes
+        if key_bytes > _MAX_INLINE_KEY_BYTES:
+            index_bytes += _PAGE_BYTES
+        for version in versions:
+            unused = min(key_bytes + len(grammar.encode_object(version)), _PAGE_BYTES)
+            overhead += key_bytes + index_bytes + unused
+    for session in state.executed.dump(now):
+        overhead += 2 * min(len(grammar.encode_object(session)) + _ROW_BYTES, _PAGE_BYTES)
+    return Sizes(snapshot, snapshot + overhead)
 
 
 def ledger_of(store: Store) -> tuple[str, ...]:

@@ -94,14 +94,19 @@ def _say(text: str) -> None:
         os.write(1, f"{text}\n".encode())
 
 
+def reserve_size(folder: Path) -> int:
+    """Return the bytes of the reserve on a folder's disk."""
+    space = os.statvfs(folder)
+    return min(RESERVED, space.f_blocks * space.f_frsize // 8)
+
+
 class _Reserve:
     """Room on the disk that is used when there is no other. Then the node takes no more writes, until there is."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._path = folder / RESERVE
-        space = os.statvfs(folder)
-        self._size = min(RESERVED, space.f_blocks * space.f_frsize // 8)
+        self._size = reserve_size(folder)
         self._there = self._path.exists()
         self._was = True
 

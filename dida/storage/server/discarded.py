@@ -66,7 +66,7 @@ class DiscardedStates:
             self._note_saved(copy, self._write(copy))
         except UserError as problem:
             if self._disk is not None:
-                self._disk.fail_to_save(str(problem))
+                self._disk.fail_to_save(str(problem), self._room_to_rejoin(state))
                 return
             self._problem = str(problem)
             self._unsaved.append(_Unsaved(copy, state.store.bytes))
@@ -110,6 +110,18 @@ class DiscardedStates:
             with suppress(OSError):
                 unfinished.unlink()
         return copy.write(name, [self._disk.path])
+
+    def _room_to_rejoin(self, lost: ReplicaState) -> int:
+        """Return the bytes that the next start writes until it has replaced a lost state with the group's."""
+        from dida.storage.disk.archive import sizes_of  # a node without --data starts without SQLite
+
+        now = self._reactor.seconds()
+        own = sizes_of(lost, now)
+        group = sizes_of(self._replica.state, now)  # the snapshot is in use already
+
+        backup_and_orphans = own.checkpoint + own.snapshot
+        next_checkpoint = max(own.checkpoint, group.checkpoint)  # the file's growth, and the journal of its old pages
+        return backup_and_orphans + group.snapshot + next_checkpoint
 
     def _note_saved(self, copy: StateCopy, file: Path) -> None:
         self._replica.membership.losses.on_saved(str(file), self._reactor.seconds())

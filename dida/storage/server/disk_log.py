@@ -42,6 +42,7 @@ from dida.storage.disk.folder import (
     write_synced,
 )
 from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
+from dida.storage.disk.needed_room import check_room, require_room
 from dida.storage.disk.writer import FAILED, HEADER
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
@@ -161,9 +162,15 @@ class DiskLog:
         if self._watch is not None:
             self._watch.reset(1)
 
-    def fail_to_save(self, problem: str) -> None:
-        """End this process before it enters a view that would replace updates of which it has saved no copy."""
-        remedy = "They are still in its data directory: make room there, and start it again"
+    def fail_to_save(self, problem: str, needed_bytes: int = 0) -> None:
+        """End this process before it enters a view that would replace updates of which it has saved no copy.
+
+        If the disk lacks `needed_bytes`, the node does not start again until they are free.
+        """
+        remedy = "They are still in its data directory"
+        if needed_bytes and (shortage := require_room(self.path, needed_bytes)):
+            remedy += f", and {shortage}"
+        remedy += ": make room there, and start it again"
         self.fail(f"it cannot save the updates that its group lacks ({problem}). {remedy}")
 
     def last_discarded_at(self) -> float:
@@ -360,7 +367,11 @@ def open_log(
     folder = _open_folder(path, me, config, shards.label(me.replica), replaces)
     log = DiskLog(reactor, folder, delay, longest)
     try:
+        check_room(folder.path)
         return log, log.recover(config, me, reactor.seconds())
+    except UserError:
+        folder.close()
+        raise
     except (OSError, sqlite3.Error) as problem:
         raise UserError(f"{path} can't be read: {problem}: check its permissions and its disk") from None
     except Rot as problem:
