@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import wraps
+from tempfile import TemporaryFile
 from typing import Any, cast
 
 from twisted.application.service import MultiService, Service
@@ -259,13 +260,31 @@ class Options(usage.Options):
     def _own_files_under_twist(self, twist: usage.Options, name: str) -> None:
         """With `--wait` the node outlives its command, so it gets a daemon's files, for which twist has no options."""
         log = f"{name}.log"
-        for path, what in ((os.curdir, "the current directory"), (log, log)):
-            if os.path.exists(path) and not os.access(path, os.W_OK):
-                self.warn(f"{what} is not writable, so the node has no pid file, and logs where twist does")
-                return
+        uses_log = twist["logFile"] is sys.stdout
+        if problem := _directory_problem(log, uses_log):
+            self.warn(f"{problem}, so the node has no pid file, and logs where twist does")
+            return
         twist["pidfile"] = f"{name}.pid"
-        if twist["logFile"] is sys.stdout:
+        if uses_log:
             twist["logfile"] = log
+
+
+def _directory_problem(log: str, uses_log: bool) -> str:
+    """Return why a node can keep no files in the current directory, or an empty string."""
+    for path, what in ((os.curdir, "the current directory"), (log, log)):
+        if os.path.exists(path) and not os.access(path, os.W_OK):
+            return f"{what} is not writable"
+
+    is_created = False
+    try:
+        with TemporaryFile(dir=os.curdir) as trial:
+            is_created = True
+            trial.write(b"\n")
+    except OSError as problem:
+        needs_new_log = uses_log and not os.path.exists(log)
+        if is_created or needs_new_log:  # without inodes, an existing log can still grow
+            return f"the current directory is not writable ({os.strerror(problem.errno or 0).lower()})"
+    return ""
 
 
 class NodeOptions(Options):

@@ -24,9 +24,10 @@ from dida.protocols.shortage import raise_descriptor_limit
 from dida.protocols.slowdown import stretched
 from dida.services.account import account_of, acting_as
 from dida.services.logs import STREAMS, NodeLog, observer, open_log
-from dida.services.pid_file import PidFile, take_over_pid_file
+from dida.services.pid_file import PidFile, Unwritable, take_over_pid_file
+from dida.services.ports import fail_while_starting
 from dida.services.signals import Signals, outlive_signals, postpone_ending
-from dida.services.waiting import fork_and_wait, say_ready
+from dida.services.waiting import fork_and_wait, say_failed, say_ready
 
 YOUNG = 20_000
 """Objects made and not freed until the young ones are searched for cycles: some megabytes. With Python's own 700,
@@ -127,8 +128,23 @@ class OwnProcess:
     def write_pid(self, reactor: Any) -> None:
         """This is the process that stays."""
         postpone_ending(reactor)
-        if self.pid_file is not None:
+        if self.pid_file is None:
+            return
+        try:
             self.pid_file.write()
+        except Unwritable as refusal:  # since the claim, the log may have taken the last block
+            self._without_pid_file(refusal)
+
+    def _without_pid_file(self, refusal: Unwritable) -> None:
+        """Go on with a warning under twist, and end the process under twistd."""
+        if self._twist is not None:
+            self.pid_file = None
+            self._say(f"warning: {refusal.problem}, so this node has none: start it in another directory")
+        elif self._waiter is not None:
+            say_failed(self._waiter, str(refusal))
+            raise SystemExit(1)
+        else:
+            fail_while_starting(self.command, str(refusal))
 
     def outlive_twist(self, reactor: Any) -> None:
         """Under `twist ... --wait`, do what twistd does for a daemon. Call this before any child process is started.
@@ -136,10 +152,11 @@ class OwnProcess:
         A script that captures the command's output would otherwise wait for the end of the node. Output that goes to
         a file or to systemd's journal holds nobody up, so the log is still copied there.
         """
-        twist, self._twist = self._twist, None
+        twist = self._twist
         if twist is None:
             return
         self.write_pid(reactor)
+        self._twist = None
 
         released = [stream for stream in (0, *STREAMS) if _holds_command(stream)]
         if self._log is not None:
@@ -164,9 +181,12 @@ class OwnProcess:
         """Under twist, nobody can choose another pid file, so the node does without one that it cannot have."""
         try:
             pid_file.claim(self.patience, self._say)
-        except UserError:
+        except UserError as refusal:
             if self._twist is None:
                 raise
+            if isinstance(refusal, Unwritable):
+                self._without_pid_file(refusal)
+                return
             self.pid_file = None
             self._say(f"warning: {pid_file.path} is taken, so this node has no pid file: start it in another directory")
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Callable, MutableMapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from twisted.logger import Logger
@@ -28,6 +28,14 @@ INTERVAL = 0.05
 READABLE = 0o644
 
 _log = Logger()
+
+
+class Unwritable(UserError):
+    """A pid file cannot be written."""
+
+    def __init__(self, path: str, error: OSError) -> None:
+        self.problem = f"cannot write the pid file {path}: {os.strerror(error.errno or 0).lower()}"
+        super().__init__(f"{self.problem}: choose another with --pidfile")
 
 
 class PidFile:
@@ -74,15 +82,13 @@ class PidFile:
             sleep(INTERVAL)
 
     def write(self) -> None:
-        """Name this process in it; the lock is held from now on."""
-        new = f"{self.path}.{os.getpid()}.new"
-        descriptor = _create(new)
-        if self._account is not None or (is_root() and os.stat(os.path.dirname(new)).st_uid != 0):
-            os.fchmod(descriptor, READABLE)  # it stays root's, since init systems distrust any other pid file
-        os.write(descriptor, b"%d\n" % os.getpid())
-        os.fsync(descriptor)
-        _locked(descriptor, fcntl.LOCK_EX)
-        os.replace(new, self.path)
+        """Name this process in it; the lock is held from now on. Raises Unwritable."""
+        with self._draft() as (new, descriptor):
+            if self._account is not None or (is_root() and os.stat(os.path.dirname(new)).st_uid != 0):
+                os.fchmod(descriptor, READABLE)  # it stays root's, since init systems distrust any other pid file
+            os.fsync(descriptor)
+            _locked(descriptor, fcntl.LOCK_EX)
+            os.replace(new, self.path)
         if self._descriptor is not None:
             os.close(self._descriptor)
         self._descriptor = descriptor
@@ -104,13 +110,25 @@ class PidFile:
         """Check now, while a command waits for the result, whether the file can be written."""
         if os.path.isdir(self.path):
             raise UserError(f"cannot write the pid file {self.path}: it is a folder")
-        new = f"{self.path}.{os.getpid()}.new"
-        try:
-            os.close(_create(new))
+        with self._draft() as (new, descriptor):
             os.unlink(new)
-        except OSError as problem:
-            reason = os.strerror(problem.errno or 0).lower()
-            raise UserError(f"cannot write the pid file {self.path}: {reason}: choose another with --pidfile") from None
+        os.close(descriptor)
+
+    @contextmanager
+    def _draft(self) -> Iterator[tuple[str, int]]:
+        """Yield the path and descriptor of a new file with the pid. An OSError removes it, and becomes Unwritable."""
+        new = f"{self.path}.{os.getpid()}.new"
+        descriptor = None
+        try:
+            descriptor = _create(new)
+            os.write(descriptor, b"%d\n" % os.getpid())
+            yield new, descriptor
+        except OSError as error:
+            if descriptor is not None:
+                with suppress(OSError):
+                    os.unlink(new)
+                    os.close(descriptor)
+            raise Unwritable(self.path, error) from None
 
     def _opened(self) -> int | None:
         try:

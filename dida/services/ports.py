@@ -18,6 +18,12 @@ def fail(command: str, text: str) -> NoReturn:
     raise SystemExit(f"twistd {command}: {text}")
 
 
+def fail_while_starting(command: str, text: str) -> NoReturn:
+    """End the process with one line and status 1, although twistd has already turned `sys.stderr` into its log."""
+    sys.stderr = sys.__stderr__
+    fail(command, text)
+
+
 def bind(command: str, url: Address, listen: tuple[str, int | None] | None = None) -> socket.socket:
     """A listening socket on the host of a URL, or where `--listen` says, or the end of the process in one line."""
     host, port = listen or (url.host, None)

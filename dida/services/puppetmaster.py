@@ -26,7 +26,7 @@ from dida.services.node import Options as CommonOptions
 from dida.services.node import number
 from dida.services.own_process import is_twist, shared_reactor
 from dida.services.pid_file import PidFile, take_over_pid_file
-from dida.services.ports import fail
+from dida.services.ports import fail, fail_while_starting
 from dida.services.signals import postpone_ending
 from dida.worker.runner.code.loading import OperatorFolder
 
@@ -128,7 +128,10 @@ class PuppetMasterService(Service):
         super().privilegedStartService()
         if self._pid_file is not None:
             postpone_ending(self.session.reactor)
-            self._pid_file.write()
+            try:
+                self._pid_file.write()
+            except UserError as problem:
+                fail_while_starting(Options.command, str(problem))
             self.session.reactor.addSystemEventTrigger("after", "shutdown", self._pid_file.remove)
 
     def startService(self) -> None:

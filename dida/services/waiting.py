@@ -18,6 +18,8 @@ from contextlib import suppress
 from dida.protocols.clock import monotonic, sleep
 
 READY = b"r"
+FAILED = b"f"
+"""The reason follows it."""
 END_TIME = 1.0
 """Seconds for twistd to end, once the node is ready or has ended."""
 INTERVAL = 0.02
@@ -50,13 +52,16 @@ def _outcome(hears: int, child: int, name: str, seconds: float, ends: float, is_
     readable, _, _ = select.select([hears], [], [], max(0.0, ends - monotonic()))
     if not readable:
         return 1, f"{name} is not ready after {seconds:g} s, and keeps running"
-    if os.read(hears, 1) == READY:
+    word = os.read(hears, 1)
+    if word == READY:
         if is_daemon:
             # The processes between this one and the node hold its port and its locks until they have ended.
             _status(child)
             select.select([hears], [], [], END_TIME)
         return 0, ""
     status = _status(child)
+    if word == FAILED:
+        return 1, os.fsdecode(os.read(hears, select.PIPE_BUF))
     if status > 0:
         return status, ""  # it has said why
     return 1, f"{name} ended before it was ready"
@@ -82,6 +87,12 @@ def _leave_to_children(says: int) -> None:
             os.close(says)
 
     os.register_at_fork(after_in_parent=let_go)
+
+
+def say_failed(descriptor: int, problem: str) -> None:
+    """Let the command say why the node ends, since a daemon has no standard error."""
+    with suppress(BrokenPipeError):
+        os.write(descriptor, FAILED + os.fsencode(problem))
 
 
 def say_ready(descriptor: int) -> None:
