@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -26,6 +28,8 @@ ENDED = ("done", "failed", "cancelled")
 @asks
 def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **filters: Any) -> None:
     """Cancel runs, by their ids or by filters; their writes remain (verb: cancel)."""
+    from dida.cli.cancel_plan import plan_cancellation
+
     has_filter = any(value for name, value in filters.items() if name != "expected")
     if has_filter == bool(runs):
         raise click.UsageError("expected either the ids of runs or a filter, such as --tag map=KEY")
@@ -42,10 +46,20 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
     with system(url) as d:
         # All are listed first, so a sender that replaces cancelled runs cannot keep the command going.
         found = list(all_pages(d, request))
+        plan = plan_cancellation(found, partial(_status, d), are_named=bool(request.operator or request.key))
+        for warning in plan.warnings():
+            warn(warning)
         if dry_run:
-            emit_runs(form, {"runs": found})
+            emit_runs(form, {"runs": plan.runs})
         else:
-            _cancel_all(d, [each.run for each in found], form)
+            _cancel_all(d, [each.run for each in plan.runs], form)
+
+
+def _status(d: Client, run: str) -> Mapping[str, Any]:
+    try:
+        return d.find(run).status()
+    except NoSuchRun:
+        return {}
 
 
 def _cancel_all(d: Client, runs: list[str], form: str) -> None:

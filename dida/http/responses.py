@@ -61,6 +61,7 @@ class _RunLabels:
     sensitive_error: bool | None
     ignored: bool | None
     own_failure: bool | None
+    purpose: str | None
     sent_by: str | None
     tags: dict[str, str] | None
     archived: bool | None

@@ -1,4 +1,4 @@
-"""Recognizes the messages of releases up to 0.6, which had no field for what these messages say.
+"""Recognizes the messages of older releases, which had no field for what these messages say.
 
 Use this module only when the field is missing, because an older node has replied or an older release has stored the
 run. The texts are copies, and must not follow a change in the wording of today's messages. The dashboard has a copy
@@ -69,3 +69,8 @@ def is_loopback_only(error: str) -> bool:
 def needs_upgrade(error: str) -> bool:
     """Return True if a leader has refused a request because another scheduler is too old for it."""
     return error.endswith(" needs a newer release on every scheduler: upgrade them")
+
+
+def is_epilogue(listed_input: str, sent_by: str) -> bool:
+    """Return True if a run that release 0.10 or earlier has listed reacts to the end of another."""
+    return bool(sent_by) and listed_input == f"for run {sent_by}"

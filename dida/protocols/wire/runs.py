@@ -30,6 +30,9 @@ STATES = GOING_ON, DONE, FAILED = "going on", "done", "failed"
 Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done", "failed", "cancelled"]
 PHASES: tuple[str, ...] = get_args(Phase)
 
+COMPENSATION, EPILOGUE = "compensation", "epilogue"
+"""The `purpose` of a run that cleans up after another. An epilogue is a failure hook, or records a task's ending."""
+
 Operators = Annotated[tuple[Name, ...], msgspec.Meta(min_length=1, max_length=MAX_OPERATORS)]
 TRACE_PARENT = r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
 """The form of a trace's name (https://www.w3.org/TR/trace-context/#traceparent-header)."""

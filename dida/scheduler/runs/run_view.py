@@ -75,6 +75,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """True if it is done because its task has raised Celery's `Ignore`."""
     own_failure: bool = False
     """True for a failed compensation that is listed and retried by itself, because its flow has not failed."""
+    purpose: str = ""
+    """COMPENSATION or EPILOGUE if an open run is one, or is below one."""
 
 
 class StepContext(Struct, frozen=True, omit_defaults=True):

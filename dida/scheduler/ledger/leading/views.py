@@ -14,10 +14,11 @@ from dida.protocols.wire.durable import Tree
 from dida.protocols.wire.hidden_errors import FAILED_COMPENSATION
 from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.records import Assignment
-from dida.protocols.wire.runs import GOING_ON, PHASES, ListRuns, shown_tags
+from dida.protocols.wire.runs import COMPENSATION, EPILOGUE, GOING_ON, PHASES, ListRuns, shown_tags
 from dida.protocols.wire.sensitive import as_sensitive
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import is_waiting
+from dida.scheduler.ledger.queueing.epilogues import is_epilogue
 from dida.scheduler.ledger.replay.tree import awaited_attempt, awaited_change, awaited_signals, waiting_for
 from dida.scheduler.ledger.store.rows import (
     ACTIVE,
@@ -162,6 +163,7 @@ class Views:
                 in_backoff=jobs.postponed.is_in_backoff(job),
                 ignored=phase == DONE and job.ignored,
                 own_failure=phase == FAILED and jobs.compensations.is_own_failure(job),
+                purpose="" if phase in ENDED else self._purpose(job),
             ),
         )
         if phase not in ENDED:
@@ -210,6 +212,14 @@ class Views:
             self._ledger.retries.check(job, fresh=True, continue_=False)
         except DidaError as problem:
             return "" if isinstance(problem, Unavailable) else problem.words[-1]
+        return ""
+
+    def _purpose(self, job: Job) -> str:
+        for each in self._ledger.jobs.families.lineage(job):
+            if each.undoing:
+                return COMPENSATION
+            if not each.parent and is_epilogue(each):
+                return EPILOGUE
         return ""
 
     def _stage(self, job: Job, child: RunRecord | None) -> str:

@@ -1,0 +1,84 @@
+"""Chooses which of the runs that match its filter `dida cancel` stops.
+
+A workflow must see its own cancellation before that of a call, which it would take for an ordinary error. So its calls
+are left to it. The runs that clean up after others are spared.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from attrs import Factory, define
+
+from dida.client.results import RunInfo
+from dida.console.tables import counted
+from dida.protocols.wire.older_texts import is_epilogue
+from dida.protocols.wire.runs import COMPENSATION, EPILOGUE, GOING_ON
+
+Status = Mapping[str, Any]
+
+
+@define
+class CancellationPlan:
+    """What the command will do, which is all that `--dry-run` shows."""
+
+    runs: list[RunInfo] = Factory(list)
+    """The runs to cancel."""
+    spared: Counter[str] = Factory(Counter)
+    """The number of spared matches, by their purpose."""
+    continuing: set[str] = Factory(set)
+    """The outermost workflows that lose a call, and go on."""
+
+    def warnings(self) -> list[str]:
+        """Return what the user may not expect."""
+        lines = []
+        if count := self.spared[EPILOGUE]:
+            lines.append(
+                f"spared {counted(count, 'run')} of a failure hook or of a Celery task's ending:"
+                " to cancel such runs too, name them with --task"
+            )
+        if count := self.spared[COMPENSATION]:
+            lines.append(f"spared {counted(count, 'run')} of a compensation, which cannot be cancelled")
+        if self.continuing:
+            lines.append(
+                f"the filter matches only the calls of {counted(len(self.continuing), 'workflow')}, such as"
+                f" {min(self.continuing)}: a workflow goes on, and gets an error from its cancelled call"
+            )
+        return lines
+
+
+def plan_cancellation(
+    matches: Sequence[RunInfo], status_of: Callable[[str], Status], are_named: bool
+) -> CancellationPlan:
+    """Decide about each match. `are_named` is True if the filter has a task or a key.
+
+    `status_of` is asked about the workflows that do not match. It returns an empty mapping for one that is gone.
+    """
+    known: dict[str, Status] = {run.run: run for run in matches}
+    matching = set(known)
+
+    def workflows_above(run: Status) -> Iterator[str]:
+        while parent := run.get("parent"):
+            yield parent
+            if parent not in known:
+                known[parent] = status_of(parent)
+            run = known[parent]
+
+    plan = CancellationPlan()
+    for run in matches:
+        purpose = _purpose(run)
+        if purpose == COMPENSATION or (purpose == EPILOGUE and not are_named):
+            plan.spared[purpose] += 1
+        elif matching.isdisjoint(workflows_above(run)):
+            plan.runs.append(run)
+            open_workflows = [id for id in workflows_above(run) if known[id].get("state") == GOING_ON]
+            plan.continuing.update(open_workflows[-1:])
+    return plan
+
+
+def _purpose(run: RunInfo) -> str:
+    if "purpose" in run:
+        return str(run["purpose"])
+    return EPILOGUE if is_epilogue(run["input"], run.get("sent_by", "")) else ""
