@@ -464,3 +464,18 @@ def test_an_input_that_only_seems_to_have_a_length_gives_none():
 def test_inputs_that_have_been_sent_make_room_for_more(monkeypatch):
     monkeypatch.setattr(map_window, "MAX_UNSENT_SIZE", 10)
     assert list(length.map(["x" * 20] * 3)) == [20] * 3
+
+
+class DottedDict(dict):
+    __getattr__ = dict.__getitem__
+
+
+class GrowingDict(DottedDict):
+    def __missing__(self, key):
+        return self.setdefault(key, 0)
+
+
+@pytest.mark.parametrize("kind", [DottedDict, GrowingDict])
+def test_a_map_asks_its_input_for_no_attribute(dida_client, kind):
+    results = square.map(kind({2: "a", 3: "b"}))
+    assert (len(results), list(results)) == (2, [4, 9])

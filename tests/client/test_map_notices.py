@@ -153,3 +153,10 @@ def test_a_relative_path_outside_the_projects_directory_is_logged_once(
 def test_the_reference_of_a_large_argument_is_not_shown_as_its_value():
     [error] = parse.map(["x" * 2 * 2**20], return_exceptions=True)
     assert str(error).startswith("item 0 of parse.map: ")
+
+
+def test_a_map_with_its_users_own_tag_map_recommends_no_cancellation(caplog):
+    leave_by_break(lambda: nap.options(key="march", tags={"map": "europe"}).map([1, 100, 100]))
+    message = caplog.messages[-1]
+    assert "2 runs were open" in message
+    assert "cancel" not in message

@@ -11,6 +11,7 @@ import pytest
 
 import dida
 from dida.client.sending import map_notices, map_window, spool
+from dida.client.sending.map_window import MAX_UNREAD_SIZE, SPOOL_THRESHOLD
 
 DELAYS = [1000, *range(20, 0, -1)]
 
@@ -142,6 +143,20 @@ def test_a_write_after_a_read_overwrites_no_value():
     assert first.read() == "first"
     third = store.write("third")
     assert (second.read(), third.read()) == ("second", "third")
+
+
+def test_a_spool_stores_text_in_utf_8(files):
+    kept = spool.Spool().write("ж" * 1000)
+    assert files[0].tell() == 2002
+    assert kept.read() == "ж" * 1000
+
+
+def test_at_the_real_limits_a_map_spools_after_a_few_megabytes(dida_client, files, monkeypatch):
+    monkeypatch.setattr(map_window, "SPOOL_THRESHOLD", SPOOL_THRESHOLD)
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", MAX_UNREAD_SIZE)
+    results = late.map([10_000, *range(100, 0, -1)], [60_000] * 101)
+    assert len(list(results)) == 101
+    assert files
 
 
 def test_a_spool_keeps_a_lone_surrogate():

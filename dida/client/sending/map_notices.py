@@ -42,7 +42,7 @@ def _arguments(members: Mapping[str, Any]) -> str:
 
 
 def log_open_runs(map_name: str, count: int, tag: str | None) -> None:
-    """Say that a map has ended while that many of its runs were open, as far as it knows. They may have no `tag`."""
+    """Say that a map has ended while that many of its runs were open, as far as it knows. A `tag` finds only them."""
     runs, them = f"{count:,} runs were open, which go on", "them"
     if count == 1:
         runs, them = "1 run was open, which goes on", "it"

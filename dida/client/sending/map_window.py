@@ -22,6 +22,7 @@ from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Call, Conversation
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
+from dida.client.sending.map_failures import refresh_failure
 from dida.client.sending.map_notices import RelativePaths, log_no_spool, log_open_runs, name_item
 from dida.client.sending.map_resuming import ENDED_EARLIER, UNSUCCESSFUL, Resumption
 from dida.client.sending.shared import follow_system
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
 MAX_AHEAD = 10_000
 """The most items behind one that has not ended, unless the concurrency is higher."""
 MAX_UNSENT_SIZE = 8 * 2**20
-SPOOL_THRESHOLD = 64 * 2**20
+SPOOL_THRESHOLD = 4 * 2**20
 """The bytes of results that wait for their turn in memory. Further ones wait in temporary files."""
 MAX_UNREAD_SIZE = 128 * 2**20
 """The limit in memory if those files have no room. Beyond it, unread items count towards the concurrency."""
@@ -335,10 +336,10 @@ class MapWindow:
         """Keep an item's outcome here, since the scheduler may drop it before its turn."""
         try:
             outcome = yield from self.talk.ended(item.run, 0.0)
-        except OUTAGES:
-            raise
-        except DidaError:  # `take` meets it again, in the item's turn
-            return
+        except DidaError as problem:
+            if isinstance(problem, OUTAGES) and "state" not in problem.object:
+                raise
+            return  # `take` asks again, in the item's turn
         if outcome.reason:
             self._keep(item, outcome.reason, outcome.members.get("input", ""), outcome.members.get("traceback", ""))
         else:
@@ -388,13 +389,27 @@ class MapWindow:
         except Exception as problem:  # noqa: BLE001 - it is raised again unless it is to be yielded
             return [self._as_value(item, problem)]
 
-    def take(self) -> Call[Any]:
-        """Return the value of the next item, which has ended, or raise its error."""
-        item = self._take_item()
+    def take(self) -> Call[list[Any]]:
+        """Return the value of the next item in a list, or raise its error. The list is empty if it is being retried."""
+        item = self._next_item()
         try:
-            return (yield from calls.value(self.talk, item.run, None))
+            if not (yield from refresh_failure(self.talk, item.run)):
+                self._reopen(item)
+                return []
+            value = yield from calls.value(self.talk, item.run, None)
         except Exception as problem:  # noqa: BLE001 - it is raised again unless it is to be yielded
-            return self._as_value(item, problem)
+            value = self._as_value(item, problem)
+        self._take_item()
+        return [value]
+
+    def _reopen(self, item: _Item) -> None:
+        """Wait for the next item again, while the later ones go on."""
+        self._unread_size -= item.size
+        item.size = 0
+        item.has_ended = False
+        if item.run.earlier:
+            item.run.earlier = ""
+        self._open = {item.run: item, **self._open}
 
     def _take_item(self) -> _Item:
         item = self._next_item()
@@ -420,8 +435,8 @@ class MapWindow:
         if not runs:
             return
         is_scheduler_older = any(run.is_stored and run.earlier is None for run in runs.values())
-        tag = self._members.get("tags", {}).get(MAP_TAG, None if is_scheduler_older else self._id)
-        log_open_runs(self._name, len(runs), tag)
+        has_users_tag = MAP_TAG in self._members.get("tags", {})
+        log_open_runs(self._name, len(runs), None if is_scheduler_older or has_users_tag else self._id)
 
     def drive(self, call: Call[Any]) -> Any:
         """Return the result of a call, blocking."""

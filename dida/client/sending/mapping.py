@@ -18,6 +18,7 @@ from collections.abc import (
 from contextlib import closing
 from contextvars import copy_context
 from functools import partial
+from inspect import getattr_static
 from threading import Lock, Timer, current_thread
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from weakref import finalize
@@ -178,7 +179,9 @@ def _has_length(items: object) -> bool:
     """Only a progress bar is asked, which is `Sized` even around a generator. Others may query or consume to count."""
     if not isinstance(items, Sized):
         return False
-    if not hasattr(items, "iterable"):  # what tqdm wraps
+    try:
+        getattr_static(items, "iterable")  # what tqdm wraps; a `__getattr__` might raise anything, or add an item
+    except AttributeError:
         return True
     try:
         len(items)
@@ -250,7 +253,7 @@ def _values(window: MapWindow, inputs: Any, meanwhile: _Meanwhile) -> Generator[
             if window.should_send:
                 window.send()
             if window.has_result:
-                yield from window.take_at_once() or [window.drive(window.take())]
+                yield from window.take_at_once() or window.drive(window.take())
             else:
                 window.drive(window.wait())
 
@@ -285,7 +288,8 @@ async def _awaited_values(
             if window.should_send:
                 await enqueuing.off_loop(window.send)
             if window.has_result:
-                yield (window.take_at_once() or [await drive(window.take())])[0]
+                for value in window.take_at_once() or await drive(window.take()):
+                    yield value
             else:
                 await drive(window.wait())
 

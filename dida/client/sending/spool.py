@@ -74,7 +74,7 @@ class Spool:
 
     def write(self, value: Any) -> Spooled:
         """Store a value. Raises OSError if there is no room for it, which leaves the others as they are."""
-        data = json.dumps(value).encode()
+        data = json.dumps(value, ensure_ascii=False).encode(errors="surrogatepass")
         used = sum(file.size for file in self._files)
         if used + len(data) > DISK_SHARE * (used + disk_usage(gettempdir()).free):
             raise OSError(f"they would take over {DISK_SHARE:.0%} of the free space in {gettempdir()}")
