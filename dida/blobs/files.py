@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from math import inf
 from typing import BinaryIO, Protocol
 
+from dida.base.disk_space import is_nearly_full
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
 from dida.base.ownership import is_root, make_directory, make_empty_file, open_file
@@ -165,6 +166,12 @@ class Directory:
         with self.errors():
             space = os.statvfs(self.where)
         return max(0, space.f_bavail * space.f_frsize - _headroom(space)) if space.f_blocks else inf
+
+    def is_nearly_full(self) -> bool:
+        """Return True if little of the disk is left for blobs."""
+        with self.errors():
+            space = os.statvfs(self.where)
+        return is_nearly_full(self.room(), space.f_blocks * space.f_frsize)
 
     def check_room(self, size: int) -> None:
         """Raise StorageFull if so many more bytes would use up the headroom."""

@@ -5,8 +5,11 @@ Each test says which releases get it wrong, so the programs are known to reach t
 
 import json
 import os
+import shutil
+import signal
 import subprocess
 import sys
+from collections import defaultdict
 from contextlib import ExitStack
 
 import pytest
@@ -18,7 +21,7 @@ from tools.harness.secured import SECURED
 
 pytestmark = pytest.mark.skipif(SECURED, reason="the daemons have no certificates")
 
-RELEASES = {"0.8.0": "3f2452b8", "0.9.0": "4cc3a09e"}
+RELEASES = {"0.8.0": "3f2452b8", "0.9.0": "4cc3a09e", "0.10.0": "b201ddc5"}
 SMALLER_LIMITS = """
 from importlib.machinery import SourceFileLoader
 
@@ -104,15 +107,25 @@ class Daemons:
         self._folder, self._cleanup = folder, cleanup
         self._variables = {"PYTHONPATH": os.pathsep.join([str(tree), str(folder / "site")])}
         self._scheduler = ""
+        self._ports = defaultdict(free_port)
+        self.nodes = {}
         write(folder, {"site/sitecustomize.py": SMALLER_LIMITS, "operators/jobs.py": TASKS})
         (folder / "ended").mkdir()
 
     def node(self, role, id, options):
-        port = free_port()
+        port = self._ports[id]
         words = f"--id {id} --url localhost:{port} {options}".split()
         node = NodeProcess(f"dida-{role}", *words, folder=self._folder, port=port, more=self._variables)
         self._cleanup.callback(node.kill)
+        self.nodes[id] = node
         return node.wait_ready()
+
+    def upgrade(self):
+        """Stop the nodes. Those that start next, and their clients, have this code."""
+        for node in reversed(self.nodes.values()):
+            node.signal(signal.SIGTERM)
+            node.wait_end()
+        self._variables["PYTHONPATH"] = os.pathsep.join([str(ROOT), str(self._folder / "site")])
 
     def start(self, storage="", scheduler="", worker=""):
         first = self.node("storage", "s1", f"--replica 1 {storage}")
@@ -137,9 +150,10 @@ def daemons(tmp_path, code):
 
 
 @pytest.fixture
-def small_disk(tmp_path):
+def small_disk(request, tmp_path):
+    size = getattr(request, "param", "24m")
     (disk := tmp_path / "disk").mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", disk], capture_output=True).returncode:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", disk], capture_output=True).returncode:
         pytest.skip("mounting a small disk needs root")
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
@@ -170,8 +184,58 @@ result = time.sleep(3)
     assert (moved == 0) == (daemons.release != "0.9.0"), moved
 
 
+with_moves = pytest.mark.parametrize(
+    "code", ["now", *(pytest.param(name, marks=pytest.mark.release) for name in ("0.9.0", "0.10.0"))], indirect=True
+)
+
+
+@with_moves
+def test_another_file_on_the_disk_deletes_no_stored_result(daemons, small_disk):
+    daemons.start(scheduler=f"--blobs {small_disk}")
+    program = f"""
+oldest = finish(40, text, 70_000, 70_000)[:10]
+for _ in range(600):
+    if sum(file.stat().st_size >= 70_000 for file in os.scandir("{small_disk}") if "-" not in file.name) >= 10:
+        break
+    time.sleep(0.1)
+else:
+    sys.exit("the results have not moved")
+open("{small_disk}/dump", "wb").write(bytes(16 * 2**20))
+time.sleep(8)  # the disk is measured every five seconds
+result = sum(map(succeeds, oldest))
+"""
+    assert (daemons.run(program) == 10) == (daemons.release != "0.10.0")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("code", "small_disk"), [("0.9.0", "1g")], indirect=True)
+def test_an_upgrade_on_a_small_disk_keeps_every_result_until_a_lower_limit_frees_it(daemons, small_disk, tmp_path):
+    (tmp_path / "site/sitecustomize.py").unlink()  # this program runs at the real limits
+    storage, scheduler = "--data data", f"--blobs {small_disk}"
+    daemons.start(storage, scheduler)
+    runs = daemons.run("result = [run.id for run in finish(1000, text, 400_000, 400_000)]")
+    count = f"time.sleep(15)\nresult = [sum(succeeds(d.find(id)) for id in {runs}), d.health().notes]"
+
+    def leave_free(mebibytes):
+        with open(small_disk / "dump", "ab") as dump:
+            dump.write(bytes(max(0, shutil.disk_usage(small_disk).free - mebibytes * 2**20)))
+
+    daemons.upgrade()
+    leave_free(767)
+    daemons.start(storage, scheduler)
+    assert daemons.run(count) == [1000, []]
+
+    leave_free(10)
+    kept, (note,) = daemons.run(count)
+    assert (kept, "a lower overflow-size frees" in note) == (1000, True)
+
+    daemons.upgrade()
+    daemons.start(storage, f"{scheduler} --overflow-size 50")
+    until("the space is free", lambda: shutil.disk_usage(small_disk).free > 200 * 2**20)
+
+
 def test_twenty_runs_meet_in_the_threads_of_asyncio(daemons):
-    daemons.start(worker="--executor-threads 32" * (daemons.release == "now"))
+    daemons.start(worker="--executor-threads 32" * (daemons.release not in ("0.8.0", "0.9.0")))
     met = daemons.run("result = sum(map(succeeds, [meet.enqueue(number) for number in range(20)]))")
     assert (met == 20) == (daemons.release != "0.9.0" or os.cpu_count() >= 16), met
 
@@ -197,6 +261,20 @@ def test_an_item_of_a_map_can_wait_for_more_later_results_than_fit_in_memory(dae
     daemons.start(scheduler=f"--blobs {blobs}")
     program = "result = sum(map(len, after.map([750] + [0] * 750, [200_000] * 751, concurrency=4)))"
     assert daemons.run(program) == 751 * 200_000
+
+
+@with_maps
+def test_a_map_with_large_results_needs_little_memory(daemons, tmp_path):
+    (tmp_path / "site/sitecustomize.py").unlink()  # this program runs at the real limits
+    daemons.start()
+    program = """
+import tracemalloc
+list(after.map([0], [0]))
+tracemalloc.start()
+assert sum(map(len, after.map([201] + [0] * 200, [200_000] * 201, concurrency=4))) == 201 * 200_000
+result = tracemalloc.get_traced_memory()[1]
+"""
+    assert daemons.run(program) < 10 * 2**20
 
 
 @with_maps

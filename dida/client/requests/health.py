@@ -8,6 +8,7 @@ from typing import Literal
 from msgspec import Struct
 
 from dida.base.addresses import is_transient
+from dida.base.disk_space import is_nearly_full
 from dida.base.permissions import CANNOT_IDENTIFY
 from dida.client.requests.disagreements import (
     Node,
@@ -26,8 +27,6 @@ from dida.protocols.wire.loading import LOADING, describe
 KEEPS_DYING = 3
 """Failures in a row from which a node is said to keep dying."""
 MAX_REASONS = 20
-LOW_SPACE = 5 * 2**30
-"""A disk is nearly full with fewer free bytes than this, and less than a tenth of its size."""
 _ROLES = ("storage", "worker", "scheduler", "pcs", "http")
 _ESSENTIAL = {
     "storage": "no storage node is serving",
@@ -252,7 +251,7 @@ def _disk_problems(node: Node) -> Iterator[str]:
         yield f"the data of {located([node])} has vanished from {disk['folder']}: mount its disk, and restart it"
     if disk.get("full"):
         yield f"the disk of {node['id']} is full" + f": make room on {host_of(node)}" * (host_of(node) != "localhost")
-    elif "size" in disk and disk["free"] < min(LOW_SPACE, disk["size"] / 10):
+    elif "size" in disk and is_nearly_full(disk["free"], disk["size"]):
         yield f"the disk of {located([node])} is nearly full, with {disk['free'] >> 20:,} MiB free: make room on it"
     if "slow" in disk:
         effect = ", so the node is left out for now" if disk["left_out"] else ""

@@ -1,6 +1,9 @@
 """What becomes of large outcomes when their room is full."""
 
+import os
+from base64 import b64encode
 from functools import partial
+from random import Random
 from unittest.mock import Mock
 
 import pytest
@@ -86,15 +89,24 @@ def test_moved_values_free_the_room_and_have_a_limit_that_outlasts_a_failover(it
     assert len(it.jobs.retention.large.unwanted) == 1
 
 
-@pytest.mark.parametrize(("room", "is_packed"), [(100 * SIZE, False), (15_000, True), (0, True)])
-def test_nearly_full_packs_leave_out_a_large_outcome_only_if_the_blob_store_can_keep_as_many(
-    monkeypatch, room, is_packed
+@pytest.mark.parametrize(
+    ("room", "is_compressible", "is_packed"),
+    [(0, False, True), (100 * SIZE, True, False), (4 * SIZE, True, True), (4 * SIZE, False, False)],
+    ids=["no store", "a store with room", "a full store", "a full store, which is cheaper"],
+)
+def test_nearly_full_packs_take_a_large_outcome_only_if_the_blob_store_is_no_better(
+    monkeypatch, room, is_compressible, is_packed
 ):
+    monkeypatch.setattr(retention, "MAX_BYTES", 6 * SIZE)
     monkeypatch.setattr(retention.Retention, "are_packs_nearly_full", True)
     it = StoredLedger(pack_rows=1, loose_rows=0)
     it.environment.overflow = lambda: room
     it.ledger.table.put(Format("ledger", PACKS_FORMAT))
-    small, large = ended(it, 10), ended(it, 10_000)
+    move(it, ended(it, 4 * SIZE))
+
+    small, large = ended(it, 10), it.submit()
+    it.advance()
+    it.finish(large, "x" * 10_000 if is_compressible else b64encode(Random(0).randbytes(7_500)).decode())
     ended(it, 10)
     assert (small not in it.jobs.all, large not in it.jobs.all) == (True, is_packed)
 
@@ -117,13 +129,21 @@ def failed(it):
     return run
 
 
-def test_a_fresh_success_stays_in_place_while_a_failure_would_be_dropped_next(it):
+def test_a_fresh_success_neither_moves_nor_displaces_the_failure_that_would_be_dropped_next(it):
     it.environment.overflow = lambda: 100 * SIZE
     failures = [failed(it) for _ in range(5)]
     successes = [ended(it, 5_000) for _ in range(8)]
     it.jobs.unsaved.clear()
     assert overflow._due(it.ledger) == []
-    assert kept(it, [*failures, *successes]) == [False] + [True] * 12
+    assert kept(it, [*failures, *successes]) == [True] * 13
+    assert kept(it, [*failures, failed(it)]) == [False] + [True] * 5
+
+
+def test_while_moving_lags_unmoved_results_go_before_moved_ones(it):
+    it.environment.overflow = lambda: 100 * SIZE
+    move(it, moved := ended(it))
+    it.advance(large_outcomes.YOUNG)
+    assert kept(it, [moved, *(ended(it) for _ in range(8))]) == [True, False] + [True] * 7
 
 
 def test_a_blob_that_somebody_else_has_stored_is_not_erased_with_a_moved_run(it, tmp_path):
@@ -174,13 +194,31 @@ class Mover:
         monkeypatch.setattr(overflow, "Thread", lambda target, args, daemon: Mock(start=partial(target, *args)))
         it.environment.catalog.blobs = prepare(str(directory))
         machine = Mock(election=Mock(environment=it.environment), runs=Mock(catalog=it.environment.catalog))
-        machine.election.state.ledger = it.ledger
+        machine.election.state = it
         self.delay = None
         """A Deferred that deletions wait for."""
         self._it, self._directory = it, directory
         self._clock = Clock()
         self._clock.callFromThread = partial(self._clock.callLater, 0)
-        self.overflow = overflow.Overflow(self._clock, machine, Mock(erase=self._erase), 100 * SIZE)
+        self._machine = machine
+        self.restart()
+
+    def restart(self, limit=100 * SIZE):
+        self._it.fail_over()
+        self.overflow = overflow.Overflow(self._clock, self._machine, Mock(erase=self._erase), limit)
+
+    def idle(self):
+        for _ in range(3):
+            self._it.advance(1)
+            self.tick(overflow.MEASURE_INTERVAL)
+
+    def fill(self, count):
+        runs = []
+        for _ in range(count):
+            runs.append(ended(self._it))
+            self.tick(overflow.ERASE_INTERVAL)
+        self.idle()
+        return runs
 
     async def _erase(self, unwanted):
         if self.delay is not None:
@@ -215,10 +253,14 @@ def test_values_move_again_after_an_outage_of_the_blob_store(it, mover, monkeypa
     assert all(job.moved for job in jobs)
 
 
-def test_moved_values_take_a_quarter_of_the_free_space_and_give_it_back_when_the_disk_fills(it, mover, monkeypatch):
+@pytest.fixture
+def disk(mover, monkeypatch):
     disk = Mock(size=40 * SIZE)
-    monkeypatch.setattr(Directory, "room", lambda directory: disk.size - mover.stored)
+    monkeypatch.setattr(Directory, "room", lambda directory: max(0, disk.size - mover.stored))
+    return disk
 
+
+def test_moved_values_grow_to_a_quarter_of_the_free_space(it, mover, disk):
     def run(count, seconds):
         most = 0
         for _ in range(count):
@@ -229,11 +271,60 @@ def test_moved_values_take_a_quarter_of_the_free_space_and_give_it_back_when_the
 
     assert 7 * SIZE < run(40, seconds=3.0) < 10.1 * SIZE
     assert run(40, seconds=0.0) < 10.1 * SIZE  # faster than the dropped ones are deleted
-    disk.size = 12 * SIZE
-    for _ in range(3):
-        mover.tick(overflow.MEASURE_INTERVAL)
-        it.advance(1)
-    assert mover.stored < 3.1 * SIZE
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("size", [40 * SIZE, 0])
+def test_a_start_or_a_shrinking_disk_drops_no_moved_value(it, mover, disk, restarts, size):
+    disk.size = 1000 * SIZE
+    runs = mover.fill(30)
+    disk.size = size
+    if restarts:
+        mover.restart()
+    mover.idle()
+    assert all(kept(it, runs))
+
+
+def test_on_a_disk_that_has_shrunk_the_oldest_make_way_for_new_ones(it, mover, disk):
+    disk.size = 1000 * SIZE
+    runs = mover.fill(30)
+    stored = mover.stored
+    disk.size = 40 * SIZE
+    runs += mover.fill(15)
+    assert kept(it, runs) == [False] * 10 + [True] * 35
+    assert mover.stored == stored
+
+
+def test_a_scheduler_that_leads_again_keeps_what_another_has_moved_meanwhile(it, mover, disk):
+    mover.fill(8)
+    first = mover.overflow, it.environment.overflow
+    disk.size = 1000 * SIZE
+    mover.restart()
+    runs = mover.fill(30)
+
+    mover.overflow, it.environment.overflow = first
+    it.fail_over()
+    mover.idle()
+    assert all(kept(it, runs))
+
+
+def test_a_nearly_full_disk_is_reported_and_a_lower_limit_frees_it(it, mover, monkeypatch):
+    space = Mock(f_frsize=2**20, f_blocks=10_000, f_bavail=5000, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda path: space)
+    mover.fill(30)
+    assert not it.jobs.retention.large.notes()
+
+    space.f_bavail = 999
+    mover.idle()
+    (note,) = it.jobs.retention.large.notes()
+    assert "take 3 MiB" in note
+    assert "overflow-size" in note
+
+    it.advance(large_outcomes.YOUNG)
+    mover.restart(limit=0)
+    mover.idle()
+    assert mover.stored < SIZE
+    assert not it.jobs.retention.large.notes()
 
 
 def test_no_more_values_move_to_a_small_disk_while_a_deletion_is_under_way(it, mover, monkeypatch):

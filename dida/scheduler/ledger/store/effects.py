@@ -30,7 +30,7 @@ class LedgerEnvironment:
     keep: int = 100_000
     """The most outcomes that are kept."""
     overflow: Callable[[], int] = lambda: 0
-    """Returns the bytes that outcomes may take in the blob store, or 0 while none can be moved there."""
+    """Returns `--overflow-size` in bytes, or 0 while no outcome can be moved to the blob store."""
     labelled_threads: Callable[[str], int] = lambda label: 0
     """The same as `room`, of the workers that have a label."""
     upgraded: bool = False
