@@ -11,7 +11,8 @@ import dida
 from dida.cli.cancel_plan import plan_cancellation
 from dida.cli.main import main
 from dida.client.results import RunInfo
-from dida.protocols.wire.runs import CallInfo, Cancel
+from dida.errors import NoSuchRun
+from dida.protocols.wire.runs import EPILOGUE, CallInfo, Cancel
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_view import summary
 from tests.support.ledgers import StoredLedger
@@ -164,3 +165,18 @@ def test_the_run_that_records_a_celery_tasks_ending_is_spared_unless_it_is_named
     ending = RunInfo(summary(Views(it.ledger, Mock(children={})).get(it.jobs.all[task].epilogue)))
     plan = plan_cancellation([ending], Mock(), is_named)
     assert (plan.runs, len(plan.warnings())) == (([ending], 0) if is_named else ([], 1))
+
+
+def test_a_call_is_cancelled_although_its_workflow_is_gone(d, monkeypatch):
+    workflow = pay.enqueue()
+    calls = queued(d)
+    find, gone = d.find, Mock(**{"status.side_effect": NoSuchRun(workflow.id, "it was dropped")})
+    monkeypatch.setattr(d, "find", lambda run: gone if run == workflow.id else find(run))
+    assert cancel("--task", "charge") == (calls, "")
+
+
+def test_a_key_names_a_run_that_would_be_spared(monkeypatch):
+    monkeypatch.setattr(Views, "_purpose", lambda views, job: EPILOGUE)
+    run = charge.options(key="k").enqueue()
+    assert not cancel("--queue", "cards")[0]
+    assert cancel("--key", "k") == ({run.id}, "")

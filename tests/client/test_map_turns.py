@@ -7,7 +7,7 @@ import pytest
 import dida
 from dida.client.requests.run_calls import RunCalls
 from dida.client.sending import map_window
-from dida.errors import NoSuchRun, Unavailable
+from dida.errors import NoSuchRun, TimedOut, Unavailable
 
 errors = []
 
@@ -102,3 +102,13 @@ def test_an_outage_does_not_bring_the_fetched_failure_back(rest, monkeypatch):
     item.find(key="k:1").retry().value()
     answer_once(monkeypatch, Unavailable("no reply"))
     assert list(rest) == [1, 2]
+
+
+def test_an_item_that_is_open_again_does_not_keep_later_failures_from_being_fetched(dida_client, monkeypatch):
+    errors.append("first")
+    answer_once(monkeypatch, TimedOut("it has been retried", object={"state": "going on"}))
+    results = item.map([1000, 1, 1], return_exceptions=True)
+    assert next(results) == 1000
+    dida_client.delete_runs(all=True)
+    _, error = results
+    assert "first" in str(error)

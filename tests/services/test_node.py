@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import pytest_twisted
@@ -140,6 +142,19 @@ def test_under_twist_a_node_does_without_files_that_it_cannot_write(refused, wha
     options.parseOptions([*GOOD, "--wait", "60"])
     assert (options.process.pid_file, options.process.log_path) == (None, None)
     assert f"warning: {what} is not writable" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_under_twist_a_disk_without_inodes_takes_only_an_existing_log(has_log, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(node, "TemporaryFile", Mock(side_effect=OSError(errno.ENOSPC, "no inodes")))
+    if has_log:
+        (tmp_path / "t1.log").touch()
+    options = TeaOptions()
+    options.parent = {"reactorName": "default", "logFile": sys.stdout, "logFormat": "text"}
+
+    options.parseOptions([*GOOD, "--wait", "60"])
+    assert bool(options.process.log_path) == has_log
 
 
 # --- the port -----------------------------------------------------------------------------------

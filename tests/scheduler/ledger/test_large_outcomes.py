@@ -335,3 +335,12 @@ def test_no_more_values_move_to_a_small_disk_while_a_deletion_is_under_way(it, m
         ended(it)
         mover.tick(1.0)
     assert 7 * SIZE < mover.stored < 10.1 * SIZE
+
+
+def test_large_results_displace_no_failure_on_a_disk_without_any_room(it):
+    it.environment.overflow = lambda: 100 * SIZE
+    it.jobs.retention.large.on_measured(0, is_nearly_full=True)
+    failures = [failed(it) for _ in range(5)]
+    for _ in range(8):
+        ended(it, 5_000)
+    assert all(kept(it, failures))

@@ -30,8 +30,8 @@ def space(monkeypatch):
 def lose(machine, full_disk, space, logged_errors):  # noqa: F811
     """Let the node fail to save its state, and return its last words."""
 
-    def last_words():
-        machine.node._discarded.save(machine.node.replica.state)
+    def last_words(state=None):
+        machine.node._discarded.save(state or machine.node.replica.state)
         assert machine.exits.pop() == FAILED
         return logged_errors.pop()["problem"]
 
@@ -101,3 +101,11 @@ def test_no_backup_is_larger_than_predicted(key, value, tmp_path):
 
     archive.backup_state(state, {}, tmp_path / "backup", 0.0)
     assert (tmp_path / "backup").stat().st_size <= archive.sizes_of(state, 0.0).checkpoint
+
+
+def test_the_room_includes_the_snapshot_and_checkpoint_of_a_larger_group(lose, tmp_path, monkeypatch):
+    lost = Diskless().node.replica.state
+    small, large = archive.Sizes(snapshot=0, checkpoint=0), archive.Sizes(snapshot=10 * 2**20, checkpoint=20 * 2**20)
+    monkeypatch.setattr(archive, "sizes_of", lambda state, now: small if state is lost else large)
+    (tmp_path / "reserve").touch()
+    assert mebibytes(lose(lost)) == 30
