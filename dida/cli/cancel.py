@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,7 +16,9 @@ from dida.cli.runs import FAILED, all_pages, emit_runs, selection, whole_id, wit
 from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, NoSuchRun
 
 if TYPE_CHECKING:
+    from dida.cli.cancel_plan import CancellationPlan
     from dida.client.sync import Client, Run
+    from dida.protocols.wire.runs import ListRuns
 
 ENDED = ("done", "failed", "cancelled")
 
@@ -52,7 +55,30 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
         if dry_run:
             emit_runs(form, {"runs": plan.runs})
         else:
-            _cancel_all(d, [each.run for each in plan.runs], form)
+            is_any_refused = _cancel_all(d, [each.run for each in plan.runs], form)
+            _await_skipped(d, plan, request)
+            if is_any_refused:
+                sys.exit(FAILED)
+
+
+def _await_skipped(d: Client, plan: CancellationPlan, request: ListRuns) -> None:
+    """Give the workflows a moment to stop their matching calls, do it for those that cannot, and report the rest."""
+    from dida.console.cancellation import CANCEL_WAIT
+    from dida.console.tables import counted
+    from dida.protocols.clock import monotonic, sleep
+
+    calls = set(plan.skipped)
+    ends = monotonic() + CANCEL_WAIT
+    while calls and monotonic() < ends:
+        sleep(CANCEL_WAIT / 10)
+        calls.intersection_update(each.run for each in all_pages(d, request))
+
+    for run in plan.stranded(sorted(calls), cache(partial(_status, d))):
+        with suppress(NoSuchRun, BadRequest):
+            d.find(run).cancel()
+            calls.discard(run)
+    if calls:
+        warn(f"the cancelled workflows have not yet stopped {counted(len(calls), 'call')}, such as {min(calls)}")
 
 
 def _status(d: Client, run: str) -> Mapping[str, Any]:
@@ -62,7 +88,8 @@ def _status(d: Client, run: str) -> Mapping[str, Any]:
         return {}
 
 
-def _cancel_all(d: Client, runs: list[str], form: str) -> None:
+def _cancel_all(d: Client, runs: list[str], form: str) -> bool:
+    """Cancel the runs and print the result. Return True if any was refused."""
     from dida.console.tables import counted
 
     done: dict[str, bool] = {}
@@ -82,8 +109,7 @@ def _cancel_all(d: Client, runs: list[str], form: str) -> None:
         if len(cancelled) < len(done):
             line += f"; {len(done) - len(cancelled)} had ended meanwhile"
         emit(form, {"cancelled": done}, lambda page: [line], cancelled)
-    if is_any_refused:
-        sys.exit(FAILED)
+    return is_any_refused
 
 
 def _cancel_by_id(d: Client, runs: tuple[str, ...], form: str) -> None:

@@ -1,13 +1,14 @@
 """Chooses which of the runs that match its filter `dida cancel` stops.
 
 A workflow must see its own cancellation before that of a call, which it would take for an ordinary error. So its calls
-are left to it. The runs that clean up after others are spared.
+are left to it, unless it lacks a worker to stop them. The runs that clean up after others are spared.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import dropwhile
 from typing import Any
 
 from attrs import Factory, define
@@ -30,6 +31,24 @@ class CancellationPlan:
     """The number of spared matches, by their purpose."""
     continuing: set[str] = Factory(set)
     """The outermost workflows that lose a call, and go on."""
+    skipped: dict[str, list[str]] = Factory(dict)
+    """For each match that is left to a workflow, the runs above it, from the cancelled one down to its parent."""
+
+    def stranded(self, calls: Iterable[str], status_of: Callable[[str], Status]) -> list[str]:
+        """Return the skipped `calls` below a workflow whose code has not seen its cancellation yet.
+
+        The workflows in between come before each call, so that every one still sees its own cancellation first.
+        """
+        runs = []
+        for call in calls:
+            path = self.skipped[call]
+            for place, workflow in enumerate(path):
+                status = status_of(workflow)
+                if status.get("cancel_pending"):
+                    runs += [*path[place + 1 :], call]
+                if status.get("phase") != "compensating":  # only then has it passed the cancellation on
+                    break
+        return list(dict.fromkeys(runs))
 
     def warnings(self) -> list[str]:
         """Return what the user may not expect."""
@@ -75,6 +94,9 @@ def plan_cancellation(
             plan.runs.append(run)
             open_workflows = [id for id in workflows_above(run) if known[id].get("state") == GOING_ON]
             plan.continuing.update(open_workflows[-1:])
+        else:
+            outermost_first = reversed(list(workflows_above(run)))
+            plan.skipped[run.run] = list(dropwhile(lambda id: id not in matching, outermost_first))
     return plan
 
 

@@ -62,6 +62,7 @@ class _RunLabels:
     ignored: bool | None
     own_failure: bool | None
     purpose: str | None
+    cancel_pending: bool | None
     sent_by: str | None
     tags: dict[str, str] | None
     archived: bool | None

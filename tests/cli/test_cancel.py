@@ -1,8 +1,8 @@
 """Which of the matching runs `dida cancel` stops."""
 
 import json
-from contextlib import nullcontext
-from unittest.mock import Mock
+from contextlib import ExitStack, nullcontext
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner
@@ -16,6 +16,8 @@ from dida.protocols.wire.runs import EPILOGUE, CallInfo, Cancel
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_view import summary
 from tests.support.ledgers import StoredLedger
+from tests.system.test_at_the_limits import Daemons
+from tools.harness.nodes import ROOT, until
 
 TAGS = {"batch": "b"}
 fallbacks = []
@@ -180,3 +182,73 @@ def test_a_key_names_a_run_that_would_be_spared(monkeypatch):
     run = charge.options(key="k").enqueue()
     assert not cancel("--queue", "cards")[0]
     assert cancel("--key", "k") == ({run.id}, "")
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner", "stranded"),
+    [
+        ({"cancel_pending": True}, {}, ["inner", "call"]),
+        ({"phase": "compensating"}, {"cancel_pending": True}, ["call"]),
+        ({"phase": "running"}, {"cancel_pending": True}, []),
+    ],
+)
+def test_the_calls_of_a_cancelled_workflow_without_a_worker_are_stopped_from_the_outside_in(outer, inner, stranded):
+    statuses = {"top": {}, "outer": outer, "inner": {"parent": "outer", **inner}}
+    matches = [RunInfo(run="call", parent="inner", input=""), RunInfo(run="outer", parent="top", input="")]
+    assert plan_cancellation(matches, statuses.get, False).stranded(["call"], statuses.get) == stranded
+
+
+@dida.flow
+async def tidy(flow: dida.Flow) -> None:
+    try:
+        await flow.signal("never", int)
+    finally:
+        await flow.options(tags=TAGS).call(charge)
+
+
+def test_a_call_that_its_workflow_does_not_stop_is_reported(d):
+    tidy.options(tags=TAGS).enqueue().cancel()
+    (call,) = queued(d)
+    assert f"not yet stopped 1 call, such as {call}" in CliRunner().invoke(main, "cancel --tag batch=b").stderr
+    assert queued(d) == {call}
+
+
+@pytest.mark.system
+def test_no_matching_call_outlives_the_cancellation_of_a_workflow_whose_worker_is_down(tmp_path):
+    code = """
+import dida
+
+@dida.task(queue="cards")
+def charge() -> None: ...
+
+@dida.flow
+async def pay(flow: dida.Flow) -> None:
+    try:
+        await flow.options(tags={"batch": "b"}).call(charge)
+    except Exception:
+        open("fallback", "w")
+
+@dida.flow
+async def order(flow: dida.Flow) -> None:
+    await flow.options(tags={"batch": "other"}).call(pay)
+"""
+    with ExitStack() as cleanup:
+        daemons = Daemons(tmp_path, ("now", ROOT), cleanup)
+        (tmp_path / "operators/shop.py").write_text(code)
+        daemons.start()
+        url = f"localhost:{daemons.nodes['sc1'].port}"
+        d = cleanup.enter_context(dida.connect(url))
+        d.set_queue("cards")
+        d.pause_queue("cards")
+        run = d.options(tags=TAGS, durable=True).run("", ["order"])
+        until("the call waits", lambda: queued(d))
+
+        daemons.nodes["w1"].kill()
+        until("the worker is missed", lambda: "w1" not in daemons.nodes["sc1"].status()["alive"])
+        cleanup.enter_context(patch("dida.cli.cancel.system", lambda url: nullcontext(d)))
+        assert cancel("--tag", "batch=b") == ({run.id}, "")
+        assert not queued(d)
+
+        daemons.node("worker", "w1", f"--scheduler {url} --operators operators")
+        assert run.outcome().shown["phase"] == "cancelled"
+        assert not (tmp_path / "fallback").exists()

@@ -77,6 +77,8 @@ class Durable(Struct, frozen=True, omit_defaults=True):
     """True for a failed compensation that is listed and retried by itself, because its flow has not failed."""
     purpose: str = ""
     """COMPENSATION or EPILOGUE if an open run is one, or is below one."""
+    cancel_pending: bool = False
+    """True if its flow has been cancelled, but no worker has run its code since."""
 
 
 class StepContext(Struct, frozen=True, omit_defaults=True):

@@ -164,6 +164,7 @@ class Views:
                 ignored=phase == DONE and job.ignored,
                 own_failure=phase == FAILED and jobs.compensations.is_own_failure(job),
                 purpose="" if phase in ENDED else self._purpose(job),
+                cancel_pending=job.cancelling and self._is_cancel_pending(job),
             ),
         )
         if phase not in ENDED:
@@ -221,6 +222,12 @@ class Views:
             if not each.parent and is_epilogue(each):
                 return EPILOGUE
         return ""
+
+    def _is_cancel_pending(self, job: Job) -> bool:
+        history = self._ledger.jobs.flows.histories.get(job.id)
+        if history is None or job.phase not in ACTIVE:
+            return False
+        return any(event.kind == "cancel" for event in history.events[history.seen :])
 
     def _stage(self, job: Job, child: RunRecord | None) -> str:
         if job.phase == QUEUED and job in self._ledger.jobs.backlogs[job.queue].delayed:
