@@ -1,6 +1,7 @@
 """An item of a map yields what holds in its turn, although the map has fetched its failure earlier."""
 
 import asyncio
+from itertools import count
 
 import pytest
 
@@ -98,7 +99,7 @@ def test_a_retry_whose_result_was_dropped_is_not_reported_as_failed(rest, monkey
     assert isinstance(error, NoSuchRun)
 
 
-def test_an_outage_does_not_bring_the_fetched_failure_back(rest, monkeypatch):
+def test_a_short_outage_does_not_bring_the_fetched_failure_back(rest, monkeypatch):
     item.find(key="k:1").retry().value()
     answer_once(monkeypatch, Unavailable("no reply"))
     assert list(rest) == [1, 2]
@@ -112,3 +113,18 @@ def test_an_item_that_is_open_again_does_not_keep_later_failures_from_being_fetc
     dida_client.delete_runs(all=True)
     _, error = results
     assert "first" in str(error)
+
+
+def test_a_lasting_outage_holds_up_no_result_that_has_been_fetched(rest, monkeypatch, caplog):
+    def ended(talk, run, timeout, original=RunCalls.ended):
+        if run.outcome is None:
+            assert next(tries) < 1000
+            raise Unavailable("no reply")
+        return original(talk, run, timeout)
+
+    tries, clock = count(), count()
+    monkeypatch.setattr(RunCalls, "ended", ended)
+    monkeypatch.setattr(rest._window.talk, "now", lambda: 10 * next(clock))
+    error, last = rest
+    assert ("first" in error.reason, last) == (True, 2)
+    assert "cannot reach the system" in caplog.text

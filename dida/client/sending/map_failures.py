@@ -3,34 +3,60 @@
 from __future__ import annotations
 
 from dida.client.effects import Call, Pause
-from dida.client.outcomes import Started
+from dida.client.outcomes import Outcome, Started
 from dida.client.requests.leader_calls import AGAIN
 from dida.client.requests.run_calls import RunCalls
 from dida.errors import NoSuchRun, TimedOut, Unavailable, UnknownOutcome
+from dida.functions.warnings import log_warning
 from dida.protocols.wire.runs import DONE
 
 
-def refresh_failure(talk: RunCalls, run: Started) -> Call[bool]:
-    """Replace a run's fetched failure with its present outcome, unless the run is gone. Return False if it is open.
+class FetchedFailures:
+    """Asks again for the failures of the map `name`."""
 
-    Like `run.value()`, this waits through an outage. It raises NoSuchRun if the result of a retry has been dropped.
-    """
-    if run.outcome is None or not run.outcome.reason:
-        return True
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_system_away = False
+        """True once an outage has outlasted the client's deadline. The later items then ask only once."""
 
-    while True:
-        try:
-            outcome = yield from talk.ended(Started(run.id), 0.0)
-        except NoSuchRun as problem:
-            if problem.object.get("state") == DONE:
-                raise
+    def refresh(self, talk: RunCalls, run: Started) -> Call[bool]:
+        """Replace a fetched failure with the present outcome, unless the run or the system is gone.
+
+        Return False if the run is open again. Raises NoSuchRun if the result of its retry has been dropped.
+        """
+        fetched = run.outcome
+        if fetched is None or not fetched.reason:
             return True
-        except (Unavailable, TimedOut, UnknownOutcome) as problem:
-            if "state" in problem.object:
-                run.outcome = None
-                return False
-            yield Pause(AGAIN)
-        else:
-            if outcome.state == DONE or not outcome.members.get("archived"):  # the archive shortens a failure
-                run.outcome = outcome
-            return True
+
+        ends = talk.now() + talk.deadline
+        while True:
+            try:
+                run.outcome = yield from _present_outcome(talk, fetched)
+            except (Unavailable, TimedOut, UnknownOutcome):
+                if self._is_system_away or talk.now() >= ends:
+                    self._on_outage()
+                    return True
+                yield Pause(AGAIN)
+            else:
+                self._is_system_away = False
+                return run.outcome is not None
+
+    def _on_outage(self) -> None:
+        if not self._is_system_away:
+            log_warning(f"{self._name} cannot reach the system, so it yields failures that may have been retried since")
+        self._is_system_away = True
+
+
+def _present_outcome(talk: RunCalls, fetched: Outcome) -> Call[Outcome | None]:
+    try:
+        outcome = yield from talk.ended(Started(fetched.id), 0.0)
+    except NoSuchRun as problem:
+        if problem.object.get("state") == DONE:
+            raise
+        return fetched
+    except TimedOut as problem:
+        if "state" not in problem.object:
+            raise
+        return None
+    is_shortened = outcome.state != DONE and outcome.members.get("archived")
+    return fetched if is_shortened else outcome

@@ -22,7 +22,7 @@ from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Call, Conversation
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
-from dida.client.sending.map_failures import refresh_failure
+from dida.client.sending.map_failures import FetchedFailures
 from dida.client.sending.map_notices import RelativePaths, log_no_spool, log_open_runs, name_item
 from dida.client.sending.map_resuming import ENDED_EARLIER, UNSUCCESSFUL, Resumption
 from dida.client.sending.shared import follow_system
@@ -111,6 +111,7 @@ class MapWindow:
         self._to_retry: deque[_Item] = deque()
         self._open: dict[Started, _Item] = {}
         self._unread_size = 0
+        self._failures = FetchedFailures(name)
         self._spool = Spool()
         self._has_spool_failed = False
         self._count = 0
@@ -393,7 +394,7 @@ class MapWindow:
         """Return the value of the next item in a list, or raise its error. The list is empty if it is being retried."""
         item = self._next_item()
         try:
-            if not (yield from refresh_failure(self.talk, item.run)):
+            if not (yield from self._failures.refresh(self.talk, item.run)):
                 self._reopen(item)
                 return []
             value = yield from calls.value(self.talk, item.run, None)
