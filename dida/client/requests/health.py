@@ -20,6 +20,7 @@ from dida.client.requests.disagreements import (
     split_storage,
     stalled_storage,
 )
+from dida.client.requests.storage_links import storage_link_problems
 from dida.protocols.wire import older_texts
 from dida.protocols.wire.defaults import OLD_WORKERS
 from dida.protocols.wire.loading import LOADING, describe
@@ -109,7 +110,7 @@ def health_of(nodes: Sequence[Node]) -> Health:
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
     if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
         nodes = [_without_worker_waits(node) for node in nodes]
-    reasons = list(dict.fromkeys([*_stops(nodes), *outages, *_problems(nodes)]))
+    reasons = list(dict.fromkeys([*_stops(nodes), *outages, *storage_link_problems(nodes), *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")

@@ -43,6 +43,8 @@ class Heartbeat(PeerMessage, frozen=True):
     """True if its disk is so slow that it should be left out."""
     url: str = ""
     """In a probe under `available`, the sender's address. The receiver probes it in turn."""
+    unreached: tuple[str, ...] | None = None
+    """The addresses that have long left the sender's requests unanswered (`dida.storage.replication.links`)."""
 
 
 class Alive(Struct, frozen=True):
@@ -65,6 +67,15 @@ class Alive(Struct, frozen=True):
 
     transactions: bool = False
     """True if its release supports `commit`."""
+
+
+class LinkNews(Struct, frozen=True):
+    """Part of the reply to a heartbeat or a `join`, also if that is `changing`. It is left out while all is well."""
+
+    unreached: tuple[str, ...] | None = None
+    """The addresses that have long left the answering node's requests unanswered."""
+    reached: dict[str, float] = {}
+    """Those of the request's `unreached` that do answer this node, each with the seconds since it last has."""
 
 
 class Suspect(PeerMessage, frozen=True):

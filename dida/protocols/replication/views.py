@@ -269,6 +269,10 @@ class Join(PeerMessage, frozen=True):
     """The incarnations that it needs as witnesses."""
     counts: Counts | None = None
     """Under `available`, the updates of the recovered state."""
+    unreached: tuple[str, ...] = ()
+    """The addresses that have long left its requests unanswered."""
+    view_age: float | None = None
+    """Under `available`, the seconds since it last heard of a view, if it has."""
 
 
 class Heard(Struct, frozen=True):
@@ -278,6 +282,8 @@ class Heard(Struct, frozen=True):
     view: str = ""
     stalled: bool = False
     """True if too few members of that view answer for it to be changed."""
+    view_age: float | None = None
+    """From a node without a view under `available`, the seconds since it last heard of one, if it has."""
 
 
 class Load(PeerMessage, frozen=True):

@@ -7,6 +7,7 @@ Inputs go in and outputs come out: nothing here uses Twisted, a clock, a file or
     clients      the requests of clients
     commit       two-phase commit               views    membership, and how it changes
     detection    pings, leases and suspicion
+    links        broken links between living nodes
     state        the replicated state as a whole
     gossip       what each member has, and when updates are sent
     records      the store, the log and the other parts of the state
@@ -19,6 +20,7 @@ Inputs go in and outputs come out: nothing here uses Twisted, a clock, a file or
 | when an `updateif` is committed, and who is told | `commit.coordinator`, `commit.outcomes`, `commit.participant` |
 | who decides if a coordinator dies | `views.view_change` |
 | when a silent node is removed, and why it then stops serving | `detection`, `views.membership` |
+| who leaves when two members cannot reach each other | `links.rule` |
 """
 
 from functools import partial

@@ -3,7 +3,8 @@
 Members send each other heartbeats. A silent member is suspected; a suspected member is dead when the others do not hear
 it either, a process whose port refuses connections is dead at once. A node answers clients only while every member of
 its view has answered one of its heartbeats within the lease, which is shorter than the silence after which a leader
-removes a node: its lease has expired by then.
+removes a node: its lease has expired by then. `dida.storage.replication.links` deals with members that only some
+of the others cannot reach.
 
 In a large view all exchange heartbeats with one member only, the **hub**: the lowest, which leads changes anyway. The
 lease of the others is what the hub grants them of its lease, counted from when they asked. So it expires when the hub's
@@ -24,10 +25,12 @@ from attrs import Factory, define
 from msgspec.structs import replace
 
 from dida.base.timestamps import Timestamp
-from dida.protocols.replication.pings import Alive, Heartbeat, Suspect
+from dida.protocols.replication.pings import Alive, Heartbeat, LinkNews, Suspect
 from dida.protocols.replication.views import Member
 from dida.protocols.wire.messages import Ok, Reply
 from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
+from dida.storage.replication.links.rule import LinkRule
 from dida.storage.replication.state.replica_state import ReplicaState
 
 SUSPECT_AGAIN = 0.2
@@ -54,9 +57,18 @@ class Detection:
 
     context: ReplicaContext
     state: ReplicaState
+    reach: Reach = Factory(lambda self: Reach(self.context), takes_self=True)
+    """Which addresses answer this process."""
+    links: LinkRule = Factory(lambda self: LinkRule(self.context, self.reach), takes_self=True)
+    """Which members must leave although they are alive."""
     gone: dict[str, float] = Factory(dict)
-    """Incarnations whose process is certainly dead, and from when on that counts."""
+    """Incarnations whose process is taken for dead, and from when on that counts."""
     heard: dict[str, float] = Factory(dict)
+    """When a message last came from each member. A new view and a pause of this node count as one from all."""
+    _found_dead_at: dict[str, float] = Factory(dict)
+    """When the evidence came for each incarnation in `gone`. The answer to a later heartbeat refutes it."""
+    _ignored_at: dict[str, float] = Factory(dict)
+    """When a message last came from each member that `links` shuns. It is left out of `heard`."""
     _hub: Member | None = None
     """Of a large view: the lowest member (perhaps this node)."""
     _listens: dict[str, float] = Factory(dict)
@@ -66,17 +78,23 @@ class Detection:
     _awaited: dict[str, float] = Factory(dict)
     """Other members from which something here awaits a message, and since when."""
     _lease: dict[str, float] = Factory(dict)
+    """For each member, when the latest heartbeat that it has answered was sent."""
     _granted: float = -FOREVER
     """The time until which the hub's lease lets this node answer."""
     _halted: bool = False
     """True if the hub follows a change that this node leads: it grants nothing any more."""
     _everywhere: tuple[float, Timestamp] = NOTHING
+    """At the hub, the time of the last turn that computed what every member has, and the result."""
     _agreed: float = -FOREVER
     """When this node last agreed to the view in force, if it has been awake since then."""
     _beat: dict[str, float] = Factory(dict)
+    """When the last heartbeat was sent to each member. The next one is due an interval later."""
     _beating: dict[str, float] = Factory(dict)
+    """When each heartbeat was sent that still awaits its reply. A member gets only one at a time."""
     _suspicions: dict[str, _Suspicion] = Factory(dict)
+    """What the others have said about each silent member."""
     _ticked: float | None = None
+    """The time of the last tick. A long gap shows that this process was not running."""
 
     # --- the lease ------------------------------------------------------------------------------
 
@@ -123,6 +141,8 @@ class Detection:
                 message = replace(message, full=True)
             if self.context.disk is not None:
                 message = replace(message, sync=self.context.speeds.longest, slow=self.context.speeds.is_slow)
+            if (report := self.links.report()) is not None:
+                message = replace(message, unreached=report)
             self.context.send(member, message)
 
     def _own_lasting(self) -> Timestamp:
@@ -143,7 +163,7 @@ class Detection:
             if member is not None:
                 self.state.confirm(member.component, message.have)
                 self.state.table.confirm_synced(member.component, message.lasting)
-        self.note_disk(message)
+        self.note_condition(message)
         have = {"have": self.state.table.advertised_ts, "transactions": True, **self.context.completeness()}
         if self.context.is_full:
             have["full"] = True
@@ -151,14 +171,16 @@ class Detection:
             have.update(sync=self.context.speeds.longest, slow=self.context.speeds.is_slow)
         if lasting := self._own_lasting():
             have["lasting"] = lasting
+        have.update(self.link_news(message.unreached, now))
         if self._hub is None:
             return Ok((), have)
         return Ok((), {**have, "oldest": self.context.oldest, "lease": self._grant(now)})
 
-    def note_disk(self, message: Heartbeat) -> None:
-        """Note what a member says about its disk. That decides who leads, so it counts during a change as well."""
+    def note_condition(self, message: Heartbeat) -> None:
+        """Note what a member says about its disk and links. That decides who leads, so it counts during a change."""
         self.context.note_full(message.sender, message.full)
         self.context.speeds.on_peer(message.sender, message.sync, message.slow)
+        self.links.on_report(message.sender, message.unreached)
 
     def _grant(self, now: float) -> float:
         """Return for how many seconds this node's lease lets the asking one serve; 0 if this node is not the hub."""
@@ -208,6 +230,7 @@ class Detection:
         While this node held its lease, that member cannot have removed it before. Otherwise (this node was paused, for
         example) it may have, and others may go on with the state: they are asked first.
         """
+        self._found_dead_at[incarnation] = now
         answered = max(self._lease.get(incarnation, -FOREVER), self._agreed)
         if now < max(answered + self.context.config.lease, self._granted):
             self.gone[incarnation] = now
@@ -215,8 +238,15 @@ class Detection:
         self.gone.setdefault(incarnation, now + self.context.config.ping_timeout)
         return False
 
+    def revive(self, incarnation: str, sent: float) -> bool:
+        """Take a death back, and return True, if the heartbeat that this incarnation has answered was sent after it."""
+        if sent <= self._found_dead_at.get(incarnation, FOREVER):
+            return False
+        del self.gone[incarnation], self._found_dead_at[incarnation]
+        return True
+
     def is_gone(self, incarnation: str, now: float) -> bool:
-        """Return True if its process is certainly dead."""
+        """Return True if its process is taken for dead."""
         return now >= self.gone.get(incarnation, FOREVER)
 
     def on_broken(self, url: str, now: float) -> None:
@@ -279,7 +309,7 @@ class Detection:
             behind = others[place:] + others[:place] if large else others
             living = (m for m in behind if m.component not in suspects and m.component not in dead)
             witnesses = list(islice(living, WITNESSES if large else None))
-            agreed = all(suspicion.silent.get(m.component, 0) >= least for m in witnesses)
+            agreed = all(suspicion.silent.get(m.component, 0) >= least for m in witnesses) or self.links.shuns(member)
             if silence[peer] > config.ping_timeout and (agreed or silence[peer] > 4 * config.ping_timeout):
                 dead.add(peer)
             elif now - suspicion.asked >= SUSPECT_AGAIN:
@@ -300,6 +330,54 @@ class Detection:
                 return False
         return True
 
+    # --- broken links ---------------------------------------------------------------------------
+
+    def on_link_repaired(self) -> None:
+        """Send the members this node's new report with the next tick, since a joiner may be waiting for it."""
+        self._beat.clear()
+
+    def link_news(self, unreached: Iterable[str] | None, now: float) -> dict[str, object]:
+        """Return the members of `LinkNews` for a node that has sent that report."""
+        news: dict[str, object] = {}
+        if (report := self.links.report()) is not None:
+            news["unreached"] = report
+        if unreached and (ages := self.reach.reply_ages(unreached, now)):
+            news["reached"] = ages
+        return news
+
+    def on_link_news(self, peer: str, news: LinkNews, now: float) -> None:
+        """Take what the reply to a heartbeat or a `join` says about links."""
+        self.reach.on_reply_ages(news.reached, now)
+        if self.context.member(peer) is not None:
+            self.links.on_report(peer, news.unreached)
+
+    def on_ignored(self, incarnation: str, now: float) -> None:
+        """Note a message of a shunned member. It keeps that member's report fresh, but does not end its silence."""
+        self._ignored_at[incarnation] = now
+
+    def heard_members(self, now: float) -> dict[Member, float]:
+        """Return the other members whose reports are fresh, and when each has last spoken."""
+        config = self.context.config
+        longest = config.call_timeout + 2 * config.ping_interval  # between two heartbeats whose replies are lost
+        heard = {}
+        for member in self.context.others():
+            peer = member.component
+            spoken_at = max(now - self._silence(peer, now), self._ignored_at.get(peer, -FOREVER))
+            if peer in self._listens and now - spoken_at <= longest:
+                heard[member] = spoken_at
+        return heard
+
+    def overdue(self, now: float) -> list[Member]:
+        """Return the members that have renewed no lease for several timeouts."""
+        limit = now - UNREACHED_TIMEOUTS * self.context.reply_time
+        late = [peer for peer, since in self._listens.items() if max(since, self._lease.get(peer, since)) < limit]
+        return [member for member in self.context.others() if member.component in late]
+
+    def _review_links(self, now: float) -> None:
+        self.links.review({} if self.follows else self.heard_members(now), self._hub, now)
+        if self.context.incarnation in self.context.cut_off and self.context.serving:
+            self.state.sender.hasten(self.state.log.have)  # the leader may be unable to fetch them
+
     # --- time, and views ------------------------------------------------------------------------
 
     def look_at_clock(self, now: float) -> float:
@@ -315,7 +393,9 @@ class Detection:
         """Send the heartbeats that are due."""
         if self.follows:
             self._look_for_hub(now)
-        for incarnation in self._listens:
+        if not self.links.is_idle:
+            self._review_links(now)
+        for incarnation in (*self._listens, *self.gone):  # only a heartbeat can show that a refusal was no death
             member = self.context.member(incarnation)
             if member is not None and now - self._beat.get(incarnation, -FOREVER) >= self.context.config.ping_interval:
                 self._heartbeat(member, now)
@@ -361,6 +441,8 @@ class Detection:
 
     def _doubt_myself(self, now: float) -> None:
         self._agreed = -FOREVER
+        self.reach.on_pause(now)
+        self.links.on_pause(now)
         for member in self.context.others():
             self.heard[member.component] = now
         self._suspicions.clear()
@@ -379,6 +461,7 @@ class Detection:
         self.gone = {
             incarnation: since for incarnation, since in self.gone.items() if view.member(incarnation) is not None
         }
+        self._found_dead_at = {peer: at for peer, at in self._found_dead_at.items() if peer in self.gone}
         self.heard = {m.component: now for m in view.members}
         self._clear()
         self._hub = view.members[0] if len(view.members) > self.context.config.all_to_all else None
@@ -388,6 +471,8 @@ class Detection:
     def forget(self) -> None:
         """Begin again as a new incarnation, in no view."""
         self.gone.clear()
+        self._found_dead_at.clear()
+        self.links.forget()
         self._clear()
 
     def _clear(self) -> None:
@@ -397,4 +482,5 @@ class Detection:
         self._everywhere = NOTHING
         for table in (self._listens, self._witness, self._awaited, self._lease, self._beat, self._beating):
             table.clear()
+        self._ignored_at.clear()
         self._suspicions.clear()

@@ -8,7 +8,7 @@ from dida import errors
 from dida.protocols.replication.commit import FenceRun, Granted, Prepare, Release
 from dida.protocols.replication.gossip import Fetch, Fetched, Gossip
 from dida.protocols.replication.peers import Has, PeerMessage
-from dida.protocols.replication.pings import Alive, Heartbeat, Silence, Suspect
+from dida.protocols.replication.pings import Alive, Heartbeat, LinkNews, Silence, Suspect
 from dida.protocols.replication.views import Flush, Heard, Install, Join, Level, Load, OtherView, Promised, Stop
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Error, Ok, Reply
@@ -52,10 +52,14 @@ class PeerReplies:
                 alive = grammar.structure(ok.object, Alive) if ok is not None and in_force else None
                 if alive is not None:
                     self.locks.clear(peer, alive.oldest)
+                if reply is not None and _is_from_member(reply):
+                    self.membership.on_member_answered(peer, message.at)
+                    self._take_link_news(peer, reply, now)
                 self.membership.on_beat(peer, message.at, alive, now)
             case Join():
                 if ok is not None:
                     self.membership.joining.on_joined(grammar.structure(ok.object, Heard), now)
+                    self._take_link_news(peer, ok, now)
             case Load():
                 self.membership.joining.joiners.on_loaded(peer, message, ok is not None, now)
             case Flush():
@@ -92,6 +96,9 @@ class PeerReplies:
             case Release():
                 self.commit.on_released(peer, message, ok is not None, now)
 
+    def _take_link_news(self, peer: str, reply: Reply, now: float) -> None:
+        self.membership.detection.on_link_news(peer, grammar.structure(reply.object, LinkNews), now)
+
     def _take_error(self, url: str, peer: str, message: PeerMessage, error: Error, now: float) -> None:
         if error.code == OTHER_VIEW:
             other = grammar.structure(error.object, OtherView)
@@ -121,3 +128,8 @@ class PeerReplies:
         """Note that all members have entered the view of `message`, if the reply of a member says so."""
         if complete and message.view == self.context.view_name:
             self.context.complete = True
+
+
+def _is_from_member(reply: Reply) -> bool:
+    """Return True for the replies to a heartbeat that only a member of its view gives, and no later incarnation."""
+    return isinstance(reply, Ok) or (isinstance(reply, Error) and reply.code == CHANGING)

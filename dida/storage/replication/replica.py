@@ -242,7 +242,12 @@ class Replica:
             return self._end_turn(now)
         same_view = self.context.view is not None and message.view == self.context.view_name
         member = self.context.member(message.sender)
-        if member is not None and (same_view or not self.config.majority):
+        if self.detection.reach.unreached:
+            self._note_sender(message, member, now)
+        is_shunned = member is not None and bool(self.context.cut_off) and self.detection.links.shuns(member)
+        if is_shunned:
+            self.detection.on_ignored(message.sender, now)
+        elif member is not None and (same_view or not self.config.majority):
             self.detection.hear(message.sender, now)
         if self.context.view is None:
             self.joining.hear(message, now)
@@ -274,9 +279,11 @@ class Replica:
                 reply = self.state.on_fetch(message, now)
             case Stop():
                 reply = self.membership.leaving.on_stop(message, now)
+            case Heartbeat() if is_shunned or not self.context.serving:
+                self.detection.note_condition(message)
+                news = self.detection.link_news(message.unreached, now)
+                reply = Error(CHANGING, (), self.context.completeness() | news)
             case _ if not self.context.serving:
-                if isinstance(message, Heartbeat):
-                    self.detection.note_disk(message)
                 reply = Error(CHANGING, (), self.context.completeness())
             case _:
                 reply = self._in_view(token, message, now)
@@ -287,6 +294,17 @@ class Replica:
         elif reply is not None:
             self.context.answer(token, reply, soon=message.soon)
         return self._end_turn(now)
+
+    def _note_sender(self, message: PeerMessage, member: Member | None, now: float) -> None:
+        """Note that the sender is running, although this node's own requests may not reach it."""
+        if isinstance(message, Join):
+            self.detection.reach.on_sign_of_life(message.member.url, now)
+        elif isinstance(message, Heartbeat) and message.url:  # a probe from another view
+            self.detection.reach.on_sign_of_life(message.url, now)
+            if member is not None:
+                self.detection.links.on_apart(member, now)
+        elif member is not None:
+            self.detection.reach.on_sign_of_life(member.url, now)
 
     def _meet_outsider(self, message: PeerMessage, reply: Reply) -> Reply:
         """Let this node and one outside its view compare their sides. Return the reply, with counts if needed."""
@@ -330,6 +348,10 @@ class Replica:
         assert isinstance(message, PeerMessage)
         if self.ended or message.sender != self.context.incarnation:
             return []  # this node was fenced since: the message was another incarnation's
+        if reply is None:
+            self.detection.reach.on_failure(url, now)
+        elif self.detection.reach.on_reply(url, now):
+            self.detection.on_link_repaired()
         if reply is not None and self.context.member(peer) is not None and not self._is_elsewhere(message, reply):
             self.detection.hear(peer, now)
         try:
@@ -337,6 +359,10 @@ class Replica:
         except DidaError as problem:
             self.context.note(f"{url}: invalid reply to {verb_of(type(message))}: {problem}")
         return self._end_turn(now)
+
+    def on_late_reply(self, url: str, now: float) -> None:
+        """Note that a reply has come after its timeout. That node is slow, and its link is not broken."""
+        self.detection.reach.on_reply(url, now)
 
     def _is_elsewhere(self, message: PeerMessage, reply: Reply) -> bool:
         """Return True if the reply is from another group or, with `majority`, view. The member counts as silent."""
@@ -614,6 +640,7 @@ class Replica:
             "nearly_full": warns(state),
             "discarded": self.membership.losses.discarded,
             **self._problems(now),
+            **self._links(),
             **self._durability(),
             "notes": list(self.context.notes),
         }
@@ -623,7 +650,19 @@ class Replica:
         report = self.membership.losses.report(self.context.disk is not None, now)
         if refusals := self.membership.refusals.problems(now):
             report.setdefault("problems", []).extend(refusals)
+        if self._ready(now) and (overdue := self.detection.overdue(now)):
+            ids = ", ".join(member.id for member in overdue)
+            text = f"requests wait for {ids} to answer in time: check the load and the network"
+            report.setdefault("problems", []).append(text)
         return report
+
+    def _links(self) -> dict[str, Any]:
+        """Return the addresses that do not answer this node, and the ids of those among them that are alive."""
+        reach = self.detection.reach
+        if not reach.unreached:
+            return {}
+        broken = {url: reach.ids.get(url, url) for url in sorted(reach.broken)}
+        return {"unreached": sorted(reach.unreached), "broken_links": broken}
 
     def _durability(self) -> dict[str, Any]:
         """Return how many members have disks, and the ids of those whose disks this node waits for."""

@@ -15,11 +15,11 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from dida.base.addresses import Address, StorageAddress
-from dida.errors import BAD_REQUEST, FORBIDDEN, BadRequest, DidaError, Unavailable
+from dida.errors import BAD_REQUEST, FORBIDDEN, BadRequest, DidaError, TimedOut, Unavailable
 from dida.protocols.introductions import PeerIdentity
 from dida.protocols.lines import Answer, LateReply, LineServer
 from dida.protocols.link_pool import ConnectionPool
-from dida.protocols.links import LinkListener, ReconnectingClient
+from dida.protocols.links import LineClient, LinkListener, ReconnectingClient
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.replication.peers import PROTOCOL, Peer, PeerMessage, Vouch
 from dida.protocols.replication.pings import Heartbeat
@@ -33,6 +33,9 @@ from dida.storage.server.faults import Faults
 
 Turn = Callable[[Callable[[], list[Output]]], None]
 """Gives the replica one input, and acts on its outputs."""
+
+NOT_VOUCHED = "{} does not vouch for this connection"
+"""All releases refuse a peer with these words if they cannot connect back to it."""
 
 _log = Logger("dida.storage.node")
 
@@ -58,6 +61,8 @@ class Peers:
         self._word = token_hex(16)
         """Identifies this node's own connections. Nobody can guess it."""
         self._links: dict[str, ReconnectingClient] = {}
+        self._accepted: dict[str, LineClient | None] = {}
+        """The connection on which each peer has last taken a request."""
         self._vouchers = ConnectionPool(reactor)
 
     def stop(self) -> None:
@@ -70,6 +75,7 @@ class Peers:
         """Stop connecting to the nodes on these hosts."""
         for url in [url for url in self._links if Address.parse(url).host in hosts]:
             self._links.pop(url).stop()
+            self._accepted.pop(url, None)
 
     # --- this node's requests -------------------------------------------------------------------
 
@@ -108,6 +114,14 @@ class Peers:
             reply = None
 
         now = self._reactor.seconds()
+        is_unvouched = isinstance(reply, Error) and reply.words == (NOT_VOUCHED.format(self._replica.context.me.url),)
+        if is_unvouched and send.token is None:
+            reply = None  # the link works in one direction only, so the peer has taken nothing
+        if isinstance(outcome, TimedOut):
+            self._on_timeout(send, now)
+        elif reply is not None and not is_unvouched and send.url in self._links:
+            self._accepted[send.url] = self._links[send.url].client
+
         try:
             if send.token is not None:
                 self._turn(lambda: self._replica.on_forwarded(send.token, reply, now))
@@ -115,6 +129,17 @@ class Peers:
                 self._turn(lambda: self._replica.on_answer(send.url, send.peer, send.message, reply, now))
         except Exception:  # noqa: BLE001 - one reply must not take the connection's others with it
             _log.failure("a bug while processing a reply")
+
+    def _on_timeout(self, send: Send, now: float) -> None:
+        """Tell a slow peer from a broken link, whose connection is replaced: TCP would be late to notice a repair."""
+        link = self._links.get(send.url)
+        client = link.client if link is not None else None
+        if client is None:
+            return
+        if client is self._accepted.get(send.url) and now - client.heard_at < send.timeout:
+            self._replica.on_late_reply(send.url, client.heard_at)
+        elif send.url in self._replica.detection.reach.broken:
+            client.close()
 
     def on_broken(self, url: str) -> None:
         """Tell the replica that the connection to a peer has broken."""
@@ -166,7 +191,7 @@ class Peers:
 
     def _take_if_proved(self, message: PeerMessage, peer: PeerIdentity, is_proved: bool) -> Any:
         if not is_proved:
-            raise Unavailable(f"{peer.url} does not vouch for this connection")
+            raise Unavailable(NOT_VOUCHED.format(peer.url))
         answer = self._take(message, peer.url)
         return answer.as_deferred() if isinstance(answer, LateReply) else answer
 

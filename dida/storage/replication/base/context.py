@@ -46,6 +46,8 @@ class ReplicaContext:
     """Members that leave, perhaps with this node, and since when this node knows."""
     full: set[str] = Factory(set)
     """Other members whose disks are full."""
+    cut_off: frozenset[str] = frozenset()
+    """Members that must leave because of broken links, perhaps with this node."""
     speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
@@ -89,13 +91,14 @@ class ReplicaContext:
         return self.me.component in self.stops
 
     def rank(self, incarnation: str) -> int:
-        """Return 0 for a member that stays, 1 if its disk is full or slow or it is being removed, 2 if it shuts down.
+        """Return 0 for a member that stays, 2 if it shuts down, and 1 if it should leave for another reason.
 
+        Those reasons are a full or slow disk, a broken link, and the removal of its server.
         The lowest of the lowest rank leads; those of a higher rank than the leader go, if enough others stay.
         """
         if incarnation in self.stops:
             return 2
-        if incarnation == self.leaver:
+        if incarnation == self.leaver or incarnation in self.cut_off:
             return 1
         if incarnation == self.me.component:
             return int(self.is_full or self.speeds.is_slow)
@@ -103,7 +106,7 @@ class ReplicaContext:
 
     def is_only_slow(self, incarnation: str) -> bool:
         """Return True if another member has no reason to leave but the speed of its disk."""
-        if incarnation == self.leaver:
+        if incarnation == self.leaver or incarnation in self.cut_off:
             return False
         return incarnation in self.speeds.slow_peers and incarnation not in self.full and incarnation not in self.stops
 

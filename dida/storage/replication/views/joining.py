@@ -97,6 +97,7 @@ class Joining:
 
     def __attrs_post_init__(self) -> None:
         self.joiners = Joiners(self.context, self.state)
+        self.detection.reach.ids.update({str(each.address): each.id for each in self.named})
 
     # --- what this node has ---------------------------------------------------------------------
 
@@ -221,6 +222,7 @@ class Joining:
             kept_running=self.kept_running,
             sync=context.speeds.longest,
             witnesses=self.witnesses,
+            unreached=self.detection.links.report() or (),
         )
         if self._given is not None:
             return replace(request, giver=self._given.sender, copy=self._given.copy)
@@ -241,12 +243,22 @@ class Joining:
         """Without a view: ask all known nodes to be taken in."""
         if now - self._probed >= JOIN_AGAIN:
             self._probed = now
-            request = self.request()
+            request = replace(self.request(), view_age=self._view_age(now))
             urls, present = self._addresses(), self.present(now)
             if self.kept_running and sides.gives_way(request, present):
                 urls = [each.member.url for each in present]  # the rest of its view would take it in again
             for url in urls:
                 self.context.out.append(Send(url, "", request, self.context.config.call_timeout))
+
+    def _view_age(self, now: float) -> float | None:
+        """Pass on that a view exists. A node that reaches only this one would otherwise begin a second."""
+        if self.context.config.majority or self.view_met == -FOREVER:
+            return None
+        return max(0.0, now - self.view_met)
+
+    def _on_view_age(self, age: float | None, now: float) -> None:
+        if age is not None:  # each hop adds a timeout, so that two nodes cannot keep the news fresh for each other
+            self.view_met = max(self.view_met, now - age - self.context.config.call_timeout)
 
     def probe(self, now: float) -> None:
         """In a view: find out whether nodes outside it have another."""
@@ -272,13 +284,16 @@ class Joining:
         return self._probed + PROBE_AGAIN if self.knows_others else FOREVER
 
     def remember(self, member: Member) -> None:
+        self.detection.reach.ids[member.url] = member.id
         if member.url not in self._urls:
             self._remember_url(member.url, "")
 
     def _remember_url(self, url: str, view: str) -> None:
         self._urls[url] = view
         if len(self._urls) > MAX_ADDRESSES:
-            del self._urls[next(iter(self._urls))]
+            oldest = next(iter(self._urls))
+            del self._urls[oldest]
+            self.detection.reach.forget(oldest)
 
     def probe_at_once(self) -> None:
         """Probe with the next tick."""
@@ -303,6 +318,7 @@ class Joining:
             # it during a partition either, so their quorum is safe without this wait. Empty nodes have no such quorum.
             if not reply.stalled or self.last_view == NO_VIEW:
                 self.view_met = now
+        self._on_view_age(reply.view_age, now)
         for member in reply.heard:
             self.remember(member)
 
@@ -334,7 +350,8 @@ class Joining:
             return Ok((), {"heard": list(view.members)})
         self._admit(request, view, now)
         stalled = {"stalled": True} if self.is_stalled else {}
-        return Ok((), {"heard": list(view.members), "view": view.name, **stalled})
+        news = self.detection.link_news(request.unreached, now)
+        return Ok((), {"heard": list(view.members), "view": view.name, **stalled, **news})
 
     def must_step_down_for(self, request: Join) -> bool:
         """Return True if the view in force has no updates of its own, and this joiner would lose some to it."""
@@ -350,12 +367,18 @@ class Joining:
             return Error(BAD_REQUEST, (self._same_number(member, me),), {"view": ""})
         for other in (member, *request.heard):
             self.remember(other)
-        if request.damaged:
+        is_out_of_reach = self.context.config.majority and member.url in self.detection.reach.broken
+        if request.damaged or is_out_of_reach:  # a change would wait in vain for the latter
             self._requests.pop(member.replica, None)
         else:
             self._requests[member.replica] = (request, now)
         self._repeat_install(request)
-        return Ok((), {"heard": list(self._waiting())})
+        self._on_view_age(request.view_age, now)
+
+        reply = {"heard": list(self._waiting()), **self.detection.link_news(request.unreached, now)}
+        if (age := self._view_age(now)) is not None:
+            reply["view_age"] = age
+        return Ok((), reply)
 
     def _repeat_install(self, request: Join) -> None:
         """Send the recovered view to a node that was to enter it too, but stopped before it heard of that."""
@@ -401,7 +424,13 @@ class Joining:
             self.context.send(member, Install(**self.context.stamp(), installs=view, base=self.context.base))
             return
         returns = request.recovered is not None and request.recovered.name == view.name
-        if (request.full or self._is_too_slow(request, view)) and not (returns and former_self):
+        reach = self.detection.reach
+        if member.url in reach.unreached - reach.broken and now - self._probed >= JOIN_AGAIN:
+            self.probe_at_once()  # it may only have been down
+        is_barred = self.detection.links.bars(member, request.unreached, self.detection.heard_members(now))
+        # A returning voter may be needed for a quorum, but it can vote only if this node reaches it.
+        is_voter = returns and former_self is not None and member.url not in reach.broken
+        if (request.full or is_barred or self._is_too_slow(request, view)) and not is_voter:
             self.joiners.drop(member.url)
             return
         joiner = self.joiners.add(request, now)
@@ -436,10 +465,12 @@ class Joining:
     # --- taking a snapshot ----------------------------------------------------------------------
 
     def hear(self, message: PeerMessage, now: float) -> None:
-        """Without a view: note whether a message shows that the giver of the latest snapshot still needs this node."""
+        """Without a view: note if a message shows a view, or that the giver of a snapshot still needs this node."""
         is_needed = not isinstance(message, Join) or self.context.incarnation in message.witnesses
         if is_needed and message.sender == self._transfer[1]:
             self.wanted_at = now
+        if isinstance(message, Heartbeat) and message.url in self.detection.reach.unreached:
+            self.view_met = now  # a probe from a view that this node's own requests do not reach
 
     def on_load(self, message: Load, held: tuple[Record, ...], now: float) -> Reply:
         """Take a part of a snapshot. The last one replaces the state at once."""

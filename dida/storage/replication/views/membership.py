@@ -150,6 +150,7 @@ class Membership:
         self.joining.view_met += passed
         self.joining.wanted_at += passed
         self.stall.on_pause(passed)
+        self.detection.reach.tick(now)
         self.leaving.tick(now)
         if self.leaving.left is not None:
             return
@@ -208,6 +209,14 @@ class Membership:
                 self.context.note(f"{member.id} ({url}) is dead: its port refuses connections")
         self.joining.drop(url)
         self.leaving.heirs = {c: m for c, m in self.leaving.heirs.items() if m.url != url}
+
+    def on_member_answered(self, peer: str, sent: float) -> None:
+        """Take a member's death back if it has answered a later heartbeat. A proxy or a firewall had refused."""
+        member = self.context.member(peer)
+        if member is not None and self.detection.revive(peer, sent):
+            self.context.note(f"{member.id} ({member.url}) answers again")
+            if self.leaving.stays(member):
+                self.joining.stopped.discard(member.url)
 
     def on_join(self, request: Join, now: float) -> Reply:
         """Answer a node that has no view."""
@@ -483,12 +492,21 @@ class Membership:
         if (decided or not self.promise.is_bound(besides=view.leader)) and self.leaving.succeeded(view, base):
             return
         if decided:
+            self._tell_other_leavers(view, base)
             self.fence(view, now, counts)
         elif self._change is not None and any(m.component == peer for m in self._change.members):
             self._change.give_up()
             for member in self._change.members:  # they may go over to that view
                 if member.component != self.context.incarnation and view.member(member.component) is not None:
                     self.context.send(member, Install(**self.context.stamp(), installs=view, base=base))
+
+    def _tell_other_leavers(self, view: View, base: Timestamp) -> None:
+        """Under `available`, pass the next view on. A member that reaches only this node would become a second side."""
+        if self.context.config.majority or view.previous != self.context.view_name:
+            return
+        for member in self.context.others():
+            if view.member(member.component) is None:
+                self.context.send(member, Install(**self.context.stamp(), installs=view, base=base))
 
     @property
     def _state_of(self) -> str:
@@ -560,7 +578,7 @@ class Membership:
     def _note_members(self, old: View | None, view: View, base: Timestamp, now: float) -> str:
         """Note who has come and gone with a new view, and return a description for the log."""
         removed = [m for m in old.members if view.member(m.component) is None] if old is not None else []
-        left = [m for m in removed if self.context.rank(m.component)]
+        left = [m for m in removed if self.context.rank(m.component) and m.component not in self.context.cut_off]
         failed = [m for m in removed if m not in left]
         silent = [m for m in failed if not self.detection.is_gone(m.component, now)]
         confirmed = {m.replica: self.state.table.known.get(m.component, {}) for m in silent}
@@ -667,7 +685,9 @@ class Membership:
         stay = [m.component for m in context.others() if view.member(m.component) is not None]
         known = [self.state.table.known[incarnation] for incarnation in stay]
         lost = beyond(have, merged(context.base, *known)) + self.losses.alone
-        if context.view is not None:
+        if not self.leaving.next_views.isdisjoint((view.name, view.previous)):
+            lost = 0  # it has left in order, so that view has all its updates
+        elif context.view is not None:
             lost = self._count_lost(lost, view, counts)
         if leaves and stay and not lost:
             self.leaving.taken_over(view, have)

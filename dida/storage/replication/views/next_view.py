@@ -47,6 +47,8 @@ class NextView:
         ready = self.joining.joiners.ready()
         returning = self.joining.joiners.returning()
         living = tuple(m for m in view.members if m.component not in dead)
+        if self.context.cut_off and any(map(self.detection.links.shuns, living)):
+            return None  # it takes writes until its lease ends, and a stopped view would refuse their gossip
         if self.context.leaves and self.context.disk is not None:
             back = {m.vote for m in returning}
             missing = [m for m in view.members if m not in living and m.vote not in back]

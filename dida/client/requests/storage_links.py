@@ -1,0 +1,51 @@
+"""What the verdict says about broken links between storage nodes, and about the views that they can divide."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import permutations
+
+from dida.client.requests.disagreements import Node, located
+
+
+def storage_link_problems(nodes: Sequence[Node]) -> Iterator[str]:
+    """Yield the reasons that make the system `degraded`."""
+    storage = [node for node in nodes if node["role"] == "storage"]
+    groups = set()
+    for one, other in _broken_links(storage):
+        groups.add(one.get("group"))
+        ends = " and ".join(sorted(located([end]) for end in (one, other)))
+        yield f"the link between {ends} is broken: check the network and the firewalls"
+
+    serving = [node for node in storage if node["state"] == "ready" and node.get("view")]
+    yield from _fatal_restarts([node for node in serving if node.get("group") in groups])
+    yield from _separate_views(serving)
+
+
+def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
+    """Two nodes that have long missed each other are both alive, even if no third one can tell them so."""
+    by_url = {node["url"]: node for node in storage}
+    for node in storage:
+        for url, id in node.get("broken_links", {}).items():
+            other = by_url.get(url, {"id": id, "url": url})
+            if other.get("state") != "dead":
+                yield node, other
+        for url in node.get("unreached", ()):
+            if node["url"] in by_url.get(url, {}).get("unreached", ()):
+                yield node, by_url[url]
+
+
+def _fatal_restarts(serving: Sequence[Node]) -> Iterator[str]:
+    """A node without a disk returns without its vote, which the other member of a view of two would need."""
+    needed = [node for node in serving if node.get("membership") == "majority" and len(node["alive"]) < 3]
+    if ids := " or ".join(node["id"] for node in needed if "disk" not in node):
+        yield f"do not restart {ids} before the link works: without --data, that would stop the storage for good"
+
+
+def _separate_views(serving: Sequence[Node]) -> Iterator[str]:
+    """The nodes answer at different moments, so one may not know yet of a member that a later view has added."""
+    for one, other in permutations(serving, 2):
+        is_same_group = all(one.get(name) == other.get(name) for name in ("group", "lineage"))
+        if is_same_group and other["id"] not in one["alive"] and one["view"] >= other["view"]:
+            sides = " against ".join(sorted(" ".join(node["alive"]) for node in (one, other)))
+            yield f"the storage has two views ({sides}), and one may discard its updates: check the network"

@@ -1,0 +1,124 @@
+"""Which addresses answer this process, and which of the others belong to a node that is alive.
+
+An address is **unreached** once it has answered nothing for several timeouts. That alone does not tell a broken link
+from a node that has stopped. A link is **broken** if the node has also shown signs of life for a while: its own
+requests arrive here, or a third node reaches it. Decisions use the first kind of evidence, and people are told only
+the second.
+
+All this outlives views and incarnations. Otherwise a node that has left for a broken link would be taken in again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from math import inf
+
+from attrs import Factory, define
+
+from dida.storage.replication.base.context import ReplicaContext
+
+UNREACHED_TIMEOUTS = 3
+"""The timeouts from the first failed request until an address is unreached. A silent member is removed sooner."""
+RETRY_INTERVAL = 1.0
+"""The most seconds between two probes of a node outside the view, and also between two attempts to connect."""
+
+
+@define
+class _Outage:
+    """The time since an address has stopped answering."""
+
+    first_failure: float
+    last_failure: float
+    alive_since: float = -inf
+    """When the latest uninterrupted series of signs of life began."""
+    alive_at: float = -inf
+
+
+@define
+class Reach:
+    """What one process has seen of its own requests, by the URL that they went to."""
+
+    context: ReplicaContext
+    ids: dict[str, str] = Factory(dict)
+    """The id of each known node, for the log."""
+    unreached: set[str] = Factory(set)
+    broken: set[str] = Factory(set)
+    """The part of `unreached` whose nodes are alive."""
+    _outages: dict[str, _Outage] = Factory(dict)
+    _answered_at: dict[str, float] = Factory(dict)
+
+    def on_reply(self, url: str, now: float) -> bool:
+        """Note that an address has answered, however late. Return True if it was unreached."""
+        self._answered_at[url] = now
+        if url not in self._outages:
+            return False
+
+        was_unreached = url in self.unreached
+        if url in self.broken:
+            self.context.note(f"{self._link_to(url)} works again")
+        self._end_outage(url)
+        return was_unreached
+
+    def on_failure(self, url: str, now: float) -> None:
+        """Note that a request has got no reply."""
+        outage = self._outages.setdefault(url, _Outage(now, now))
+        outage.last_failure = now
+        if now - outage.first_failure >= UNREACHED_TIMEOUTS * self.context.reply_time:
+            self.unreached.add(url)
+
+    def on_sign_of_life(self, url: str, at: float) -> None:
+        """Note that the node at an address was running at that time."""
+        outage = self._outages.get(url)
+        if outage is None or at <= max(outage.alive_at, outage.first_failure):
+            return
+        if at - outage.alive_at > self._longest_gap:
+            outage.alive_since = at
+        outage.alive_at = at
+
+        # A node that has just been started or resumed answers within this time.
+        is_overdue = at - outage.alive_since >= self.context.reply_time + 2 * RETRY_INTERVAL
+        if is_overdue and url in self.unreached and url not in self.broken:
+            self.broken.add(url)
+            self.context.note(f"{self._link_to(url)} is broken: that node is running, but {url} does not answer here")
+
+    def reply_ages(self, urls: Iterable[str], now: float) -> dict[str, float]:
+        """Return for a node that does not reach these addresses how many seconds ago each has answered here."""
+        ages = {url: now - self._answered_at.get(url, -inf) for url in urls}
+        return {url: age for url, age in ages.items() if age <= self._longest_gap}
+
+    def on_reply_ages(self, ages: Mapping[str, float], now: float) -> None:
+        """Take another node's `reply_ages`."""
+        for url, age in ages.items():
+            self.on_sign_of_life(url, now - age)
+
+    def on_pause(self, now: float) -> None:
+        """Count no failure so far, because this process was not running. What was unreached before stays so."""
+        self._outages = {url: outage for url, outage in self._outages.items() if url in self.unreached}
+        for outage in self._outages.values():
+            outage.last_failure = outage.alive_since = now
+
+    def tick(self, now: float) -> None:
+        """Forget the addresses to which nothing is sent any more, and the links to nodes that have stopped."""
+        for url, outage in list(self._outages.items()):
+            if now - outage.last_failure > self._longest_gap:
+                self._end_outage(url)
+            elif now - outage.alive_at > self._longest_gap:
+                self.broken.discard(url)
+
+    def forget(self, url: str) -> None:
+        """Forget an address that this node no longer knows."""
+        self.ids.pop(url, None)
+        self._answered_at.pop(url, None)
+
+    @property
+    def _longest_gap(self) -> float:
+        """The most seconds between two requests to a node that fail, or two signs of its life."""
+        return 2 * (self.context.reply_time + self.context.config.ping_interval) + RETRY_INTERVAL
+
+    def _end_outage(self, url: str) -> None:
+        del self._outages[url]
+        self.unreached.discard(url)
+        self.broken.discard(url)
+
+    def _link_to(self, url: str) -> str:
+        return f"the link from {self.context.me.id} to {self.ids.get(url, url)}"

@@ -1,0 +1,139 @@
+"""Who leaves a view because of broken links.
+
+Invariant: **the members of a lasting view all answer each other.** Leases and commits need that.
+
+Each node reports the addresses that it does not reach. From these reports, each member finds the largest set without a
+broken link, among itself and those that it hears. The members of the best set hear each other's reports, so they agree
+on it. The rest are `ReplicaContext.cut_off`: like members with full disks, they do not lead, and the next change leaves
+them out. Admission uses the same reports, so they stay out until the link works again.
+
+This is safe whatever is reported, since it only chooses among the views that ballots and quorums permit anyway. A
+leaver has either stopped and handed over its updates, or is removed as silent, when its lease has expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from attrs import Factory, define
+
+from dida.protocols.replication.views import Member
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.links.choice import left_out
+from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
+
+Report = tuple[str, ...] | None
+"""The URLs that a node does not reach. None if it knows of nobody who has any, or if its release has no such rule."""
+
+
+@define
+class LinkRule:
+    """One replica's reports and its choice. Only this changes `context.cut_off`."""
+
+    context: ReplicaContext
+    reach: Reach
+    _reports: dict[str, tuple[str, ...]] = Factory(dict)
+    """The latest report of each other member, by its incarnation."""
+    _apart_until: dict[str, float] = Factory(dict)
+    """The URLs of members that have a view of their own, and until when they are therefore not reported."""
+    _choice: frozenset[str] = frozenset()
+    """The members that will be cut off if nothing changes."""
+    _chosen_at: float = 0.0
+
+    # --- reports --------------------------------------------------------------------------------
+
+    def report(self) -> Report:
+        """Return this node's report. An empty one tells the others that it follows the rule too."""
+        if not self.reach.unreached and not any(self._reports.values()):
+            return None
+        return tuple(sorted(self.reach.unreached.difference(self._apart_until)))
+
+    def on_report(self, peer: str, report: Report) -> None:
+        """Take a member's report."""
+        if report is None:
+            self._reports.pop(peer, None)
+        else:
+            self._reports[peer] = report
+
+    def on_apart(self, member: Member, now: float) -> None:
+        """Note that a member serves in a view without this node. Going on without it would make a second side."""
+        self._apart_until[member.url] = now + UNREACHED_TIMEOUTS * self.context.reply_time
+
+    def _unreached_by(self, member: Member) -> Collection[str]:
+        if member.component == self.context.incarnation:
+            return self.report() or ()
+        return self._reports.get(member.component, ())
+
+    # --- the choice -----------------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """True if `review` has nothing to do."""
+        return not (self.reach.unreached or self._reports or self._choice or self._apart_until)
+
+    def review(self, heard: Mapping[Member, float], hub: Member | None, now: float) -> None:
+        """Decide who is cut off. `heard` has the other members whose reports are fresh, and when each last spoke."""
+        context = self.context
+        self._reports = {peer: urls for peer, urls in self._reports.items() if context.member(peer) is not None}
+        self._apart_until = {url: until for url, until in self._apart_until.items() if now < until}
+
+        members = [context.me, *heard]
+        choice = self._choose([member for member in members if member.component not in context.stops], hub)
+        if not context.leaves:  # a change would wait in vain for an unreached member that is shutting down
+            unreached = self._unreached_by(context.me)
+            choice |= {member.component for member in heard if member.url in unreached} & context.stops.keys()
+
+        if choice != self._choice:
+            self._choice, self._chosen_at = choice, now
+            context.cut_off &= choice
+        elif choice != context.cut_off and self._has_held(heard.values(), now):
+            context.cut_off = choice
+            ids = ", ".join(member.id for member in members if member.component in choice)
+            reasons = ", ".join(f"{one.id} cannot reach {other.id}" for one, other in self._links_among(members))
+            context.note(f"{ids} must leave the view: {reasons}")
+
+    def _links_among(self, members: Sequence[Member]) -> list[tuple[Member, Member]]:
+        by_url = {member.url: member for member in members}
+        return [(one, by_url[url]) for one in members for url in self._unreached_by(one) if url in by_url]
+
+    def _choose(self, members: Sequence[Member], hub: Member | None) -> frozenset[str]:
+        """In a large view only the hub has all reports, so it must stay to act on them."""
+        links = self._links_among(members)
+        ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
+        if not ends:
+            return frozenset()
+
+        out = left_out(ends, None if hub is None else hub.replica)
+        leader = min((member for member in members if member.replica not in out), key=lambda member: member.replica)
+        if leader is not self.context.me and leader.component not in self._reports:
+            return frozenset()  # an earlier release would not take the lead
+        return frozenset(member.component for member in members if member.replica in out)
+
+    def _has_held(self, spoken_at: Iterable[float], now: float) -> bool:
+        """Return True once all have had time to take a report back, and none of them is merely paused."""
+        timeout = self.context.config.ping_timeout
+        return now - self._chosen_at >= timeout and all(at - self._chosen_at >= timeout / 2 for at in spoken_at)
+
+    def on_pause(self, now: float) -> None:
+        """Wait for fresh reports, because this process was not running."""
+        self._chosen_at = now
+
+    def forget(self) -> None:
+        """Forget the members of the view that this node has left."""
+        self._reports.clear()
+        self._apart_until.clear()
+        self._choice = self.context.cut_off = frozenset()
+
+    # --- what follows from it -------------------------------------------------------------------
+
+    def shuns(self, member: Member) -> bool:
+        """Return True if a member must leave, but cannot be told. It gets no more lease here, and counts as silent."""
+        cut_off = self.context.cut_off
+        if member.component not in cut_off or self.context.incarnation in cut_off:
+            return False
+        return member.url in self._unreached_by(self.context.me)
+
+    def bars(self, joiner: Member, report: Collection[str], heard: Iterable[Member]) -> bool:
+        """Return True if a link is reported between a joiner and a member that stays."""
+        staying = (member for member in (self.context.me, *heard) if not self.context.rank(member.component))
+        return any(member.url in report or joiner.url in self._unreached_by(member) for member in staying)
