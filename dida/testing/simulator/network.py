@@ -50,11 +50,14 @@ from dida.storage.replication.state.recovery import replay
 from dida.storage.replication.state.replica_state import write_answer
 from dida.testing.simulator.events import Events
 from dida.testing.simulator.last_copies import LastCopies
+from dida.testing.simulator.links import BrokenLinks
 from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name_of
 
 MEAN_TURN = 0.001
 """Mean time that a node spends on arriving messages before it sends what it has gathered, in seconds of virtual
 time."""
+REFUSAL_TIME = 0.2
+"""The seconds until a message fails on a link that refuses connections, since it waits for the next attempt."""
 VERB = {kind: verb_of(kind) for kind in PEER}
 _VOCABULARY = vocabulary(*PEER)
 
@@ -130,6 +133,8 @@ class Cluster(Events):
         """True if the nodes have disks."""
         self.cut: dict[tuple[str, str], bool] = {}
         """Directed pairs of urls between which nothing passes now."""
+        self.links = BrokenLinks()
+        """Unlike `cut`, these may stay broken for long, and in more ways."""
         self.cut_at = float("-inf")
         """When something did not pass between two nodes for the last time."""
         self.views: dict[str, str] = {}
@@ -228,6 +233,12 @@ class Cluster(Events):
         if node.replica is not None and node.replica.context.is_full != full:
             self.say(f"{node.name} has {'a full disk' if full else 'room on its disk again'}")
             node.replica.on_full(full)
+
+    def damage(self, kind: str, one: Node, other: Node) -> None:
+        """Break the link between two nodes, until `links.heal`."""
+        self.say(f"the link from {one.name} to {other.name} BREAKS: {kind}")
+        for source, target in self.links.damage(kind, one.url, other.url):
+            self._break(self.nodes[source], self.nodes[target])
 
     def newest_view(self) -> View | None:
         """Return the view of a living node to which all others give way; None if there is none."""
@@ -408,6 +419,8 @@ class Cluster(Events):
             if self._epoch.get(pair, 0) != epoch:
                 if kind == "ask" and self.rng.random() < self.network.stale:
                     self.at(self.rng.expovariate(1 / 0.3), event)
+            elif self.links.is_any_broken and self.links.holds(pair, (source, target)):
+                self.links.held.append(arrive)
             elif self.cut and self.cut.get((source, target)):
                 self.at(0.1, arrive)  # TCP tries again
             else:
@@ -424,13 +437,16 @@ class Cluster(Events):
         epoch = source.epoch
         for number in [n for n, ask in self._asks.items() if ask.node is source and ask.send.url == target.url]:
             self.at(0.0, lambda n=number: self._give_up(n))  # type: ignore[misc]
-        if source.replica is not None and not self.cut.get((target.url, source.url)):
+        way_back = (target.url, source.url)
+        if source.replica is not None and not self.cut.get(way_back) and not self.links.holds(pair, way_back):
             self.at(0.0005, lambda: self._at_node(source, epoch, lambda r: r.on_broken(target.url, self.time(source))))
             self.at(0.012, lambda: self._connect(source, epoch, target))
 
     def _connect(self, source: Node, epoch: int, target: Node) -> None:
         """Try the connection again: a port that nobody listens on refuses it."""
-        if target.replica is None and not self.cut.get((source.url, target.url)):
+        pair = (source.url, target.url)
+        is_closed = target.replica is None or pair in self.links.refusing
+        if is_closed and not self.cut.get(pair) and not self.links.holds(pair, pair):
             at = self.time(source)
             self._at_node(source, epoch, lambda r: r.on_refused(target.url, at, self.time(source)))
 
@@ -471,6 +487,10 @@ class Cluster(Events):
             self.at(min(self._delay(), send.timeout), lambda: self._give_up(number))
             if target is not None:
                 self.at(self._delay(), lambda: self._connect(node, epoch, target))
+            return
+        if (node.url, target.url) in self.links.refusing:
+            self.at(min(REFUSAL_TIME, send.timeout), lambda: self._give_up(number))
+            self.at(REFUSAL_TIME, lambda: self._connect(node, epoch, target))
             return
         if action == "drop" or self.rng.random() < self.network.reset:
             self.say(f"{node.name} x  {target.name} connection reset")
@@ -521,6 +541,14 @@ class Cluster(Events):
             if verb == "heartbeat" and isinstance(answer.reply, Ok):
                 self.on_beat(node, cast(PeerMessage, ask.send.message).view)
             self._hit(verb, "reply", node, lambda action: self._reply(node, source, number, verb, answer.reply, action))
+        else:
+            self._reply_late(node, self.nodes[source])
+
+    def _reply_late(self, node: Node, source: Node) -> None:
+        """Let a node notice a reply that it no longer waits for."""
+        is_open = not self.cut.get((node.url, source.url)) and self.links.are_connected((node.url, source.url))
+        if is_open and source.replica is not None and not source.paused:
+            source.replica.on_late_reply(node.url, self.time(source))
 
     def _reply(self, node: Node, source: str, number: int, verb: str, reply: Reply, action: str | None) -> None:
         if action == "drop":
@@ -546,6 +574,8 @@ class Cluster(Events):
             ask = self._asks.get(number)
             if ask is not None:
                 self._at_node(ask.node, ask.epoch, arrived)
+            else:
+                self._reply_late(node, self.nodes[source])
 
         self._carry("answer", node.url, source, arrive)
 

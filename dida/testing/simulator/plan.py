@@ -17,6 +17,7 @@ from dida.protocols.replication import failpoints
 from dida.protocols.replication.failpoints import ACTIONS, FAILPOINTS
 from dida.protocols.wire.servers import MAX_SERVERS
 from dida.storage.replication.base.config import Config
+from dida.testing.simulator.links import ONE_WAY, TWO_WAY
 from dida.testing.simulator.network import Network
 
 FULL = 8_000
@@ -132,6 +133,9 @@ class Plan:
     packed_runs: int = _option("limit of the packed runs, beyond which packs are dropped (0: the usual one)", 0, 1000)
     releases: str = _option("whether a scheduler has the previous release for a while: same, upgrade or rollback")
     starts: int = _option("number of starts, stops and writes of a further group of daemons (0: none)", 0, 100)
+    links: int = _option("number of links between storage nodes that stay broken after the other faults", 0, 100)
+    link_fault: str = _option("how they are broken: drop or refuse, or in one direction lose>, drop> or refuse>")
+    flapping: bool = _option("whether they come and go before that: yes or no")
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -164,7 +168,7 @@ class Plan:
     @property
     def steady(self) -> bool:
         """True if no living node is ever silent for long: then none may be removed."""
-        if self.resizes or self.has_outages:
+        if self.resizes or self.has_outages or self.links:
             return False
         pauses = self.strand or self.pause < NEVER or any(armed.action == "pause" for armed in self.armed)
         return not pauses and not self.spare and min(self.clog, self.cut, self.turn, self.full, self.slow) >= NEVER
@@ -176,14 +180,14 @@ class Plan:
         means = (self.crash, self.pause, self.clog, self.cut, self.stop, self.turn, self.full, self.slow)
         late = self.power < NEVER and self.away > SOON
         others = self.lazy or self.armed or self.spare or self.strand or late or self.resizes or self.has_outages
-        return self.disks and not others and min(means) >= NEVER
+        return self.disks and not (others or self.links) and min(means) >= NEVER
 
     @property
     def forks(self) -> bool:
         """True if two sides may go on separately: then what is discarded only has to be reported."""
         late = self.away > SOON or self.halt < NEVER  # those that have shut down wait for the last one to end
         forced = self.disks and self.power < NEVER and late  # they begin without those that are missing
-        return ((self.partitions or forced or self.strand) and not self.majority) or self.lazy
+        return ((self.partitions or self.links > 0 or forced or self.strand) and not self.majority) or self.lazy
 
     @classmethod
     def draw(cls, rng: Random) -> Plan:
@@ -247,6 +251,9 @@ class Plan:
             packed_runs=0,
             releases="same",
             starts=0,
+            links=0,
+            link_fault="drop",
+            flapping=False,
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
@@ -264,6 +271,18 @@ class Plan:
         plan = evolve(plan, partitions=False, clog=NEVER, cut=NEVER, turn=NEVER, late=0.0, reset=0.0)
         plan = evolve(plan, disks=True, lazy=False, power=NEVER, full=NEVER, slow=NEVER, max_memory=0)
         return evolve(plan, strand=True, replicas=3, shards=1, runs=0, faults=15.0, max_versions=100_000)
+
+    def with_lasting_links(self, rng: Random) -> Plan:
+        """Return the plan with links that stay broken, and without other reasons for which requests are refused."""
+        plan = evolve(self, partitions=True, cut=NEVER, turn=NEVER, clog=NEVER, replicas=min(max(self.replicas, 3), 7))
+        plan = evolve(plan, max_memory=0, max_waiting=10_000, write_concern=1, session_ttl=3600.0, shards=1, runs=0)
+        return evolve(
+            plan,
+            links=rng.randint(1, max(1, plan.replicas - 3)),
+            link_fault=rng.choice(TWO_WAY * 2 + ONE_WAY),
+            flapping=rng.random() < 0.3,
+            servers=plan.could_be_cluster and rng.random() < 0.5,
+        )
 
     def _with_disks(self, rng: Random) -> Plan:
         plan = self
@@ -385,6 +404,10 @@ def _parse(name: str, kind: Any, text: str) -> Any:
     if name == "periodic":
         if text not in (*OBSTACLES, "none"):
             raise UserError(f"invalid {option}: expected {', '.join(OBSTACLES)} or none")
+        return text
+    if name == "link_fault":
+        if text not in (*TWO_WAY, *ONE_WAY):
+            raise UserError(f"invalid {option}: expected one of {', '.join((*TWO_WAY, *ONE_WAY))}")
         return text
     if name == "releases":
         if text not in RELEASES:

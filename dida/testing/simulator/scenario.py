@@ -3,7 +3,7 @@
 Everything derives from the seed. In the first phase nodes crash and restart or are paused, connections are reset,
 messages are late, dropped with their connection, or duplicated, links stop, the network is cut. In the second all is
 well: then every operation must be answered, further ones are done without a refusal, and all replicas must be equal
-with nothing left over.
+with nothing left over. Between the two, some seeds demand service while nodes stay away or links stay broken.
 """
 
 from __future__ import annotations
@@ -26,10 +26,12 @@ from dida.testing.simulator.durable import DurableRuns
 from dida.testing.simulator.events import Storm
 from dida.testing.simulator.execution import Execution
 from dida.testing.simulator.faults import Faults
+from dida.testing.simulator.lasting import LastingLinks
 from dida.testing.simulator.network import Beside, Cluster, Network
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.outages import Outages
 from dida.testing.simulator.plan import NEVER, OBSTACLES, Plan
+from dida.testing.simulator.probes import PROBE
 from dida.testing.simulator.refusals import StorageRefusals
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
@@ -54,6 +56,8 @@ PACKING_SHARE = 0.85
 """The share of the seeds with durable runs that pack them."""
 STARTING_SHARE = 0.5
 """The share of the seeds that also draw an order of starts and restarts."""
+LASTING_SHARE = 0.22
+"""The share of the seeds in which links between storage nodes stay broken."""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
@@ -69,6 +73,10 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     strands = not given and plan.forks and Random(f"{seed} strand").random() < STRANDED_SHARE
     if strands or plan.but(given).strand:
         return plan.with_stranding().but(given)
+    dice = Random(f"{seed} links")
+    is_lasting = dice.random() < LASTING_SHARE and not given
+    if is_lasting or plan.but(given).links:
+        return plan.with_lasting_links(dice).but(given)
     if plan.could_be_cluster:
         dice = Random(f"{seed} resize")
         plan = evolve(plan, resize=dice.choice([0.2, 0.6, NEVER, NEVER]), servers=dice.random() < 0.7)
@@ -114,6 +122,7 @@ class Simulation:
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
         self.admins = Admins(self.faults[0], Random(f"{seed} servers"))
         self.outages = Outages(self.faults[0], Random(f"{seed} outages"))
+        self.links = LastingLinks(self.faults[0], self.outages, Random(f"{seed} lasting links"))
         self.runs = (self.durable_runs if self.plan.durable and self.plan.allows_runs else SimulatedRuns)(
             self.clusters,
             self.plan,
@@ -139,12 +148,13 @@ class Simulation:
     def _look(self, cluster: Cluster, node: Node) -> None:
         """Check after every other tick of a node: checks cost as much as what they check."""
         if self.cluster.events % 2:
-            invariants(cluster, node)
+            invariants(cluster, node, cluster.links.ever_refused)
             self.bank.check(node)
         if self.plan.disks and (self.plan.majority or (self.plan.steady and not self.plan.partitions)):
             goes_on(cluster, node)
-        if self.plan.has_outages:
+        if self.plan.has_outages or self.plan.links:
             self.outages.watch(node)
+        self.links.watch(node)
 
     def _beat(self, node: Node, view: str) -> None:
         """Check that the disk of a node has a view in which the node confirms a heartbeat."""
@@ -157,6 +167,9 @@ class Simulation:
         refusals.on_reply(token, reply)
         if token[0] == "servers":
             self.admins.on_reply(token, reply, node)
+            return
+        if token[0] == PROBE:
+            self.links.probes.on_reply(token, reply, node)
             return
         asker = self.runs if token[0] == "run" else self.bank if token[0] == "bank" else self.clients
         asker.on_reply(token, reply, node)
@@ -205,6 +218,8 @@ class Simulation:
             return
         clients.prepare()
         self.runs.prepare()
+        if self.plan.links:
+            self.links.probes.prepare(next(iter(cluster.nodes.values())))
         if not cluster.run(
             cluster.now + START_WITHIN, lambda: clients.prepared and self.runs.prepared and self._quiet()
         ):
@@ -219,6 +234,8 @@ class Simulation:
             self.admins.begin()
         if self.plan.has_outages:
             self.outages.begin()
+        if self.plan.links:
+            self.links.begin()
         cluster.run(cluster.now + self.plan.faults)
         self.bank.stopping = True
         clients.stop()
@@ -231,6 +248,8 @@ class Simulation:
         for faults in self.faults:
             faults.end()
         self.runs.settle()
+        if self.plan.links:
+            self.wrong += self.links.check_progress()
         if not cluster.run(
             cluster.now + ANSWER_WITHIN, lambda: clients.answered and not self.bank.working and self._all_serve()
         ):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -23,9 +24,12 @@ LOOKING = 1.0
 """Time after which a node that was started has met all others, in seconds."""
 
 
-def invariants(cluster: Cluster, node: Node) -> None:
-    """Check what is true of a node at any time; AssertionError if it is not."""
-    if cluster.cut:
+def invariants(cluster: Cluster, node: Node, refused: Collection[str] = ()) -> None:
+    """Check what is true of a node at any time; AssertionError if it is not.
+
+    The nodes at the `refused` URLs may have been taken for dead, so a new view may begin before their leases end.
+    """
+    if cluster.cut or cluster.links.is_any_broken:
         cluster.cut_at = cluster.now
     replica = node.replica
     if replica is None or replica.context.view is None or replica.ended:
@@ -80,6 +84,9 @@ def invariants(cluster: Cluster, node: Node) -> None:
             early = gone and covers(state.value_ts, theirs.state.value_ts)
             assert not early, f"{node.name} has collected the tombstone of {gone[0]}, which {other.name} lacks"
         if theirs.context.view_name != replica.context.view_name:
+            is_behind = theirs.context.view is not None and theirs.context.view.rank > replica.context.view.rank
+            if (node.url if is_behind else other.url) in refused:
+                continue
             assert not (may_answer and replica.config.majority and answers(cluster, other)), (
                 f"{node.name} and {other.name} may answer, in the views {mine_view} and {theirs.context.view_name}"
             )

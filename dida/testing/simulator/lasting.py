@@ -1,0 +1,108 @@
+"""Links between storage nodes that break during the other faults, and stay broken when those have ended.
+
+If enough nodes still reach each other, they must then serve every kind of request, and their view must settle. Only
+after that check are the links repaired, so that the verdict can compare all replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import combinations
+from random import Random
+
+from dida.protocols.replication.quorums import is_quorum
+from dida.protocols.replication.views import votes_of
+from dida.testing.simulator.faults import Faults
+from dida.testing.simulator.node import Node
+from dida.testing.simulator.outages import Outages
+from dida.testing.simulator.probes import Probes
+
+TIMEOUTS = 30
+"""The ping timeouts, beyond the start deadline, within which the storage must serve in a settled view."""
+SETTLED_ROUNDS = 2
+"""The rounds of requests in a row that must be served without a new view."""
+BROKEN_FOR = (0.1, 1.0, 2.5, 3.5)
+WORKING_FOR = (0.02, 0.2, 1.0)
+"""The seconds for which a link that comes and goes stays as it is."""
+
+
+class LastingLinks:
+    """The broken links of one group. In a plan without any, it checks that no node believes in one."""
+
+    def __init__(self, faults: Faults, outages: Outages, rng: Random) -> None:
+        self.probes = Probes(faults.cluster)
+        self._faults = faults
+        self._outages = outages
+        self._cluster = faults.cluster
+        self._plan = faults.plan
+        self._rng = rng
+        self._links: list[tuple[Node, Node]] = []
+
+    def begin(self) -> None:
+        """Choose the links, and the time at which they break."""
+        nodes, rng = list(self._cluster.nodes.values()), self._rng
+        for _ in range(self._plan.links if len(nodes) > 1 else 0):
+            one, other = rng.sample(nodes, 2)
+            self._links.append((one, other))
+        self._cluster.at(rng.uniform(0.0, self._plan.faults / 2), self._break)
+
+    def _break(self) -> None:
+        self._faults.happened["broken links"] += len(self._links)
+        for one, other in self._links:
+            self._cluster.damage(self._plan.link_fault, one, other)
+        if self._plan.flapping:
+            self._cluster.at(self._rng.choice(BROKEN_FOR), self._work_briefly)
+
+    def _work_briefly(self) -> None:
+        if self._faults.active:
+            self._cluster.say("the links WORK for a moment")
+            self._cluster.links.heal()
+            self._cluster.at(self._rng.choice(WORKING_FOR), self._break)
+
+    def watch(self, node: Node) -> None:
+        """Count the seed if the rule fires. Raises AssertionError if only pauses, crashes or slowness can be why."""
+        if node.replica is None:
+            return
+        if node.replica.context.cut_off:
+            self._faults.happened["seeds with the rule for links"] = 1
+        if not (self._plan.partitions or self._plan.links or self._plan.spare):
+            assert not node.replica.context.cut_off, f"{node.name} leaves a member out, though no link is broken"
+            assert not node.replica.detection.reach.broken, f"{node.name} reports a link that is not broken"
+
+    def check_progress(self) -> list[str]:
+        """Return a finding if the storage does not serve, and then repair the links. All nodes must be running."""
+        cluster = self._cluster
+        cluster.run(cluster.now + max(WORKING_FOR))
+        deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
+        good_rounds = 0
+        while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
+            views = len(cluster.views)
+            is_served = self.probes.round()
+            good_rounds = good_rounds + 1 if is_served and len(cluster.views) == views else 0
+
+        wrong = []
+        if good_rounds:
+            self._faults.happened["lasting links survived"] += 1
+        elif self._can_serve():
+            wrong.append("enough nodes reach each other, but they do not serve in a settled view")
+        cluster.say("--- the links are repaired ---")
+        cluster.links.heal()
+        return wrong
+
+    def _can_serve(self) -> bool:
+        """Return True if some nodes that all reach each other may go on by the rules of membership."""
+        nodes = [node for node in self._cluster.nodes.values() if node.replica is not None]
+        groups = (group for size in range(len(nodes), 0, -1) for group in combinations(nodes, size))
+        connected = (group for group in groups if self._cluster.links.are_connected(node.url for node in group))
+        return not self._plan.majority or any(map(self._is_quorum, connected))
+
+    def _is_quorum(self, group: Sequence[Node]) -> bool:
+        if self._plan.disks:
+            return self._outages.can_serve(group)
+        view = self._cluster.newest_view()
+        if view is None:
+            return False
+        contexts = [node.replica.context for node in group if node.replica is not None]
+        members = [context for context in contexts if context.view_name == view.name]
+        voters = view.voters(any(context.complete for context in members))
+        return is_quorum(votes_of(context.me for context in members), voters)

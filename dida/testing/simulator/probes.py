@@ -1,0 +1,100 @@
+"""A client that reaches every storage node, and finds out whether each kind of request is served by one of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any
+
+from dida.protocols.wire.messages import No, Ok, Read, Reply, Request, UpdateIf, Write
+from dida.testing.simulator.network import Cluster
+from dida.testing.simulator.node import Node
+
+PROBE = "probe"
+"""The first part of its tokens."""
+DEADLINE = 1.5
+ROUND = 2.0
+
+
+class Probes:
+    """It has a key at home on each member, and its owner passes it the replies."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.acknowledged: list[str] = []
+        """The keys of its successful plain writes. Each is written once, with the value `v`."""
+        self._cluster = cluster
+        self._numbers = count()
+        self._takers: dict[Any, Callable[[Reply], None]] = {}
+        self._values: dict[str, str] = {}
+        self._swaps: Counter[tuple[str, str]] = Counter()
+
+    @property
+    def has_forked(self) -> bool:
+        """True if two swaps of one value have succeeded."""
+        return any(times > 1 for times in self._swaps.values())
+
+    def prepare(self, node: Node) -> None:
+        """Write its keys, through a node that serves."""
+        assert node.replica is not None
+        keys = filter(self._cluster.holds, (f"{PROBE}{number}" for number in range(300)))
+        homes = {node.replica.context.home(key).replica: key for key in keys}
+        self._values = dict.fromkeys(homes.values(), "0")
+        for key, value in self._values.items():
+            self.ask(node, Write(key, value, concern="all"))
+
+    def ask(self, node: Node, request: Request, take: Callable[[Reply], None] = lambda reply: None) -> None:
+        """Send a request."""
+        token = (PROBE, next(self._numbers))
+        self._takers[token] = take
+        self._cluster.ask(node.url, request, token)
+
+    def on_reply(self, token: Any, reply: Reply, node: Node) -> None:
+        """Take the reply to one of its requests."""
+        self._takers.pop(token)(reply)
+
+    def round(self) -> bool:
+        """Ask every node, let ROUND seconds pass, and return True if a write, a read and each swap were served."""
+        served: set[str] = set()
+        for node in self._cluster.nodes.values():
+            if node.replica is None:
+                continue
+            self.write(node, served)
+            self.ask(node, Read(next(iter(self._values)), deadline=DEADLINE), partial(_on_read, served))
+            context = node.replica.context
+            for key in self._values:
+                if context.view is not None and context.home(key).url == node.url:  # others would forward it there
+                    self._swap(node, key, served)
+        self._cluster.run(self._cluster.now + ROUND)
+        return served == {"write", "read", *self._values}
+
+    def write(self, node: Node, served: set[str]) -> None:
+        """Write a new key, and add `write` to `served` if that succeeds."""
+        key = next(filter(self._cluster.holds, (f"{PROBE}/{number}" for number in self._numbers)))
+
+        def take(reply: Reply) -> None:
+            if isinstance(reply, Ok):
+                self.acknowledged.append(key)
+                served.add("write")
+
+        self.ask(node, Write(key, "v", deadline=DEADLINE), take)
+
+    def _swap(self, node: Node, key: str, served: set[str]) -> None:
+        old, new = self._values[key], f"{PROBE}.{next(self._numbers)}"
+
+        def take(reply: Reply) -> None:
+            if isinstance(reply, Ok):
+                self._values[key] = new
+                self._swaps[key, old] += 1
+                served.add(key)
+            elif isinstance(reply, No) and reply.words:  # a bare `no` comes from a group that has lost the key
+                self._values[key] = reply.words[1]
+                served.add(key)
+
+        self.ask(node, UpdateIf(key, old, new, deadline=DEADLINE), take)
+
+
+def _on_read(served: set[str], reply: Reply) -> None:
+    if isinstance(reply, Ok):
+        served.add("read")
