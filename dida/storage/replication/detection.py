@@ -79,6 +79,8 @@ class Detection:
     """Other members from which something here awaits a message, and since when."""
     _lease: dict[str, float] = Factory(dict)
     """For each member, when the latest heartbeat that it has answered was sent."""
+    _renewed_at: dict[str, float] = Factory(dict)
+    """When each member has last answered soon enough for its lease to be of use."""
     _granted: float = -FOREVER
     """The time until which the hub's lease lets this node answer."""
     _halted: bool = False
@@ -200,6 +202,8 @@ class Detection:
             del self._beating[peer]
         if alive is not None and self.context.member(peer) is not None:
             self._lease[peer] = max(sent, self._lease.get(peer, -FOREVER))
+            if now < sent + self.context.config.lease:
+                self._renewed_at[peer] = now
             if self.is_hub(peer):
                 self._granted = max(self._granted, sent + min(alive.lease, self.context.config.lease))
             if not self.context.complete:
@@ -370,7 +374,7 @@ class Detection:
     def overdue(self, now: float) -> list[Member]:
         """Return the members that have renewed no lease for several timeouts."""
         limit = now - UNREACHED_TIMEOUTS * self.context.reply_time
-        late = [peer for peer, since in self._listens.items() if max(since, self._lease.get(peer, since)) < limit]
+        late = [peer for peer, since in self._listens.items() if max(since, self._renewed_at.get(peer, since)) < limit]
         return [member for member in self.context.others() if member.component in late]
 
     def _review_links(self, now: float) -> None:
@@ -483,4 +487,5 @@ class Detection:
         for table in (self._listens, self._witness, self._awaited, self._lease, self._beat, self._beating):
             table.clear()
         self._ignored_at.clear()
+        self._renewed_at.clear()
         self._suspicions.clear()

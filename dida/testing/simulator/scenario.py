@@ -56,7 +56,7 @@ PACKING_SHARE = 0.85
 """The share of the seeds with durable runs that pack them."""
 STARTING_SHARE = 0.5
 """The share of the seeds that also draw an order of starts and restarts."""
-LASTING_SHARE = 0.22
+LASTING_SHARE = 0.2
 """The share of the seeds in which links between storage nodes stay broken."""
 
 

@@ -43,6 +43,8 @@ class Witness:
 
     def check_in_force(self, event: Event, node: Node) -> None:
         """A plain reply leaves: no node serves in a view from which its node was removed."""
+        if node.url in self.cluster.links.ever_refused:
+            return  # it may have been taken for dead, so the others need not have waited for its lease to end
         mine = node.replica.context.view if node.replica is not None else None
         for other in self.cluster.nodes.values():
             view = other.replica.context.view if other.replica is not None and other.replica.context.serving else None

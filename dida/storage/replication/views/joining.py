@@ -367,8 +367,7 @@ class Joining:
             return Error(BAD_REQUEST, (self._same_number(member, me),), {"view": ""})
         for other in (member, *request.heard):
             self.remember(other)
-        is_out_of_reach = self.context.config.majority and member.url in self.detection.reach.broken
-        if request.damaged or is_out_of_reach:  # a change would wait in vain for the latter
+        if request.damaged or member.url in self.detection.reach.broken:  # a change would wait in vain for it
             self._requests.pop(member.replica, None)
         else:
             self._requests[member.replica] = (request, now)

@@ -1,0 +1,47 @@
+"""No partial partition stops the storage, or does a kind of harm that it did not do to release 0.10.0.
+
+`faults-0.10.0.txt` is the output of `python -m tools.broken_links` for that release's nodes.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from tools.broken_links.cases import partial_partitions, second_failures
+from tools.broken_links.trial import play
+
+pytestmark = pytest.mark.slow
+
+LINES = (line.partition(":") for line in Path(__file__).with_name("faults-0.10.0.txt").read_text().splitlines())
+EARLIER = {case: set(faults.strip().split(", ")) for case, _, faults in LINES}
+NEVER = {"stuck", "healthy", "no recovery", "loses unsaved"}
+
+
+def sampled(cases, step):
+    """CI plays every `step`-th case."""
+    marks = ([pytest.mark.release] if number % step else [] for number in range(len(cases)))
+    return [pytest.param(case, id=str(case), marks=mark) for case, mark in zip(cases, marks, strict=True)]
+
+
+@pytest.mark.parametrize("case", sampled(partial_partitions(), 23))
+def test_a_partial_partition_stops_nothing(case):
+    faults, _, health = play(case)
+    assert set(faults) <= EARLIER[str(case)] - NEVER
+    assert "flaps" not in faults or (case.nodes > 3 and case.membership == "available")
+
+    named = {reason.partition(" is broken")[0] for reason in health.reasons if reason.startswith("the link")}
+    assert named == {f"the link between s{min(link)} on node and s{max(link)} on node" for link in case.links}
+
+
+@pytest.mark.parametrize("case", sampled(second_failures(), 7))
+def test_a_second_failure_costs_what_the_guarantees_say(case):
+    faults = set(play(case).faults)
+    if case.membership == "available":
+        assert faults <= EARLIER[str(case)] - NEVER
+    elif case.store == "memory" and case.then in ("crash1", "crash2", "restart1", "restart2", "stop1"):
+        assert {"stuck", "no recovery"} <= faults
+        assert faults.isdisjoint({"healthy", "two sides", "forks", "breaks an invariant"})
+    elif case.then in ("crash1", "stop1") or (case.then, case.membership) == ("crash2", "majority"):
+        assert faults == {"stuck"}
+    else:
+        assert not faults

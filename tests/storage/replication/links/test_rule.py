@@ -1,0 +1,136 @@
+"""Who leaves for a broken link, what is said about it, and what is no broken link."""
+
+import pytest
+
+from tools.broken_links.cases import Case
+from tools.broken_links.trial import Trial
+
+
+def group(text):
+    trial = Trial(Case.parse(text))
+    return trial, trial.cluster, trial.nodes
+
+
+def logs(trial):
+    return "\n".join(note for node in trial.nodes if node.replica for note in node.replica.context.notes)
+
+
+@pytest.mark.parametrize("membership", ["available", "majority"])
+def test_one_end_leaves_in_order_stays_out_and_returns_with_the_link(membership):
+    trial, cluster, (s1, _, s3) = group(f"3 {membership} memory drop 2-3")
+    trial.break_links()
+    trial.wait(20)
+    assert trial.serving() == {"s1": "2@1:1", "s2": "2@1:1"}
+    assert all(map(s1.replica.state.store.newest, trial.probes.acknowledged))
+    assert s3.replica.membership.losses.discarded == trial.saved_files == 0
+
+    assert "the link from s2 to s3 is broken" in logs(trial)
+    assert "the link from s3 to s2 is broken" in logs(trial)
+    health = str(trial.health())
+    assert health.startswith("degraded: the link between s2 on node and s3 on node is broken")
+    assert ("no further loss" in health) == ("do not restart s1 or s2" in health) == (membership == "majority")
+
+    cluster.links.heal()
+    assert trial.wait(2, trial.is_whole)
+    assert "the link from s2 to s3 works again" in logs(trial)
+    assert trial.health().verdict == "healthy"
+
+
+def test_a_link_is_no_longer_named_once_one_end_has_stopped():
+    trial, cluster, (_, _, s3) = group("3 majority disk drop 2-3")
+    trial.break_links()
+    trial.wait(20)
+    assert "do not restart" not in str(trial.health())
+    cluster.crash(s3)
+    trial.wait(8)
+    assert "link" not in str(trial.health())
+
+
+def test_a_leader_that_reaches_too_few_gives_way():
+    trial, _, _ = group("5 majority memory drop 1-3,1-4,1-5")
+    trial.break_links()
+    trial.wait(20)
+    assert list(trial.serving()) == ["s2", "s3", "s4", "s5"]
+
+
+def test_a_member_that_the_leader_only_hears_is_removed_without_losing_a_write():
+    trial, _, (s1, _, s3) = group("3 majority memory drop> 1-3")
+    s3.replica.slow(5.0)
+    trial.break_links()
+    for _ in range(100):
+        trial.probes.write(s3, set())
+        trial.wait(0.2)
+    assert list(trial.serving()) == ["s1", "s2"]
+    assert all(map(s1.replica.state.store.newest, trial.probes.acknowledged))
+    assert not trial.has_broken_invariant
+
+
+@pytest.mark.parametrize("membership", ["available", "majority"])
+@pytest.mark.parametrize("event", ["stop", "restart", "restart of all"])
+def test_no_change_waits_for_a_node_that_its_leader_only_hears(membership, event):
+    trial, cluster, nodes = group(f"3 {membership} disk drop> 1-3")
+    trial.break_links()
+    if event == "stop":
+        cluster.stop(nodes[2], 1000.0)
+    else:
+        for node in nodes[2:] if event == "restart" else nodes:
+            cluster.crash(node)
+            cluster.start(node)
+    assert trial.wait(35, lambda: list(trial.serving()) == ["s1", "s2"] and len(cluster.newest_view().members) == 2)
+
+
+@pytest.mark.parametrize("nodes", [3, 7])
+def test_a_refusal_is_taken_back_when_the_member_answers(nodes):
+    trial, cluster, (s1, s2, s3, *_) = group(f"{nodes} majority memory refuse 2-3")
+    cluster.damage("refuse", s2, s3)
+    trial.wait(2)
+    assert s2.replica.detection.gone
+    cluster.links.heal()
+    trial.wait(2)
+    assert s3.url not in s2.replica.joining.stopped
+    cluster.crash(s1)
+    trial.wait(2)
+    assert len(trial.serving()) == nodes - 1
+    assert s3.replica.membership.times_fenced == 0
+
+
+def test_the_answer_to_an_earlier_heartbeat_takes_no_death_back():
+    _, cluster, (_, s2, s3) = group("3 majority memory refuse 2-3")
+    now = cluster.time(s2)
+    s2.replica.on_refused(s3.url, now, now)
+    s2.replica.membership.on_member_answered(s3.incarnation, now - 0.001)
+    assert s2.replica.detection.is_gone(s3.incarnation, now)
+
+
+@pytest.mark.parametrize("away", ["crash 3", "pause 3", "pause 1", "pause 2 3", "pause 1 2 3"])
+def test_a_node_that_is_away_and_returns_is_no_broken_link(away):
+    trial, cluster, nodes = group("3 majority disk drop 2-3")
+    verb, *numbers = away.split()
+    for number in numbers:
+        getattr(cluster, verb)(nodes[int(number) - 1])
+    assert not trial.wait(12, lambda: "link" in str(trial.health()))
+    for number in numbers:
+        (cluster.start if verb == "crash" else cluster.resume)(nodes[int(number) - 1])
+        assert not trial.wait(1.5, lambda: "link" in str(trial.health()))
+    assert trial.wait(5, trial.is_whole)
+    assert "link" not in logs(trial)
+    assert "must leave" not in logs(trial)
+
+
+def test_a_member_whose_replies_are_all_late_stays_but_the_status_says_so():
+    trial, _, (_, _, s3) = group("3 available memory drop 2-3")
+    s3.lag = 1.0
+    trial.wait(3)
+    s3.lag = 1.7
+    trial.wait(15)
+    assert "must leave" not in logs(trial)
+    assert "requests wait for s3 to answer in time" in str(trial.health())
+
+
+def test_two_views_that_serve_are_never_healthy():
+    trial, _, _ = group("2 available memory drop 1-2")
+    trial.break_links()
+    trial.wait(3)
+    assert str(trial.health()).startswith("degraded: the storage has two views (s1 against s2)")
+    trial.wait(8)
+    assert "the link between s1 on node and s2 on node" in str(trial.health())
