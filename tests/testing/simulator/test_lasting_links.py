@@ -1,0 +1,32 @@
+"""The seeds whose links stay broken demand service, and the others that nobody believes in such a link."""
+
+import pytest
+
+from dida.storage.replication.links.reach import Reach
+from dida.storage.replication.links.rule import LinkRule
+from dida.testing.simulator.links import ONE_WAY, TWO_WAY
+from dida.testing.simulator.scenario import Simulation, plan_of
+
+SEED = 0
+"""Its broken link is between s2 and s3."""
+CALM = dict.fromkeys(("crash", "pause", "stop", "clog"), "100") | {"armed": "none", "rare": "no", "starts": "0"}
+SMALL = CALM | {"replicas": "3", "membership": "majority", "disks": "no", "all_to_all": "16", "tellers": "0"}
+
+
+def test_ordinary_seeds_draw_every_kind_of_broken_link():
+    drawn = {(plan.link_fault, plan.flapping) for plan in map(plan_of, range(500)) if plan.links}
+    assert len(drawn) == 2 * len(ONE_WAY + TWO_WAY)
+
+
+@pytest.mark.parametrize("kind", ONE_WAY + TWO_WAY)
+def test_a_seed_fails_without_the_rule_for_links(kind, monkeypatch):
+    plan = plan_of(SEED, SMALL | {"links": "1", "link_fault": kind, "faults": "1"})
+    assert Simulation(SEED, plan=plan).run() == []
+    monkeypatch.setattr(LinkRule, "is_idle", True)
+    assert "do not serve in a settled view" in " ".join(Simulation(SEED, plan=plan).run())
+
+
+def test_a_seed_fails_if_a_pause_is_taken_for_a_broken_link(monkeypatch):
+    monkeypatch.setattr(Reach, "on_failure", lambda reach, url, now: reach.broken.add(url))
+    plan = plan_of(0, SMALL | {"partitions": "no", "pause": "0.5", "runs": "0", "durable": "0"})
+    assert "a link that is not broken" in " ".join(Simulation(0, plan=plan).run())
