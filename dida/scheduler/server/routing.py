@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from dida.protocols.wire.deployments import Install
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Request, Status, System
 from dida.protocols.wire.runs import Cancel, Result, Run
 from dida.scheduler.core.election import Election, NotLeading, repeatable
+from dida.scheduler.ledger.leading.succession import HEARTBEAT
 from dida.scheduler.server.waiting import WaitingRoom
 from dida.scheduler.server.workers import Workers
 
@@ -29,6 +31,8 @@ MAX_WAITING = 10_000
 AGAIN = 0.25
 LEAST_PATIENCE = 0.5
 SYNC_EVERY = 1.0
+COMMIT_GAP = 2 * HEARTBEAT
+"""The seconds within which a standby sees the next commit of a living leader."""
 SHARED_VERBS = (Cancel, Install)
 """Requests whose verbs mean something else to a worker or a storage node, which would not refuse them as unknown."""
 
@@ -47,10 +51,13 @@ class Router:
             deadlines, MAX_WAITING, "too many requests are waiting for a leader: try again"
         )
         self._synced = float("-inf")
+        self._unreached_since = inf
+        """When `tick` first got no reply from the leader, if it has got none since."""
 
     def on_role(self) -> None:
         """Route the requests again that are waiting, or are with the former leader."""
         self._pool.stop()
+        self._unreached_since = inf
         self._waiting.call_all()
 
     def close(self, problem: DidaError) -> None:
@@ -98,6 +105,8 @@ class Router:
     ) -> Reply:
         while True:
             leader = self._election.standby
+            if leader and self._unreached_since < inf:
+                self._check_link(leader)
             try:
                 reply: Reply = await (self._forward(request, leader) if leader else maybeDeferred(here, request))
                 return reply
@@ -111,6 +120,17 @@ class Router:
             elif isinstance(request, Run):
                 request = replace(request, wait=max(0.0, min(request.wait, ends - self._now())))
 
+    def _check_link(self, leader: str) -> None:
+        """Raise NotLeading if the leader has gone on committing since it stopped answering. No takeover will come."""
+        referral = self._referral(leader)
+        if referral and self._election.state.heard > self._unreached_since + COMMIT_GAP:
+            raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
+
+    def _referral(self, leader: str) -> dict[str, str]:
+        """Return the members of a refusal that send a client to the leader, if that is still committing."""
+        is_alive = self._election.standby == leader and self._now() < self._election.state.heard + COMMIT_GAP
+        return {"leader": leader} if is_alive else {}
+
     async def _forward(self, request: Request, leader: str) -> Reply:
         to = Address.parse(leader)
         if isinstance(request, SHARED_VERBS):
@@ -119,12 +139,13 @@ class Router:
             reply = await self._pool.ask(to.host, to.port, request, request.deadline + LEAST_PATIENCE)
         except (Unavailable, errors.TimedOut) as problem:
             text = f"the leader {leader} did not reply"
+            referral = self._referral(leader)
             first_try = isinstance(request, Run) and not (request.retry or request.durable)
             if isinstance(problem, Unreachable):
-                raise NotLeading(f"{text}: try again") from None
+                raise NotLeading(f"{text}: try again", object=referral) from None
             if repeatable(request) and not first_try:
-                raise NotLeading(f"{text}: try again", object={IN_DOUBT: True}) from None
-            raise UnknownOutcome(f"{text}: repeat the request with an id") from None
+                raise NotLeading(f"{text}: try again", object={IN_DOUBT: True, **referral}) from None
+            raise UnknownOutcome(f"{text}: repeat the request with an id", object=referral) from None
         if isinstance(reply, Error) and reply.code in (errors.UNKNOWN_VERB, errors.FORBIDDEN):
             await self._expect_scheduler(to)  # an older leader's refusal goes to the client
         if isinstance(reply, Error) and reply.code == errors.FORBIDDEN:  # a node cannot act for an admin
@@ -136,10 +157,11 @@ class Router:
         with suppress(Unavailable, errors.TimedOut):
             if (await self._pool.ask(at.host, at.port, Status(), HOP_TIMEOUT)).object.get("role") == "scheduler":
                 return
-        raise NotLeading(f"no scheduler answers at the leader's address, {at}: try again")
+        referral = self._referral(str(at))
+        raise NotLeading(f"no scheduler answers at the leader's address, {at}: try again", object=referral)
 
     def tick(self, now: float) -> None:
-        """As a standby, learn the leader's workers."""
+        """As a standby, learn the leader's workers, and whether it answers."""
         leader = self._election.state.leader
         if leader is None or not self._election.standby or now < self._synced + SYNC_EVERY:
             return
@@ -147,6 +169,11 @@ class Router:
         self._pool.send(to.host, to.port, System(), HOP_TIMEOUT, self._learn_workers)
 
     def _learn_workers(self, reply: Reply | DidaError) -> None:
+        if isinstance(reply, DidaError):
+            self._unreached_since = min(self._unreached_since, self._now())
+            return
+
+        self._unreached_since = inf
         for worker in reply.object.get("workers", ()):
             with suppress(DidaError):
                 self._workers.register(worker["id"], Address.parse(worker["url"]))
