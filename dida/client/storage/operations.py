@@ -497,12 +497,13 @@ def epoch_of(problem: DidaError) -> Epoch:
 
 
 class LedgerOperation(ClientOperation[Ok | No]):
-    """A request that is safe to repeat, whose result is the reply as it is. It asks the coordinator first."""
+    """A request that is safe to repeat, whose result is the reply as it is."""
+
+    coordinated = True
 
     def __init__(self, replicas: ReplicaDirectory, ends: float, request: Request) -> None:
         super().__init__(replicas, CausalContext(), ends, request)
         self.key = ""  # the other members are asked in one order, whatever the request
-        self._plan = sorted(replicas.living, key=lambda member: member.replica)[:1]
 
     def _patience(self, left: float) -> float:
         return max(super()._patience(left), self.request.deadline / 5)

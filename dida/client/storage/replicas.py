@@ -158,13 +158,16 @@ class ReplicaDirectory:
         return order
 
     def apart(self) -> list[ReplicaDirectory]:
-        """Return one directory for each group, with its living nodes."""
+        """Return one directory for each group, with its living nodes. They share their suspicions with this one."""
         if len(self.groups) == 1:
             return [self]
-        return [
+        parts = [
             ReplicaDirectory(member for member in self.living if self.groups.of_replica(member.replica) == group)
             for group in range(len(self.groups))
         ]
+        for part in parts:
+            part._suspected = self._suspected
+        return parts
 
     def named(self, names: Iterable[object]) -> Iterator[StorageAddress]:
         """Return the living nodes with these numbers or ids."""

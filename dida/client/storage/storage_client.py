@@ -42,7 +42,7 @@ from dida.client.storage.operations import (
     joined,
     operation_of,
 )
-from dida.client.storage.replicas import ReplicaDirectory
+from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
 from dida.client.storage.sessions import CausalContext, RequestIds, RunUpdate
 from dida.errors import BadRequest, DidaError, Unreachable, UserError
 from dida.functions.state import AnyDeleted
@@ -67,6 +67,7 @@ from dida.protocols.wire.messages import (
     No,
     Note,
     Ok,
+    Ping,
     Read,
     Reply,
     Request,
@@ -116,6 +117,8 @@ class StorageClient(AsyncListableStorage):
         self._pauses: set[Deferred[Any]] = set()
         self._learnt: tuple[int, tuple[str, ...]] | None = None
         self._links: dict[StorageAddress, ReconnectingClient] = {}
+        self._silent: set[StorageAddress] = set()
+        """The nodes that have let a request time out, and are pinged until they answer."""
         self._watching: dict[int, Deferred[None]] = {}
         self._open_watches: dict[StorageAddress, Callable[[Reply | DidaError], None]] = {}
         """For each node that has been asked for the next view, the function that takes its reply."""
@@ -318,13 +321,31 @@ class StorageClient(AsyncListableStorage):
                         if not sent and (lack := lack_of_descriptors()):
                             raise Lacking(lack)
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
-                        if came.code == errors.TIMED_OUT and step.member in self._open_watches:
-                            self._open_watches[step.member](came)  # a silent node cannot report its own removal
+                        if came.code == errors.TIMED_OUT:
+                            self._on_timeout(step.member, came)
                 if (keeps_trying := operation.seen.keeps_trying) is not None and keeps_trying():
                     operation.ends = self._ends(self.deadline)
                 step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None
         finally:
             operation.close()
+
+    def _on_timeout(self, member: StorageAddress, problem: DidaError) -> None:
+        if member in self._open_watches:
+            self._open_watches[member](problem)  # a silent node cannot report its own removal
+        self._suspect_while_silent(member)
+
+    def _suspect_while_silent(self, member: StorageAddress) -> None:
+        """Renew a suspicion with pings. Behind a broken link a node stays in the view, and would be tried again."""
+
+        def take(came: Reply | DidaError) -> None:
+            self._silent.remove(member)
+            if isinstance(came, errors.TimedOut):
+                self._suspect_while_silent(member)
+
+        if member in self.replicas and member not in self._silent and not self._stopped:
+            self._silent.add(member)
+            self.replicas.suspect(member, self.reactor.seconds() + SUSPICION)
+            self.link(member).send(Ping(), SUSPICION / 2, take)
 
     async def _pause(self, seconds: float) -> None:
         """Wait between two rounds of an operation, but not beyond `stop`."""
