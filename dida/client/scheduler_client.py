@@ -23,10 +23,10 @@ from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.client.requests.filters import RunFilters, filtered
 from dida.client.storage.sessions import RequestIds
 from dida.client.system_client import Connections
-from dida.errors import TimedOut, Unavailable
+from dida.errors import UNAVAILABLE, TimedOut, Unavailable
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
-from dida.protocols.wire.messages import DEFAULT_DEADLINE, Ok, Reply, Request, expect_ok
+from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Ok, Reply, Request, expect_ok
 from dida.protocols.wire.runs import DONE, ListRuns, Result, Run
 
 T = TypeVar("T")
@@ -58,9 +58,19 @@ class DirectConversation(Conversation):
     def __init__(self, find: Callable[[], Address], now: Callable[[], float]) -> None:
         super().__init__(None, "", now)
         self._find = find
+        self._referrals: dict[Address, Address] = {}
+        """The leader that a standby's refusal has named. It is asked instead, until it fails to reply."""
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
-        return expect_ok((yield Ask(self._find(), request, request.deadline + 2 * GRACE)))
+        given = self._find()
+        try:
+            reply = yield Ask(self._referrals.get(given, given), request, request.deadline + 2 * GRACE)
+        except (TimedOut, Unavailable):
+            self._referrals.clear()
+            raise
+        if isinstance(reply, Error) and reply.code == UNAVAILABLE and "leader" in reply.object:
+            self._referrals = {given: Address.parse(reply.object["leader"])}
+        return expect_ok(reply)
 
 
 class _OneLink(Connections):

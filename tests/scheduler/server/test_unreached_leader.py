@@ -8,6 +8,7 @@ from twisted.internet.task import Clock
 
 from dida.base.addresses import Address
 from dida.client.requests.conversation import Ask, Conversation
+from dida.client.scheduler_client import DirectConversation
 from dida.errors import DidaError, TimedOut, Unreachable
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.wire.durable import ListQueues
@@ -87,3 +88,14 @@ def test_a_client_goes_to_the_leader_or_else_keeps_asking_the_standby(reaches_le
             else:
                 answer = Ok(("direct",)) if reaches_leader else Unreachable("refused")
     assert end.value.value.words == ("direct" if reaches_leader else "forwarded",)
+
+
+def test_a_client_of_one_scheduler_follows_the_referral_until_the_leader_fails():
+    talk = DirectConversation(lambda: Address.parse(STANDBY), lambda: 0.0)
+    call = talk.ask_leader(ListQueues())
+    asked = [next(call).address]
+    call.send(Error("unavailable", (), {"leader": LEADER}))
+    asked.append(next(call).address)
+    call.throw(Unreachable("refused"))
+    asked.append(next(call).address)
+    assert list(map(str, asked)) == [STANDBY, LEADER, STANDBY]
