@@ -401,7 +401,7 @@ _SHOWN_ELSEWHERE = (
     *("lineage", "retired", "data_loss", "data_losses", "servers", "absent", "machine", "serves", "app_problem"),
     *("time", "clock", "release", "problems", "leader_silent", "gateways", "unrevoked", "format", "app_warnings"),
     *("ephemeral", "needs_workers", "worker_tokens", "defaults", "leader_term", "replication_factor"),
-    *("format_in_use", "format_held_by", "loading", "worker_waits"),
+    *("format_in_use", "format_held_by", "loading", "worker_waits", "unreachable"),
 )
 _HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
 """By role, what says nothing to a person."""

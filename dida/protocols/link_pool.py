@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -19,6 +20,8 @@ class ConnectionPool(LinkListener):
 
     def __init__(self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None) -> None:
         """`max_sent` and `recorder` are those of each `ReconnectingClient`."""
+        self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
+        """Called when a link has no connection, or lets a request time out."""
         self._reactor = reactor
         self._recorder = recorder
         self._max_sent = max_sent
@@ -55,6 +58,10 @@ class ConnectionPool(LinkListener):
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:
         self._reactor.callLater(0, self._drop, link)
+        self.on_failure(link)
+
+    def on_timeout(self, link: ReconnectingClient) -> None:
+        self.on_failure(link)
 
     def _drop(self, link: ReconnectingClient) -> None:
         """Drop a link that broke or was refused: without a request there is no reason to reconnect."""

@@ -83,6 +83,9 @@ class LineClientListener:
     def on_lost(self, client: LineClient) -> None:
         """The connection is closed; the requests in flight fail after this call."""
 
+    def on_timeout(self, client: LineClient) -> None:
+        """Requests have got no reply in time."""
+
 
 class LineClient(Protocol):
     """The client side of one connection. Many requests may be in flight; replies come in any order."""
@@ -317,6 +320,8 @@ class LineClient(Protocol):
             self._set_timer()
         for take in late:
             _give(take, DidaError(errors.TIMED_OUT, "no reply in time"))
+        if late:
+            self._listener.on_timeout(self)
 
 
 def _outcome_of(error: Error) -> Error | DidaError:
@@ -422,6 +427,9 @@ class LinkListener:
 
     def on_refused(self, link: ReconnectingClient, tried: float) -> None:
         """Nobody listens at the address; the attempt began at `tried`."""
+
+    def on_timeout(self, link: ReconnectingClient) -> None:
+        """Requests have got no reply in time, although there is a connection."""
 
 
 _NO_LISTENER = LinkListener()
@@ -580,6 +588,9 @@ class ReconnectingClient(LineClientListener):
             self._broke = True
             if self._service.running:
                 self._listener.on_down(self, True)
+
+    def on_timeout(self, client: LineClient) -> None:
+        self._listener.on_timeout(self)
 
     def _retry(self, failures: int) -> float:
         if failures and not self._broke:  # a lost connection counts as a failure, too, but was reported before

@@ -20,6 +20,7 @@ from dida.client.requests.disagreements import (
     split_storage,
     stalled_storage,
 )
+from dida.client.requests.node_links import alive_behind_links, node_link_notes, node_link_problems
 from dida.client.requests.storage_links import storage_link_problems
 from dida.protocols.wire import older_texts
 from dida.protocols.wire.defaults import OLD_WORKERS
@@ -110,7 +111,8 @@ def health_of(nodes: Sequence[Node]) -> Health:
     outages = list(_outages(nodes)) if any("pid" in node for node in nodes) else ["no node answers"]
     if any(node["role"] == "worker" and node.get("restarting") for node in nodes):
         nodes = [_without_worker_waits(node) for node in nodes]
-    reasons = list(dict.fromkeys([*_stops(nodes), *outages, *storage_link_problems(nodes), *_problems(nodes)]))
+    links = [*storage_link_problems(nodes), *node_link_problems(nodes)]
+    reasons = list(dict.fromkeys([*_stops(nodes), *outages, *links, *_problems(nodes)]))
     if len(reasons) > MAX_REASONS:
         reasons[MAX_REASONS:] = [f"and {len(reasons) - MAX_REASONS} more"]
     has_several_servers = any(len(node.get("servers", ())) > 1 for node in nodes if node["role"] == "pcs")
@@ -119,6 +121,7 @@ def health_of(nodes: Sequence[Node]) -> Health:
         notes.append("the cluster has no workers, and no work is waiting for one")
     if any(node.get("is_open") for node in nodes):
         notes.append(CANNOT_IDENTIFY)
+    notes += node_link_notes(nodes)
     notes += _ignored_defaults(nodes)
     notes += [text for node in nodes for text in node.get("stalls", ())]
     return Health("down" if outages else "degraded" if reasons else "healthy", tuple(reasons), tuple(notes))
@@ -201,7 +204,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
         if host_of(node) not in (*off, *absent):
             yield from _problems_of(node, node["id"] in presumed_dead, places)
     if not members:  # the workers of a cluster come and go with their machines
-        known = {node["id"] for node in nodes} | _retired(machines)
+        known = {node["id"] for node in nodes} | _retired(machines) | alive_behind_links(nodes)
         yield from (f"{id} is dead" for id in presumed_dead if id not in known)
     if (leaders := [node for node in nodes if "leading" in node]) and not any(node["leading"] for node in leaders):
         yield from [*failed_election(nodes), *_loading(nodes)] or ["no scheduler leads"]

@@ -112,6 +112,10 @@ class StorageClient(AsyncListableStorage):
         self.replicas = ReplicaDirectory(storage)
         self.seen = CausalContext(on_gone=on_gone)
         self.ids = RequestIds(session or uuid.uuid4().hex[:16])
+        self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
+        """Called when a link has no connection, or lets a request time out."""
+        self.on_delay: Callable[[Address], None] = lambda address: None
+        """Called when an operation has asked a node in vain."""
         self._on_change = on_change
         self._stopped = False
         self._pauses: set[Deferred[Any]] = set()
@@ -320,6 +324,7 @@ class StorageClient(AsyncListableStorage):
                         sent = not isinstance(came, Unreachable)
                         if not sent and (lack := lack_of_descriptors()):
                             raise Lacking(lack)
+                        self.on_delay(step.member.address)
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
                         if came.code == errors.TIMED_OUT:
                             self._on_timeout(step.member, came)
@@ -389,7 +394,7 @@ class StorageClient(AsyncListableStorage):
         """Return the connection to a storage node."""
         link = self._links.get(member)
         if link is None:
-            listener = _ReplicaListener(self.replicas, member)
+            listener = _ReplicaListener(self, member)
             host, port = member.address.host, member.address.port
             link = ReconnectingClient(self.reactor, host, port, listener, recorder=self._recorder)
             self._links[member] = link
@@ -476,15 +481,19 @@ class StorageClient(AsyncListableStorage):
 class _ReplicaListener(LinkListener):
     """Suspects a storage node while there is no connection to it."""
 
-    def __init__(self, replicas: ReplicaDirectory, member: StorageAddress) -> None:
-        self._replicas = replicas
+    def __init__(self, client: StorageClient, member: StorageAddress) -> None:
+        self._client = client
         self._member = member
 
     def on_up(self, link: ReconnectingClient) -> None:
-        self._replicas.trust(self._member)
+        self._client.replicas.trust(self._member)
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:
-        self._replicas.suspect(self._member, float("inf"))
+        self._client.replicas.suspect(self._member, float("inf"))
+        self._client.on_failure(link)
+
+    def on_timeout(self, link: ReconnectingClient) -> None:
+        self._client.on_failure(link)
 
 
 def _addresses(members: Iterable[Member]) -> list[StorageAddress]:

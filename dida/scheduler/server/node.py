@@ -44,6 +44,7 @@ from dida.protocols.wire.declarations import CODE_IS_DEPLOYED, HAS_DEPLOYMENT
 from dida.protocols.wire.deployments import ListDeployments
 from dida.protocols.wire.messages import NODE, Debug, Ok, Reply, Request, Status, System, vocabulary
 from dida.protocols.wire.monitor import MONITORING, RUNS
+from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.runs import Run
 from dida.protocols.wire.whole import whole
 from dida.scheduler.core.blobs import named_blobs, result_blobs
@@ -61,6 +62,7 @@ from dida.scheduler.server.admission import Admission
 from dida.scheduler.server.archiving import Archiver
 from dida.scheduler.server.backups import BlobExport, history_page
 from dida.scheduler.server.blobs import GRACE, Sweeper
+from dida.scheduler.server.broken_links import SchedulerLinks
 from dida.scheduler.server.control import RemoteControl
 from dida.scheduler.server.deploying import Deploying
 from dida.scheduler.server.driver import SHUTTING_DOWN, Driver
@@ -97,7 +99,7 @@ _log = Logger("dida.scheduler.node")
 class SchedulerNode(ClientVerbs):
     """The scheduler. `start_deadline`: time-out for a declared worker to come, in seconds."""
 
-    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, *SCHEDULER)
+    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, *SCHEDULER, TryReach)
 
     def __init__(
         self,
@@ -154,6 +156,9 @@ class SchedulerNode(ClientVerbs):
         self.machine.urgency.has_waiter = self.results.__contains__
         self._watching = Watching(deadlines, runs)
         self._router = Router(reactor, deadlines, self.election, self.workers, self.driver.schedulers)
+        self._broken_links = SchedulerLinks(reactor, me, self.machine, self.workers, self.storage_client, self.recorder)
+        self.driver.schedulers.on_failure = self._broken_links.watch.on_failure
+        self._router.on_delay = self._broken_links.watch.on_delay
         self._admission = Admission(reactor, deadlines, self.machine, self.workers, max_line, self._submit)
         self._deploying = Deploying(reactor, self.machine, self.driver, self.workers, self.storage_client)
         ended = Ended(self.machine)
@@ -172,7 +177,7 @@ class SchedulerNode(ClientVerbs):
         )
         self._heap = LedgerHeap()
         self._warned = False
-        self._presence = Presence(me, self._links, self.election.on_presence)
+        self._presence = Presence(me, self._links, self.election.on_presence, self.workers.on_presence)
         self._ticking = LoopingCall(self._tick)
         self._ticking.clock = reactor
 
@@ -204,6 +209,7 @@ class SchedulerNode(ClientVerbs):
         if self._ticking.running:
             self._ticking.stop()
         self._trends.sample(None, time_of_day())
+        self._broken_links.watch.stop()
         self.machine.stop()
         self.driver.stop()
         self.storage_client.stop()
@@ -249,6 +255,9 @@ class SchedulerNode(ClientVerbs):
         self.storage_client.add(StorageAddress(request.replica, id, address))
         return Ok()
 
+    def cmd_reach(self, request: TryReach) -> Answer:
+        return self._broken_links.watch.witness.answer(request)
+
     def cmd_system(self, request: System) -> Ok:
         workers = [NodeAddress(worker.id, worker.address) for worker in self.workers if worker.there]
         return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
@@ -287,6 +296,7 @@ class SchedulerNode(ClientVerbs):
             notes=self._notes + self.election.notes + self._deploying.notes,
             **({"faults": faults} if (faults := [part for part, fault in self._faults.items() if fault]) else {}),
             **self._election_status(),
+            **self._broken_links.status(),
             debug=self.machine.plain.debug,
             **self.about_port(),
         )
@@ -440,7 +450,7 @@ class SchedulerNode(ClientVerbs):
     def _links(self) -> list[ReconnectingClient]:
         """Return the links to all nodes that are in use."""
         storage = [self.storage_client.link(member) for member in self.storage_client.replicas.living]
-        return [*storage, *(worker.link for worker in self.workers if worker.there)]
+        return [*storage, *(worker.link for worker in self.workers if worker.there or worker.cannot_report)]
 
     def _storage_changed(self) -> None:
         self.machine.dispatcher.on_storage_change()
@@ -459,6 +469,7 @@ class SchedulerNode(ClientVerbs):
             self._warn()
             self._presence.tick(now)
             self._router.tick(now)
+            self._broken_links.tick()
             self.machine.tick()
             self._deploying.tick(now)
             self._watching.look()

@@ -21,8 +21,10 @@ class Presence:
         me: NodeAddress,
         links: Callable[[], Iterable[ReconnectingClient]],
         on_reply: Callable[[Reply], None] = lambda reply: None,
+        on_link_reply: Callable[[ReconnectingClient, Reply], None] = lambda link, reply: None,
     ) -> None:
         self._on_reply = on_reply
+        self._on_link_reply = on_link_reply
         self._announcement = SchedulerAt(me.id, str(me.address))
         self._links = links
         self._announced: dict[str, float] = {}
@@ -35,4 +37,8 @@ class Presence:
         for address, link in links.items():
             if now >= self._announced.get(address, now - ANNOUNCE_EVERY) + ANNOUNCE_EVERY:
                 self._announced[address] = now
-                link.ask(self._announcement, HOP_TIMEOUT).addCallbacks(self._on_reply, ignored)
+                link.ask(self._announcement, HOP_TIMEOUT).addCallbacks(self._answered, ignored, (link,))
+
+    def _answered(self, reply: Reply, link: ReconnectingClient) -> None:
+        self._on_reply(reply)
+        self._on_link_reply(link, reply)

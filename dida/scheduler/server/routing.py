@@ -43,6 +43,8 @@ class Router:
     def __init__(
         self, reactor: Any, deadlines: Deadlines, election: Election, workers: Workers, pool: ConnectionPool
     ) -> None:
+        self.on_delay: Callable[[Address], None] = lambda leader: None
+        """Called when a request is refused because the leader cannot be reached."""
         self._now = reactor.seconds
         self._election = election
         self._workers = workers
@@ -124,6 +126,7 @@ class Router:
         """Raise NotLeading if the leader has gone on committing since it stopped answering. No takeover will come."""
         referral = self._referral(leader)
         if referral and self._election.state.heard > self._unreached_since + COMMIT_GAP:
+            self.on_delay(Address.parse(leader))
             raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
 
     def _referral(self, leader: str) -> dict[str, str]:

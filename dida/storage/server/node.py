@@ -42,7 +42,9 @@ from dida.protocols.wire.messages import (
     vocabulary,
 )
 from dida.protocols.wire.monitor import MONITORING, NEW_VIEW, NOTE, RECORDS
+from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.whole import Schedulers, whole
+from dida.protocols.witness import Witness
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.outputs import (
     Answer,
@@ -77,7 +79,7 @@ class StorageNode(NodeCommands):
     """One replica and its connections."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(
-        *NODE, *MONITORING, CrashAt, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
+        *NODE, *MONITORING, TryReach, CrashAt, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
     )
 
     def __init__(
@@ -99,6 +101,7 @@ class StorageNode(NodeCommands):
         self._reactor = reactor
         self._die = die
         self._debug = debug
+        self._witness = Witness(reactor)
         self._schedulers = Schedulers()
         self._gone: set[Token] = set()
         """Requests of clients that are gone."""
@@ -207,6 +210,7 @@ class StorageNode(NodeCommands):
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         self._peers.stop()
+        self._witness.stop()
         if self._disk is not None:
             return Deferred.fromCoroutine(self._disk.stop())
         return Deferred.fromCoroutine(self._save_at_last())
@@ -330,6 +334,9 @@ class StorageNode(NodeCommands):
         if problems:
             status["problems"] = problems
         return Ok((), {**me, **status, **disk, **self.about_port()})
+
+    def cmd_reach(self, request: TryReach) -> LineAnswer:
+        return self._witness.answer(request)
 
     def cmd_scheduler(self, request: SchedulerAt) -> LineAnswer:
         """Reply with the membership mode once the data is loaded, and with all schedulers if there is a ledger."""

@@ -35,6 +35,7 @@ class _Scheduler(LinkListener):
         address: Address,
         request: Register,
         on_fatal: Callable[[str], None],
+        on_failure: Callable[[ReconnectingClient], None],
         recorder: Recorder | None,
     ) -> None:
         self.address = address
@@ -42,6 +43,7 @@ class _Scheduler(LinkListener):
         self.link = ReconnectingClient(reactor, address.host, address.port, self, recorder=recorder)
         self._request = request
         self._on_fatal = on_fatal
+        self._on_failure = on_failure
 
     def register(self) -> None:
         """Send the registration."""
@@ -52,6 +54,10 @@ class _Scheduler(LinkListener):
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:
         self._become(NOT_REACHED)
+        self._on_failure(link)
+
+    def on_timeout(self, link: ReconnectingClient) -> None:
+        self._on_failure(link)
 
     def _answered(self, reply: Reply) -> None:
         if not isinstance(reply, Error):
@@ -83,6 +89,8 @@ class Registration:
     ) -> None:
         self.on_fatal: Callable[[str], None] = lambda text: None
         """Called with each refusal after which a `dida worker` must exit."""
+        self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
+        """Called when a link has no connection, or lets a request time out."""
         self._reactor = reactor
         self._recorder = recorder
         self._request = Register(me.id, str(me.address), ephemeral)
@@ -92,7 +100,14 @@ class Registration:
         self._repeating.clock = reactor
 
     def _scheduler_at(self, address: Address) -> _Scheduler:
-        return _Scheduler(self._reactor, address, self._request, lambda text: self.on_fatal(text), self._recorder)
+        return _Scheduler(
+            self._reactor,
+            address,
+            self._request,
+            lambda text: self.on_fatal(text),
+            lambda link: self.on_failure(link),
+            self._recorder,
+        )
 
     @property
     def states(self) -> dict[str, str]:

@@ -1,0 +1,41 @@
+"""What the verdict says about the broken links of schedulers and workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dida.client.requests.disagreements import Node, located
+
+MAX_NOTES = 10
+
+
+def node_link_problems(nodes: Sequence[Node]) -> list[str]:
+    """Name the links that delay work, which make the system `degraded`."""
+    links = [link for link, delays_work in _broken_links(nodes).items() if delays_work]
+    return [f"{link} is broken, and delays work: check the network and the firewalls" for link in links]
+
+
+def node_link_notes(nodes: Sequence[Node]) -> list[str]:
+    """Name the other links. Some networks lack them on purpose."""
+    links = [link for link, delays_work in _broken_links(nodes).items() if not delays_work]
+    notes = [f"{link} is broken, but delays no work" for link in links]
+    if len(notes) > MAX_NOTES:
+        notes[MAX_NOTES:] = [f"and {len(notes) - MAX_NOTES} more"]
+    return notes
+
+
+def alive_behind_links(nodes: Sequence[Node]) -> set[str]:
+    """Return the ids of the nodes that are known to be alive, although some node cannot reach them."""
+    return {other["id"] for node in nodes for other in node.get("unreachable", ())}
+
+
+def _broken_links(nodes: Sequence[Node]) -> dict[str, bool]:
+    """Return each link once, and whether either end says that it delays work."""
+    dead = {node["id"] for node in nodes if node["state"] == "dead"}
+    links: dict[str, bool] = {}
+    for node in nodes:
+        for other in node.get("unreachable", ()):
+            if other["id"] not in dead:
+                link = "the link between " + " and ".join(sorted(located([end]) for end in (node, other)))
+                links[link] = links.get(link, False) or other["delays_work"]
+    return links

@@ -1,0 +1,71 @@
+"""Tries an address on a new connection, for this node or as the witness of another (`dida.base.link_outage`)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+from twisted.internet.defer import Deferred
+
+from dida.base.addresses import Address
+from dida.base.link_outage import WITNESS_TIMEOUT
+from dida.errors import BadRequest, DidaError, Unavailable, UserError
+from dida.protocols.links import ReconnectingClient
+from dida.protocols.wire.grammar import structure
+from dida.protocols.wire.messages import No, Ok, Reply, Request, Status
+from dida.protocols.wire.reach import Reached, TryReach
+
+MAX_TRIES = 16
+"""The number of open connections from which a node declines to be a witness."""
+
+
+class Witness:
+    """A new connection has no queue of requests, and does not wait for TCP to retransmit after a repair."""
+
+    def __init__(self, reactor: Any) -> None:
+        self._reactor = reactor
+        self._links: set[ReconnectingClient] = set()
+
+    def stop(self) -> None:
+        """Close the connections."""
+        for link in list(self._links):
+            link.stop()
+
+    def ask(self, to: Address, request: Request, timeout: float) -> Deferred[Reply | DidaError]:
+        """Return the reply to a request, or the reason why there is none."""
+        link = ReconnectingClient(self._reactor, to.host, to.port)
+        outcome: Deferred[Reply | DidaError] = Deferred()
+
+        def take(came: Reply | DidaError) -> None:
+            self._links.remove(link)
+            link.stop()
+            outcome.callback(came)
+
+        self._links.add(link)
+        link.send(request, timeout, take)
+        return outcome
+
+    def answer(self, request: TryReach) -> Deferred[Reply]:
+        """Say which node answers at an address. Raises BadRequest, and Unavailable if too many ask at once."""
+        try:
+            address = Address.parse(request.url)
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        if len(self._links) >= MAX_TRIES:
+            raise Unavailable("this node is trying too many addresses: ask another one")
+        return self.ask(address, Status(), WITNESS_TIMEOUT).addCallback(_testimony)
+
+
+def node_in(came: Reply | DidaError) -> Reached | None:
+    """Return the node that a reply to `status` or `reach` names, if any."""
+    if not isinstance(came, Ok):
+        return None
+    try:
+        return structure(came.object, Reached)
+    except BadRequest:
+        return None
+
+
+def _testimony(status: Reply | DidaError) -> Reply:
+    node = node_in(status)
+    return No() if node is None else Ok((), asdict(node))

@@ -1,0 +1,69 @@
+"""Which links a scheduler examines, and when a broken one delays its work."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+
+from dida.base.addresses import Address, NodeAddress
+from dida.client.storage.storage_client import StorageClient
+from dida.protocols.link_watch import LinkWatch
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.wire.reach import BrokenLink
+from dida.scheduler.core.demand import has_waiting_work
+from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.server.workers import Workers
+
+
+class SchedulerLinks:
+    """A standby has no work of its own, so only its link to the leader can delay any. The router reports that."""
+
+    def __init__(
+        self,
+        reactor: Any,
+        me: NodeAddress,
+        machine: SchedulerMachine,
+        workers: Workers,
+        storage: StorageClient,
+        recorder: Recorder,
+    ) -> None:
+        self.watch = LinkWatch(reactor, me, self._others, recorder)
+        self._machine = machine
+        self._workers = workers
+        self._storage = storage
+        storage.on_failure = self.watch.on_failure
+        storage.on_delay = self._on_storage_delay
+
+    def tick(self) -> None:
+        """Examine the workers that do not answer. A silent one keeps its connection, and with that its steps."""
+        for worker in self._workers:
+            if worker.silent or (worker.link.client is None and not worker.left):
+                self.watch.suspect(worker.address)
+
+    def status(self) -> dict[str, Any]:
+        """Return the members of `status`."""
+        links = {link.url: link for link in self.watch.broken()}
+        cut_off = {url: link.id for url, link in links.items() if self.watch.role_at(Address.parse(url)) == "worker"}
+        cut_off |= {str(worker.address): worker.id for worker in self._workers if worker.cannot_report}
+        if cut_off:
+            delays_work = self._lacks_workers()
+            links |= {url: BrokenLink(id, url, delays_work) for url, id in cut_off.items()}
+        return {"unreachable": [asdict(link) for link in links.values()]} if links else {}
+
+    def _lacks_workers(self) -> bool:
+        election, there = self._machine.election, self._workers.there
+        if election.standby:
+            return False
+        # Without any worker, plain runs are refused instead of waiting.
+        return not there or has_waiting_work(self._machine.context.runs, election.state.ledger, there)
+
+    def _on_storage_delay(self, address: Address) -> None:
+        if not self._machine.election.standby:
+            self.watch.on_delay(address)
+
+    def _others(self) -> list[Address]:
+        schedulers = [each.address for each in self._machine.election.schedulers]
+        storage = [each.address for each in self._storage.replicas.living]
+        workers = [worker.address for worker in self._workers if worker.there]
+        return [*schedulers, *storage, *workers]

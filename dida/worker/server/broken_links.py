@@ -1,0 +1,51 @@
+"""Which links a worker examines, and when a broken one delays its work."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import asdict
+
+from dida.base.addresses import Address, NodeAddress
+from dida.client.storage.storage_client import StorageClient
+from dida.protocols.link_pool import ConnectionPool
+from dida.protocols.link_watch import LinkWatch
+from dida.protocols.links import ReconnectingClient
+from dida.protocols.monitor.recorder import Recorder
+from dida.protocols.wire.whole import Schedulers
+
+
+class WorkerLinks:
+    """Whether a link to a scheduler delays work is for that scheduler to say, since it may have other workers."""
+
+    def __init__(
+        self,
+        reactor: Any,
+        me: NodeAddress,
+        schedulers: Schedulers,
+        pool: ConnectionPool,
+        storage: StorageClient,
+        recorder: Recorder,
+    ) -> None:
+        self.watch = LinkWatch(reactor, me, self._others, recorder)
+        self._now = reactor.seconds
+        self._schedulers = schedulers
+        self._storage = storage
+        pool.on_failure = self._on_pool_failure
+        storage.on_failure = self.watch.on_failure
+        storage.on_delay = self.watch.on_delay
+
+    def status(self) -> dict[str, Any]:
+        """Return the members of `status`."""
+        links = [asdict(link) for link in self.watch.broken()]
+        return {"unreachable": links} if links else {}
+
+    def _on_pool_failure(self, link: ReconnectingClient) -> None:
+        self.watch.on_failure(link)
+        address = Address(link.host, link.port)
+        if self.watch.role_at(address) == "worker":  # only a step makes a worker call another
+            self.watch.on_delay(address)
+
+    def _others(self) -> list[Address]:
+        schedulers = [each.address for each in self._schedulers.living(self._now())]
+        return [*schedulers, *(each.address for each in self._storage.replicas.living)]
