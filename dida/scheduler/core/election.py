@@ -6,6 +6,7 @@ It is dormant, and sends nothing, until a durable feature is used or a storage n
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from itertools import count
 from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import asdict
@@ -35,9 +36,10 @@ from dida.protocols.wire.messages import (
     Request,
     Status,
 )
+from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
-from dida.scheduler.core.effects import AskLedger, AskScheduler, Log, Wait
+from dida.scheduler.core.effects import AskLedger, AskScheduler, AskWorker, Log, Wait
 from dida.scheduler.core.tasks import Work
 from dida.scheduler.ledger.leading.leadership import TAKEOVER, TRANSIENT, Leadership, RoleChanged, Sleep
 from dida.scheduler.ledger.leading.problems import status_members
@@ -117,6 +119,7 @@ class Election:
         """The hosts of the cluster's former servers."""
         self._formats: dict[NodeAddress, tuple[int | None, float]] = {}
         """The newest format that each possible successor understands, if it has said, and when it was last asked."""
+        self._detours = count()
         self._sharing: set[int] = set()
         self._refusal = ""
         self._not_before = float("-inf")
@@ -140,6 +143,12 @@ class Election:
     def schedulers(self) -> list[NodeAddress]:
         """This scheduler and those that can replace it, the leader first."""
         return sorted([self._me, *self._others], key=lambda each: str(each.address) != self.standby)
+
+    @property
+    def able_standbys(self) -> list[NodeAddress]:
+        """The other schedulers, except for those that are too old to take over."""
+        barred = self._older_schedulers(self._least_format)
+        return [each for each in self._others if each.id not in barred]
 
     @property
     def notes(self) -> list[str]:
@@ -408,6 +417,19 @@ class Election:
     def _ask_other(self, other: NodeAddress) -> Work[None]:
         if isinstance(reply := (yield AskScheduler(str(other.address), Status())), Ok):
             self._formats[other] = reply.object.get("format", 2), self.environment.now()
+            self._check_others()
+        elif other in self._formats and self._formats[other][0] is None:
+            yield from self._ask_through_worker(other)
+
+    def _ask_through_worker(self, other: NodeAddress) -> Work[None]:
+        """Learn a format despite a broken link. Otherwise all that needs a newer one would wait for the repair."""
+        workers = list(self._context.workers.reachable)
+        if not workers:
+            return
+        worker = workers[next(self._detours) % len(workers)]
+        reply = yield AskWorker(worker, TryReach(str(other.address)), CHECK_INTERVAL)
+        if isinstance(reply, Ok) and reply.object.get("id") == other.id and reply.object.get("format"):
+            self._formats[other] = reply.object["format"], self.environment.now()
             self._check_others()
 
     def wake(self) -> None:

@@ -193,6 +193,8 @@ class PlainRuns:
         request = self._dispatcher.request(run)
         if isinstance((yield AskScheduler(leader, Adopt(request=request, late=LATE_REPORT_WINDOW))), Ok):
             self.drop(run)
+        elif run.state == GOING_ON and run.ends < self._context.now() + 2 * HAND_OVER_INTERVAL:
+            self.drop(run)  # its outcome goes to the leader, so a failure at the deadline here might be false
         elif run.state == GOING_ON and run.epoch == request.epoch and (doubted or run.epoch != epoch):
             run.redispatch_reason = "the leader did not take it over"  # so nobody has this execution
 
