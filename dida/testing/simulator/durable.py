@@ -99,9 +99,15 @@ class DurableRuns(SimulatedRuns):
 
     def end(self) -> None:
         """Let the operators that are still thinking make their calls, and stop the heartbeats."""
+        if self.plan.run_links:
+            self.wrong += self.links.check_leadership(self._terms)
         self.cluster.run(self._thinking_until + LOSS)
         for candidate in self.candidates:
             candidate.alive = False
+
+    def _terms(self) -> list[int]:
+        states = [each.machine.election.state for each in self.candidates if each.alive]
+        return [state.leader.term for state in states if state.certain and state.leader]
 
     def unfinished(self) -> list[str]:
         return self.audit.open + super().unfinished()

@@ -98,6 +98,7 @@ class Execution:
             alive=self._alive,
             avoid=avoid,
             secures=secures,
+            source=self.worker.name,
         )
 
     # --- effects --------------------------------------------------------------------------------

@@ -136,6 +136,7 @@ class Plan:
     links: int = _option("number of links between storage nodes that stay broken after the other faults", 0, 100)
     link_fault: str = _option("how they are broken: drop or refuse, or in one direction lose>, drop> or refuse>")
     flapping: bool = _option("whether they come and go before that: yes or no")
+    run_links: int = _option("number of links of schedulers and workers that break in that way for good", 0, 100)
     rare: bool = _option("whether the seed also draws options such as --halt, --away, --spare and --lazy: yes or no")
 
     @property
@@ -258,6 +259,7 @@ class Plan:
             links=0,
             link_fault="drop",
             flapping=False,
+            run_links=0,
             rare=False,
         )
         if plan.all_to_all == 2 and rng.random() < 0.05:
@@ -335,6 +337,11 @@ class Plan:
             session_ttl=3600.0,
             **means,
         )
+
+    def with_run_links(self, rng: Random) -> Plan:
+        """Return the plan with links of schedulers and workers that never heal."""
+        fault = rng.choice(TWO_WAY + ONE_WAY)
+        return evolve(self, run_links=rng.randint(1, 4), link_fault=fault, flapping=rng.random() < 0.3)
 
     def with_packs(self, rng: Random) -> Plan:
         """Return the plan with thresholds so small that most ended work is packed."""

@@ -49,6 +49,7 @@ from dida.testing.simulator.operators import ATOMIC, CHANCE, INITIAL, LIVE, PROG
 from dida.testing.simulator.plan import NEVER, Plan
 from dida.testing.simulator.process import Later, Process
 from dida.testing.simulator.refusals import SchedulerRefusals
+from dida.testing.simulator.run_links import RunLinks
 from dida.testing.simulator.scheduler import Scheduler
 from dida.testing.simulator.slowness import AROUND_A_DEATH, Slowness
 from dida.worker.core.deltas import Deltas
@@ -135,6 +136,7 @@ class SimulatedRuns:
         self.schedulers = {each.url: each for each in self._new_schedulers()}
         self.cut: set[tuple[str, str]] = set()
         """Directed pairs of names between which nothing passes now."""
+        self.links = RunLinks(self.cluster, plan)
         self.told: dict[str, Told] = {}
         self._withheld: dict[str, set[tuple[str, str]]] = {}
         self._unwanted: set[str] = set()
@@ -191,6 +193,10 @@ class SimulatedRuns:
         self.cluster.at(0.25, self._tick)
         if self.pausing:
             self.cluster.at(self.rng.expovariate(1.5), self._strike)
+
+    def break_links(self, rng: Random) -> None:
+        """Let some links of schedulers and workers break for good."""
+        self.links.begin([each.name for each in self.schedulers.values()], list(self.workers), rng)
 
     def settle(self) -> None:
         """Everything is well from now on."""
@@ -392,7 +398,7 @@ class SimulatedRuns:
             at(seconds, lambda: source.do(life, lambda: answer(reply)))
 
         def replied(reply: Reply) -> None:
-            if fate >= 0.06:  # else the reply gets lost
+            if fate >= 0.06 and not self.links.loses_reply(*link):  # else the reply gets lost
                 back(0.001, reply)
 
         def took(take: Callable[[Reply], None] = replied) -> None:
@@ -405,13 +411,13 @@ class SimulatedRuns:
             if not (has_died and sent <= noticed < self.cluster.now - AROUND_A_DEATH):
                 took()
 
-        sent = self.cluster.now
+        sent, link = self.cluster.now, (source.name, target.name)
         fate = self.rng.random() if not (self.calm or self.plan.starved) else 1.0
         if source is target:
             took(then)
-        elif not target.alive:
+        elif not target.alive or self.links.refuses(*link):
             back(0.002, Unreachable())
-        elif fate < 0.03 or (source.name, target.name) in self.cut:  # the request gets lost
+        elif fate < 0.03 or link in self.cut or self.links.loses_request(*link):  # the request gets lost
             back(LOSS, DidaError(errors.TIMED_OUT))
         else:
             at(self.slowness.delay(source, target, 0.001 + self.rng.random() * 0.003), lambda: target.do(there, read))
@@ -575,10 +581,11 @@ class SimulatedRuns:
         alive: Callable[[], bool] = lambda: True,
         avoid: int = 0,
         secures: str = "",
+        source: str = "",
     ) -> None:
         """Ask storage nodes of a shard until one replies for good, or PATIENCE is over.
 
-        `secures`: the run whose writes two nodes have when the reply leaves.
+        `secures`: the run whose writes two nodes have when the reply leaves. `source`: the process that asks.
         """
         if not alive():
             return
@@ -597,7 +604,7 @@ class SimulatedRuns:
                 self.cluster.at(
                     AGAIN,
                     lambda: self.storage(
-                        shard, request, then, codes, uncertain or unsure, began, alive, avoid, secures
+                        shard, request, then, codes, uncertain or unsure, began, alive, avoid, secures, source
                     ),
                 )
 
@@ -611,7 +618,8 @@ class SimulatedRuns:
         if secures:
             self._securing[token] = secures
         cluster = self.clusters[shard]
-        url = self._choose([node for node in cluster.nodes.values() if node.number != avoid]).url
+        nodes = [node for node in cluster.nodes.values() if node.number != avoid]
+        url = self._choose(self.links.reached(source, nodes) or nodes).url
         if self.slowness.reaches_storage(is_child(secures)):
             self.cluster.at(0.001, lambda: cluster.ask(url, message, token))
         self.cluster.at(TRY + 0.3, lambda: again(True))

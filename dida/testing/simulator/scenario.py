@@ -58,6 +58,8 @@ STARTING_SHARE = 0.5
 """The share of the seeds that also draw an order of starts and restarts."""
 LASTING_SHARE = 0.2
 """The share of the seeds in which links between storage nodes stay broken."""
+RUN_LINKS_SHARE = 0.2
+"""The share of the seeds with runs, and without slow nodes, in which links of schedulers and workers stay broken."""
 
 
 def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
@@ -76,6 +78,8 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     dice = Random(f"{seed} links")
     is_lasting = dice.random() < LASTING_SHARE and not given
     if is_lasting or plan.but(given).links:
+        if plan.but(given).durable:  # a ledger cannot have two sides
+            plan = evolve(plan.with_ledger(), membership="majority", lazy=False, full=NEVER)
         return plan.with_lasting_links(dice).but(given)
     if plan.could_be_cluster:
         dice = Random(f"{seed} resize")
@@ -98,6 +102,10 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
         is_starved = "durable" not in given and Random(f"{seed} starved").random() < STARVED_SHARE
         if plan.but(given).starved if "starved" in given else is_starved:
             plan = evolve(plan, starved=True, late=0.0)  # both together would exceed the storage's ping timeout
+    dice = Random(f"{seed} run links")
+    is_drawn = dice.random() < RUN_LINKS_SHARE and not given and not plan.starved
+    if (is_drawn and (plan.runs or plan.durable)) or plan.but(given).run_links:
+        plan = evolve(plan.with_run_links(dice), starved=False)  # a lost worker's steps are repeated
     return plan.but(given)
 
 
@@ -133,6 +141,7 @@ class Simulation:
             Random(f"{seed} slowness"),
             Random(f"{seed} ended work"),
         )
+        self._run_links_rng = Random(f"{seed} broken run links")
         self.start_orders = StartOrders(seed, self.plan.starts, trace)
         self._refusals = [StorageRefusals(cluster) for cluster in self.clusters]
         for cluster, refusals in zip(self.clusters, self._refusals, strict=True):
@@ -228,6 +237,9 @@ class Simulation:
         clients.begin()
         self.bank.begin()
         self.runs.begin()
+        if self.plan.run_links:
+            self.runs.break_links(self._run_links_rng)
+            self.faults[0].happened["seeds with broken links of runs"] = 1
         for faults in self.faults:
             faults.begin()
         if self.plan.cluster:

@@ -1,0 +1,118 @@
+"""Links of schedulers and workers that break during the other faults, and never heal.
+
+They are chosen so that enough nodes still reach each other. Every run must then end, and the leadership must settle.
+The state machines are real, but what a node's connections tell them is played here: when a worker counts as lost, and
+which storage nodes are asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import combinations, product
+from random import Random
+
+from dida.base.link_outage import PING_TIMEOUT, ROUND_PAUSE, ROUNDS
+from dida.testing.simulator.lasting import BROKEN_FOR, WORKING_FOR
+from dida.testing.simulator.links import BrokenLinks, Pair
+from dida.testing.simulator.needs import RESERVED_WORKER
+from dida.testing.simulator.network import Cluster
+from dida.testing.simulator.node import Node
+from dida.testing.simulator.plan import Plan
+
+SILENT_AFTER = 0.6
+"""The seconds after which a node notices that its own requests get no reply."""
+CANNOT_REPORT_AFTER = ROUNDS * (ROUND_PAUSE + PING_TIMEOUT)
+"""The seconds after which a worker tells a scheduler that it cannot connect to it."""
+ISOLATED_SHARE = 0.25
+"""The share of the plans with two schedulers in which one of them loses all workers."""
+SETTLED_FOR = 15.0
+MAX_LATE_TERMS = 3
+"""The seconds for which one term must last in the end, and the terms that may come before it."""
+
+
+class RunLinks:
+    """The broken links, between the names of nodes."""
+
+    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+        self._cluster = cluster
+        self._plan = plan
+        self._links = BrokenLinks()
+        self._broken_at = 0.0
+        self._pairs: list[Pair] = []
+
+    def begin(self, schedulers: Sequence[str], workers: Sequence[str], rng: Random) -> None:
+        """Choose the links, and the time at which they break."""
+        chosen = self._choose(schedulers, workers, rng)
+        self._pairs = [rng.choice([(one, other), (other, one)]) for one, other in chosen]
+        faults_end = self._cluster.now + self._plan.faults
+        self._cluster.at(rng.uniform(0.0, self._plan.faults / 2), lambda: self._break(rng, faults_end))
+
+    def _choose(self, schedulers: Sequence[str], workers: Sequence[str], rng: Random) -> list[Pair]:
+        """Leave each scheduler either a worker for every label and queue, or none at all."""
+        if len(schedulers) > 1 and rng.random() < ISOLATED_SHARE:
+            return list(product([rng.choice(schedulers)], workers))
+
+        needed = ("w2", RESERVED_WORKER) if self._plan.reserved else ("w2",)  # w2 has all labels
+        pairs = [*combinations(schedulers, 2), *combinations(workers, 2)]
+        pairs += product(schedulers, [name for name in workers if name not in needed])
+        if self._plan.replicas > 2 and not self._plan.links:  # a worker secures its writes on a second node
+            storage = rng.choice([node.name for node in self._cluster.nodes.values()])
+            pairs += [(rng.choice(schedulers), storage), (rng.choice(workers), storage)]
+        return rng.sample(pairs, min(self._plan.run_links, len(pairs)))
+
+    def _break(self, rng: Random, faults_end: float) -> None:
+        self._broken_at = self._cluster.now
+        for one, other in self._pairs:
+            self._cluster.say(f"the link from {one} to {other} BREAKS: {self._plan.link_fault}")
+            self._links.damage(self._plan.link_fault, one, other)
+
+        broken_for, working_for = rng.choice(BROKEN_FOR), rng.choice(WORKING_FOR)
+        if self._plan.flapping and self._cluster.now + broken_for + working_for < faults_end:
+            self._cluster.at(broken_for, self._links.heal)
+            self._cluster.at(broken_for + working_for, lambda: self._break(rng, faults_end))
+
+    def refuses(self, source: str, target: str) -> bool:
+        """Return True if the source's connections to the target are refused."""
+        return (source, target) in self._links.refusing
+
+    def loses_request(self, source: str, target: str) -> bool:
+        """Return True if the source's requests vanish."""
+        return self._links.holds((source, target), (source, target))
+
+    def loses_reply(self, source: str, target: str) -> bool:
+        """Return True if the replies to the source's requests vanish."""
+        return self._links.holds((source, target), (target, source))
+
+    def fails(self, source: str, target: str) -> bool:
+        """Return True if the source gets no reply from the target."""
+        return self.refuses(source, target) or self.loses_request(source, target) or self.loses_reply(source, target)
+
+    def reached(self, source: str, nodes: list[Node]) -> list[Node]:
+        """Return the storage nodes that a client asks first. It suspects the others."""
+        if not self._links.is_any_broken:
+            return nodes
+        return [node for node in nodes if not self.fails(source, node.name)]
+
+    def lost_since(self, scheduler: str, worker: str) -> float | None:
+        """Return since when a scheduler does without a worker because of their link, if it does."""
+        if not self._links.is_any_broken:
+            return None
+        if self.refuses(scheduler, worker):
+            return self._broken_at
+
+        if self.fails(scheduler, worker):
+            since = self._broken_at + SILENT_AFTER
+        elif self.fails(worker, scheduler):
+            since = self._broken_at + CANNOT_REPORT_AFTER
+        else:
+            return None
+        return since if since <= self._cluster.now else None
+
+    def check_leadership(self, terms: Callable[[], list[int]]) -> list[str]:
+        """Return a finding unless one scheduler keeps the lead. `terms` returns those of all that lead now."""
+        for _ in range(MAX_LATE_TERMS):
+            before = terms()
+            self._cluster.run(self._cluster.now + SETTLED_FOR)
+            if len(before) == 1 and terms() == before:
+                return []
+        return ["the leadership does not settle while links stay broken"]

@@ -1,0 +1,31 @@
+"""Every run ends although links of schedulers and workers never heal, and the simulator notices if one does not."""
+
+import pytest
+
+from dida.scheduler.core.abdication import Abdication
+from dida.scheduler.core.election import Election
+from dida.testing.simulator import scenario
+from dida.testing.simulator.scenario import Simulation, plan_of
+
+
+def play(seed):
+    return Simulation(seed, plan=plan_of(seed, {"durable": "8", "run_links": "3"})).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "rule"), [(4, (Abdication, "tick")), (9, (Election, "_ask_through_worker"))])
+def test_runs_end_only_with_the_rule(monkeypatch, seed, rule):
+    monkeypatch.setattr(scenario, "END_WITHIN", 40.0)
+    assert play(seed) == []
+    monkeypatch.setattr(*rule, lambda *arguments: ())
+    assert "has not ended" in " ".join(play(seed))
+
+
+@pytest.mark.slow
+def test_a_former_leader_does_not_fail_a_plain_run_that_it_cannot_hand_over():
+    assert Simulation(375).run() == []
+
+
+def test_seeds_draw_every_kind_of_fault_for_plain_and_durable_runs():
+    plans = [plan for plan in map(plan_of, range(1500)) if plan.run_links]
+    assert len({(plan.link_fault, bool(plan.durable)) for plan in plans}) == 10
