@@ -57,6 +57,7 @@ class PeerReplies:
                     self._take_link_news(peer, reply, now)
                 self.membership.on_beat(peer, message.at, alive, now)
             case Join():
+                self._note_if_kept_out(url, ok or Ok(), now)
                 if ok is not None:
                     self.membership.joining.on_joined(grammar.structure(ok.object, Heard), now)
                     self._take_link_news(peer, ok, now)
@@ -98,6 +99,21 @@ class PeerReplies:
 
     def _take_link_news(self, peer: str, reply: Reply, now: float) -> None:
         self.membership.detection.on_link_news(peer, grammar.structure(reply.object, LinkNews), now)
+
+    def _note_if_kept_out(self, url: str, reply: Ok, now: float) -> None:
+        """Note whether a reply to `join` shows a broken link between this node and a view, in either direction."""
+        context, unreached = self.context, self.membership.detection.reach.unreached
+        heard = grammar.structure(reply.object, Heard)
+        report = grammar.structure(reply.object, LinkNews).unreached or ()
+        is_serving = bool(heard.view) and not heard.stalled
+
+        if is_serving and any(member.url in unreached for member in heard.heard):
+            context.kept_out_from[url] = now
+        elif is_serving and context.me.url in report:
+            # A node that was merely down is reported too, but is reached again within this time.
+            context.kept_out_from.setdefault(url, now + context.reply_time)
+        else:
+            context.kept_out_from.pop(url, None)
 
     def _take_error(self, url: str, peer: str, message: PeerMessage, error: Error, now: float) -> None:
         if error.code == OTHER_VIEW:

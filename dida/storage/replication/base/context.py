@@ -48,6 +48,8 @@ class ReplicaContext:
     """Other members whose disks are full."""
     cut_off: frozenset[str] = frozenset()
     """Members that must leave because of broken links, perhaps with this node."""
+    kept_out_from: dict[str, float] = Factory(dict)
+    """The URLs whose latest reply to `join` has shown a broken link, and the time from which that is certain."""
     speeds: SlowDisks = Factory(lambda self: SlowDisks(self.config.ping_timeout), takes_self=True)
     log_corrupt: bool = False
     """True if the log on disk cannot be read back."""
@@ -104,6 +106,10 @@ class ReplicaContext:
             return int(self.is_full or self.speeds.is_slow)
         return int(incarnation in self.full or incarnation in self.speeds.slow_peers)
 
+    def is_kept_out(self, now: float) -> bool:
+        """Return True if others have a view that this node cannot join until a link is repaired."""
+        return self.view is None and any(now >= since for since in self.kept_out_from.values())
+
     def is_only_slow(self, incarnation: str) -> bool:
         """Return True if another member has no reason to leave but the speed of its disk."""
         if incarnation == self.leaver or incarnation in self.cut_off:
@@ -130,6 +136,7 @@ class ReplicaContext:
         """Take `view` as the one in force; None: there is none."""
         self.view = view
         self.base = dict(base)
+        self.kept_out_from.clear()
         self.leaver = view.leaver.component if view is not None and view.leaver is not None else ""
         if view is not None:
             self.is_retired = self.leaver == self.incarnation

@@ -8,9 +8,12 @@ from typing import Any
 
 from dida.base.addresses import Address, StorageAddress
 from dida.base.placement import Shards
-from dida.protocols.wire.messages import Ok, Watch
+from dida.errors import UNAVAILABLE
+from dida.protocols.wire.messages import Error, Ok, Watch
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.views.membership import Membership
+
+KEPT_OUT = "a broken link keeps this node out of the view: ask another node"
 
 
 class Directory:
@@ -29,7 +32,9 @@ class Directory:
 
     def on_watch(self, token: Any, request: Watch, now: float) -> None:
         """Answer at once if the view is not the one that the client knows, else when it has changed, or in the end."""
-        if request.view == self._context.view_name:
+        if self._context.is_kept_out(now):
+            self._send_elsewhere(token)
+        elif request.view == self._context.view_name:
             self.watching[token] = (self._context.view_name, now + request.deadline)
         else:
             self._context.answer_with_view(token, Ok((), self.view()), now + request.deadline)
@@ -40,10 +45,17 @@ class Directory:
             self.watching.pop(token, None)
 
     def tick(self, now: float) -> None:
-        """Answer the clients whose deadline is over."""
+        """Answer the clients whose deadline is over, or all if this node is kept out."""
         for token, (_, deadline) in list(self.watching.items()):
-            if now >= deadline:
+            if self._context.is_kept_out(now):
+                self._send_elsewhere(token)
+            elif now >= deadline:
                 self._answer(token)
+
+    def _send_elsewhere(self, token: Any) -> None:
+        """Refuse a watch. Its client would otherwise stay here, and never learn the view in which the others serve."""
+        self.watching.pop(token, None)
+        self._context.answer(token, Error(UNAVAILABLE, (KEPT_OUT,)))
 
     def next_due(self) -> float:
         """Return the earliest deadline of a waiting client."""

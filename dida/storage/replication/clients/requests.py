@@ -24,6 +24,7 @@ from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW
 from dida.storage.replication.base.streams import commit_stream, incarnation_of, is_commit, replica_of
 from dida.storage.replication.clients.concerns import Concerns
+from dida.storage.replication.clients.directory import KEPT_OUT
 from dida.storage.replication.clients.forwarding import Forwards
 from dida.storage.replication.clients.parked import ParkedRequests
 from dida.storage.replication.commit.coordinator import Coordinator
@@ -235,6 +236,8 @@ class Requests:
                     return refused(waiting, "the disk of --data is full: make room on it, or ask another node")
                 if self.context.view is None and self.context.speeds.is_slow:
                     return refused(waiting, "the disk of --data is too slow: ask another node")
+                if self.context.is_kept_out(now):
+                    return refused(waiting, KEPT_OUT)
                 if obstacle is Obstacle.NO_LEASE:
                     self.detection.ask_all(now)
                 return self._park(waiting, now)
@@ -450,7 +453,11 @@ class Requests:
             self.context.answer(waiting.token, too_late(waiting))
 
     def give_up_late(self, now: float) -> None:
-        """Answer the requests whose deadline is over."""
+        """Answer the requests whose deadline is over, and all that would have to wait for the repair of a link."""
+        if self.context.is_kept_out(now):
+            for waiting in self.parked.take_all():
+                self.context.answer(waiting.token, refused(waiting, KEPT_OUT))
+
         minority = self.config.majority and now >= self.detection.lease_until()
         for waiting in self.parked.take_late(now, NO_QUORUM_AFTER if minority else FOREVER):
             self.context.answer(waiting.token, too_late(waiting))
