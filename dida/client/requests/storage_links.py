@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import permutations
 
+from dida.base.addresses import Address
 from dida.client.requests.disagreements import Node, located
 
 
@@ -24,14 +25,14 @@ def storage_link_problems(nodes: Sequence[Node]) -> Iterator[str]:
 
 def _broken_links(storage: Sequence[Node]) -> Iterator[tuple[Node, Node]]:
     """Two nodes that have long missed each other are both alive, even if no third one can tell them so."""
-    by_url = {node["url"]: node for node in storage}
-    for node in storage:
+    by_url = {str(Address.parse(node["url"])): node for node in storage}  # as the nodes spell it
+    for own_url, node in by_url.items():
         for url, id in node.get("broken_links", {}).items():
             other = by_url.get(url, {"id": id, "url": url})
             if other.get("state") != "dead":
                 yield node, other
         for url in node.get("unreached", ()):
-            if node["url"] in by_url.get(url, {}).get("unreached", ()):
+            if own_url in by_url.get(url, {}).get("unreached", ()):
                 yield node, by_url[url]
 
 

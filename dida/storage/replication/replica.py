@@ -257,6 +257,8 @@ class Replica:
                 reply = self._in_view(token, message, now)  # by far the most
             case Join():
                 reply = self.membership.on_join(message, now)
+                if isinstance(reply, Ok) and self.context.view is not None:
+                    self.directory.on_join(message, now)
             case Load():
                 held = grammar.structure(message.state.get("held", []), list[Record])
                 reply = self.joining.on_load(message, tuple(held), now)

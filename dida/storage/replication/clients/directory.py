@@ -9,11 +9,14 @@ from typing import Any
 from dida.base.addresses import Address, StorageAddress
 from dida.base.placement import Shards
 from dida.errors import UNAVAILABLE
+from dida.protocols.replication.views import Join, Member
 from dida.protocols.wire.messages import Error, Ok, Watch
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.views.membership import Membership
 
 KEPT_OUT = "a broken link keeps this node out of the view: ask another node"
+JOINER_SILENCE = 5.0
+"""The seconds after its last `join` for which clients are still told of a node that is kept out."""
 
 
 class Directory:
@@ -29,6 +32,16 @@ class Directory:
         self._elsewhere = elsewhere
         self.watching: dict[Any, tuple[str, float]] = {}
         """Token of a client to the view that it knows, and its deadline."""
+        self._kept_out: dict[int, tuple[Member, float]] = {}
+        """The joiners that a broken link keeps out, by replica number, and when each has last asked."""
+
+    def on_join(self, request: Join, now: float) -> None:
+        """Note a joiner that is kept out. `dida status` must find it, since it may be alone in knowing of the link."""
+        detection, joiner = self._membership.detection, request.member
+        if detection.links.bars(joiner, request.unreached, detection.heard_members(now)):
+            self._kept_out[joiner.replica] = (joiner, now)
+        else:
+            self._kept_out.pop(joiner.replica, None)
 
     def on_watch(self, token: Any, request: Watch, now: float) -> None:
         """Answer at once if the view is not the one that the client knows, else when it has changed, or in the end."""
@@ -45,7 +58,11 @@ class Directory:
             self.watching.pop(token, None)
 
     def tick(self, now: float) -> None:
-        """Answer the clients whose deadline is over, or all if this node is kept out."""
+        """Answer the clients whose deadline is over, or all if this node is kept out. Forget silent joiners."""
+        for replica, (_, asked_at) in list(self._kept_out.items()):
+            if now - asked_at > JOINER_SILENCE:
+                del self._kept_out[replica]
+
         for token, (_, deadline) in list(self.watching.items()):
             if self._context.is_kept_out(now):
                 self._send_elsewhere(token)
@@ -87,11 +104,12 @@ class Directory:
         }
 
     def pool(self) -> list[StorageAddress]:
-        """Return the members of the view (while there is none, the named nodes) and the nodes of other shards."""
+        """Return the members (without a view, the named nodes), those kept out, and the nodes of other shards."""
         view = self._context.view
         members = view.members if view is not None else (self._context.me,)
+        kept_out = [joiner for joiner, _ in self._kept_out.values()]
         known = {n.replica: n for n in (*(self._membership.named if view is None else ()), *self._elsewhere)}
-        known.update({m.replica: StorageAddress(m.replica, m.id, Address.parse(m.url)) for m in members})
+        known.update({m.replica: StorageAddress(m.replica, m.id, Address.parse(m.url)) for m in (*kept_out, *members)})
         return [known[replica] for replica in sorted(known)]
 
     def dead(self) -> list[str]:

@@ -65,3 +65,16 @@ def test_what_arrives_just_after_the_removal_is_refused_within_a_second(cluster,
         cluster.run(cluster.now + 0.0005)
     (reply,) = replies_to(waiting, cluster, s3, 1)
     assert reply.code == "unavailable"
+
+
+def test_clients_are_told_of_a_node_that_is_kept_out_for_as_long_as_it_runs(cluster):
+    """If only its own connections fail, no other node's status has the link."""
+    s1, s2, s3 = cluster.nodes.values()
+    cluster.damage("drop>", s3, s1)
+    cluster.run(23)
+    assert s3.replica.context.view is None
+    assert [each.id for each in s2.replica.directory.pool()] == ["s1", "s2", "s3"]
+
+    cluster.crash(s3)
+    cluster.run(30)
+    assert [each.id for each in s2.replica.directory.pool()] == ["s1", "s2"]
