@@ -128,6 +128,10 @@ torture: $(READY) ## crash, pause and add storage nodes for a minute, then check
 partition: $(READY) ## split the network between five storage nodes (needs root)
 	@$(BIN)/pytest tests/system/test_partition.py
 
+links: $(READY) ## drop each link between three daemons and three servers for a minute under load (needs root; 10 minutes)
+	$(compile)
+	@$(BIN)/pytest -s --fail-on-skip -m "not smoke" tests/system/test_broken_links.py
+
 hosts: $(READY) ## isolate one of three hosts, kill its PCS, kill the puppetmaster (needs root)
 	@$(BIN)/pytest tests/system/test_hosts.py -rs
 

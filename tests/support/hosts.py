@@ -6,14 +6,17 @@ import ctypes
 import os
 import shutil
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
 from tools.harness.netcat import Netcat
 
 CLONE_NEWNET = 0x40000000
+NOBODY = "02:00:00:00:00:01"
+"""A hardware address that no host has."""
 _T = TypeVar("_T")
 
 
@@ -74,6 +77,10 @@ class Hosts:
     def name(self, number: int) -> str:
         return f"{self._tag}-{number}"
 
+    def prefix(self, number: int) -> tuple[str, ...]:
+        """Return the words that run a command on a host."""
+        return "ip", "netns", "exec", self.name(number)
+
     def address(self, number: int) -> str:
         return f"10.77.0.{number}"
 
@@ -88,6 +95,32 @@ class Hosts:
     def set_link(self, number: int, state: str) -> None:
         """Set one host's link `up` or `down`. Like a machine without power, it then neither answers nor refuses."""
         _ip("-n", f"{self._tag}-sw", "link", "set", f"p{number}", state)
+
+    def drop_link(self, one: int, other: int) -> None:
+        """Lose every packet between two hosts. Both still reach all the others."""
+        for here, there in ((one, other), (other, one)):
+            _ip("-n", self.name(here), "neighbour", "replace", self.address(there), "lladdr", NOBODY, "dev", "eth0")
+
+    def repair_link(self, one: int, other: int) -> None:
+        """Undo `drop_link`."""
+        for here, there in ((one, other), (other, one)):
+            _ip("-n", self.name(here), "neighbour", "delete", self.address(there), "dev", "eth0")
+
+    @contextmanager
+    def firewall(self, source: int, target: int, port: int, action: str) -> Iterator[None]:
+        """Make `target` `drop` or `refuse` the connections of `source` to a port, also open ones. It needs nftables.
+
+        The connections that `target` makes to `source` go on working.
+        """
+        nft = ("netns", "exec", self.name(target), "nft")
+        table = f"ip from{source}"
+        verdict = {"drop": "drop", "refuse": "reject with tcp reset"}[action]
+        rule = f"ip saddr {self.address(source)} tcp dport {port} {verdict}"
+        _ip(*nft, f"table {table} {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
+        try:
+            yield
+        finally:
+            _ip(*nft, f"delete table {table}")
 
     def call(self, number: int, function: Callable[[], _T]) -> _T:
         """Call a function in a host's network. The sockets that it opens stay there."""

@@ -1,5 +1,6 @@
 """Three `dida server` processes, a `dida worker`, and a client that commits and starts durable runs without a pause."""
 
+import json
 import os
 import shutil
 import signal
@@ -8,7 +9,11 @@ import sys
 import time
 from contextlib import closing
 from http.client import HTTPConnection
+from typing import NamedTuple
 
+from dida.base.addresses import Address
+from dida.client.connections.sockets import Connection
+from dida.protocols.security.client import Access
 from dida.protocols.security.server_secret import VARIABLE, ServerSecret
 from tests.support.apps import write
 from tests.support.machines import DIDA, Machine
@@ -18,6 +23,8 @@ SERVERS = (1, 2, 3)
 CLIENT = 4
 """The number of the machine with the worker and the client."""
 PATIENCE = 120
+ACTIONS = ("write", "swap", "commit", "submit", "run")
+"""What the load can repeat, each in a thread of its own."""
 FILES = {
     "dida.toml": '[app]\nmodules = ["shop"]\n',
     "shop.py": """
@@ -33,12 +40,22 @@ FILES = {
             return await flow.call(pay, name)
     """,
     "load.py": """
-        import itertools, os, time
+        import itertools, os, sys, time
         from concurrent.futures import ThreadPoolExecutor
         import dida
 
         client = dida.connect()
         commits, runs = [], {}
+
+        def write(name):
+            client.storage.write(name, "1")
+            commits.append(name)
+            assert client.storage.read(name).value == "1", name
+
+        def swap(name):
+            assert client.storage.create(name, "0"), name
+            assert client.storage.update_if_value_is(name, "0", "1"), name
+            commits.append(name)
 
         def commit(name):
             client.storage.transact(lambda tx: tx.update(name, int, lambda n: 1, default=0))
@@ -62,8 +79,9 @@ FILES = {
                     os.write(1, f"{action.__name__} {began} {time.monotonic()}\\n".encode())
                 time.sleep(0.2)
 
-        with ThreadPoolExecutor(3) as threads:
-            list(threads.map(repeat, (commit, submit, run)))
+        actions = [globals()[name] for name in sys.argv[1:]]
+        with ThreadPoolExecutor(len(actions)) as threads:
+            list(threads.map(repeat, actions))
         with dida.connect(deadline=60) as client:
             for name in commits:
                 assert client.state.get(name, int, default=0) == 1, f"{name} is lost"
@@ -75,14 +93,23 @@ FILES = {
 }
 
 
-class LoadedCluster:
-    """Each machine has one of the `hosts`, or without them a loopback address. Servers have their default settings."""
+class Request(NamedTuple):
+    """One action of the load. The times are those of the monotonic clock."""
+
+    action: str
+    began: float
+    ended: float
+    error: str = ""
+
+
+class LoadedMachines:
+    """Each machine has one of the `hosts`, or without them a loopback address. A subclass starts the nodes."""
 
     def __init__(self, root, hosts=None):
         self._root, self._hosts = root, hosts
-        self._secrets = ServerSecret.generate().variables
         self._processes = {}
         self._load = None
+        self._client_variables = {}
         self._machines = {}
         for number in (*SERVERS, CLIENT):
             prefix = ["ip", "netns", "exec", hosts.name(number)] if hosts else ["env"]
@@ -90,20 +117,6 @@ class LoadedCluster:
 
     def host(self, number):
         return self._hosts.address(number) if self._hosts else f"127.78.{os.getpid() % 250}.{number}"
-
-    def begin(self):
-        """Found the cluster, and start the load."""
-        self.start(*SERVERS)
-        self.await_ready(*SERVERS)
-        write(self._machines[CLIENT].folder, FILES)
-        worker = {"DIDA_URL": self._listed(), "DIDA_TOKEN": self._secrets["DIDA_WORKER_TOKEN"]}
-        self._processes[CLIENT] = self._launch(CLIENT, "worker", [*DIDA, "worker"], worker)
-        client = worker | {"DIDA_TOKEN": self._secrets["DIDA_ADMIN_TOKEN"]}
-        self._load = self._launch(CLIENT, "load", [sys.executable, "load.py"], client)
-        self.await_service(time.monotonic())
-
-    def _listed(self):
-        return ",".join(map(self.host, SERVERS))
 
     def _launch(self, number, log_name, words, variables):
         with (self._root / f"{log_name}.log").open("a") as log:
@@ -113,6 +126,84 @@ class LoadedCluster:
     def log(self, name):
         """Return the output of `host1`, `worker`, `load` and so on."""
         return (self._root / f"{name}.log").read_text()
+
+    def _start_load(self, actions, variables):
+        self._client_variables = variables
+        self._load = self._launch(CLIENT, "load", [sys.executable, "load.py", *actions], variables)
+        self.await_service(time.monotonic())
+
+    def kill(self, *numbers):
+        for number in numbers:
+            self._machines[number].power_off()
+            self._processes.pop(number).wait()
+
+    def client_verdict(self):
+        """Return the first line of `dida status` on the client's machine."""
+        return self._machines[CLIENT].run("status", self._client_variables)[1].splitlines()[0]
+
+    def nodes(self):
+        """Return the status of all nodes, as the client's machine sees it."""
+        return json.loads(self._machines[CLIENT]("status -o json", self._client_variables))["nodes"]
+
+    def connect(self, url):
+        """Return an admin's connection from the client's host to a node."""
+        access = Access.given(token=self._client_variables.get("DIDA_TOKEN"))
+        return self._hosts.call(CLIENT, lambda: Connection(Address.parse(url), access, PATIENCE))
+
+    def requests(self):
+        """Return the requests of the load that have ended."""
+        found = []
+        for line in self.log("load").split("\n")[:-1]:
+            match line.split(maxsplit=4):
+                case ["error", began, ended, action, error]:
+                    found.append(Request(action, float(began), float(ended), error))
+                case [action, began, ended] if action in ACTIONS:
+                    found.append(Request(action, float(began), float(ended)))
+        return found
+
+    def await_service(self, since, patience=PATIENCE):
+        """Return the seconds from `since` until a commit, and until a durable run, has both begun and succeeded."""
+
+        def delay_of(action):
+            assert self._load.poll() is None, self.log("load")[-2000:]
+            lines = [line.split() for line in self.log("load").split("\n")[:-1] if line.startswith(f"{action} ")]
+            return next((float(ended) - since for _, began, ended in lines if float(began) > since), None)
+
+        commit = until("a commit succeeds", lambda: delay_of("commit"), patience)
+        return commit, until("a durable run succeeds", lambda: delay_of("run"), patience)
+
+    def check_load(self):
+        """End the load, which checks all that was acknowledged, and return its summary."""
+        (self._machines[CLIENT].folder / "stop").touch()
+        assert self._load.wait(5 * PATIENCE) == 0, self.log("load")[-2000:]
+        return self.log("load").splitlines()[-1]
+
+    def close(self):
+        for machine in self._machines.values():
+            machine.power_off()
+        for process in filter(None, (*self._processes.values(), self._load)):
+            process.wait()
+
+
+class LoadedCluster(LoadedMachines):
+    """The servers have their default settings."""
+
+    def __init__(self, root, hosts=None):
+        super().__init__(root, hosts)
+        self._secrets = ServerSecret.generate().variables
+
+    def begin(self, actions=("commit", "submit", "run")):
+        """Found the cluster, and start the load."""
+        self.start(*SERVERS)
+        self.await_ready(*SERVERS)
+        write(self._machines[CLIENT].folder, FILES)
+        worker = {"DIDA_URL": self._listed(), "DIDA_TOKEN": self._secrets["DIDA_WORKER_TOKEN"]}
+        self._processes[CLIENT] = self._launch(CLIENT, "worker", [*DIDA, "worker"], worker)
+        client = worker | {"DIDA_TOKEN": self._secrets["DIDA_ADMIN_TOKEN"]}
+        self._start_load(actions, client)
+
+    def _listed(self):
+        return ",".join(map(self.host, SERVERS))
 
     def start(self, *numbers):
         """Start servers without waiting for them, and return the time."""
@@ -129,11 +220,6 @@ class LoadedCluster:
             self._processes[number].send_signal(signal.SIGTERM)
         for number in numbers:
             assert self._processes.pop(number).wait(PATIENCE) == 0
-
-    def kill(self, *numbers):
-        for number in numbers:
-            self._machines[number].power_off()
-            self._processes.pop(number).wait()
 
     def unplug(self, *numbers):
         """Kill servers whose machines then neither answer nor refuse a connection."""
@@ -168,26 +254,3 @@ class LoadedCluster:
     def await_ready(self, *numbers):
         for number in numbers:
             until(f"host{number} is ready", lambda number=number: self.readiness(number)[0] == 200, PATIENCE)
-
-    def await_service(self, since, patience=PATIENCE):
-        """Return the seconds from `since` until a commit, and until a durable run, has both begun and succeeded."""
-
-        def delay_of(action):
-            assert self._load.poll() is None, self.log("load")[-2000:]
-            lines = [line.split() for line in self.log("load").split("\n")[:-1] if line.startswith(f"{action} ")]
-            return next((float(ended) - since for _, began, ended in lines if float(began) > since), None)
-
-        commit = until("a commit succeeds", lambda: delay_of("commit"), patience)
-        return commit, until("a durable run succeeds", lambda: delay_of("run"), patience)
-
-    def check_load(self):
-        """End the load, which checks all that was acknowledged, and return its summary."""
-        (self._machines[CLIENT].folder / "stop").touch()
-        assert self._load.wait(5 * PATIENCE) == 0, self.log("load")[-2000:]
-        return self.log("load").splitlines()[-1]
-
-    def close(self):
-        for machine in self._machines.values():
-            machine.power_off()
-        for process in filter(None, (*self._processes.values(), self._load)):
-            process.wait()

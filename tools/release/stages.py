@@ -75,6 +75,7 @@ def stages_of(version: str) -> list[Stage]:
         Stage("aged", "make chaos SCENARIO=aged", SCENARIO),
         Stage("upgrade", "make chaos SCENARIO=upgrade", SCENARIO),
         Stage("starved", "make chaos SCENARIO=starved", SCENARIO),
+        Stage("links", "make chaos SCENARIO=links", SCENARIO),
         Stage("senders", "make long TESTS=tests/system/test_sends_in_failovers.py", SCENARIO),
         Stage("celery", "make celery", (Part.CODE, Part.HARNESS, Part.CELERY_SUITE)),
         Stage("newest-python", "make newest-python", all_tests),
