@@ -18,6 +18,7 @@ from benchmarks.ledger import durable_system, job_rate
 from benchmarks.nodes import OPERATORS, RUN_DEADLINE
 from benchmarks.report import Beside, Figure, Row
 from dida.scheduler.ledger.leading.leadership import TAKEOVER
+from tests.support.hosts import Hosts
 from tests.support.machines import Machine
 from tools.harness.nodes import free_port
 from tools.harness.slow_disks import slow_disk
@@ -60,11 +61,18 @@ def longest_pause(request: Callable[[], object], change: Callable[[], object]) -
 
 
 @contextmanager
-def three_servers(spare: int = 0) -> Iterator[list[Any]]:
-    """Yield an admin's machine, the servers of its cluster, and `spare` machines that have not joined."""
+def three_servers(spare: int = 0, hosts: Hosts | None = None) -> Iterator[list[Any]]:
+    """Yield an admin's machine, the servers of its cluster, and `spare` machines that have not joined.
+
+    They are on the `hosts` in that order, or else on loopback addresses.
+    """
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         machine: Any = Machine
-        laptop, *servers = (machine(Path(folder, str(n)), f"127.0.48.{n}") for n in range(1, spare + 5))
+        numbers = range(1, spare + 5)
+        if hosts is None:
+            laptop, *servers = (machine(Path(folder, str(n)), f"127.0.48.{n}") for n in numbers)
+        else:
+            laptop, *servers = (machine(Path(folder, str(n)), hosts.address(n), hosts.prefix(n)) for n in numbers)
         for each in servers:
             stack.callback(each.power_off)
 

@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
@@ -101,6 +101,16 @@ def redis_loads(seconds: float) -> dict[str, float]:
 # --- etcd -----------------------------------------------------------------------------------------
 
 
+@frozen
+class EtcdMember:
+    """Where a member listens. `prefix` is the command that runs a program on its host."""
+
+    host: str
+    client_port: int
+    peer_port: int
+    prefix: tuple[str, ...] = ()
+
+
 @contextmanager
 def etcd(nodes: int = 3) -> Iterator[int]:
     """The client port of the leader of a group of etcd nodes on this machine."""
@@ -111,30 +121,38 @@ def etcd(nodes: int = 3) -> Iterator[int]:
 @contextmanager
 def etcd_members(nodes: int = 3) -> Iterator[dict[int, int]]:
     """The process id for each client port of a group of etcd nodes. The leader comes first."""
+    members = [EtcdMember("127.0.0.1", free_port(), free_port()) for _ in range(nodes)]
+    with etcd_group(members) as pids:
+        yield {member.client_port: pid for member, pid in pids.items()}
+
+
+@contextmanager
+def etcd_group(members: Sequence[EtcdMember]) -> Iterator[dict[EtcdMember, int]]:
+    """Run these members, and yield the process id of each. The leader comes first."""
     pids = {}
     program = find_program("etcd")
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        ports = [(free_port(), free_port()) for _ in range(nodes)]
-        cluster = ",".join(f"e{n}=http://127.0.0.1:{peer}" for n, (_, peer) in enumerate(ports))
-        for number, (client, peer) in enumerate(ports):
+        cluster = ",".join(f"e{n}=http://{member.host}:{member.peer_port}" for n, member in enumerate(members))
+        for number, member in enumerate(members):
             options = {
                 "name": f"e{number}",
                 "data-dir": f"{folder}/e{number}",
                 "initial-cluster": cluster,
-                "listen-client-urls": f"http://127.0.0.1:{client}",
-                "advertise-client-urls": f"http://127.0.0.1:{client}",
-                "listen-peer-urls": f"http://127.0.0.1:{peer}",
-                "initial-advertise-peer-urls": f"http://127.0.0.1:{peer}",
+                "listen-client-urls": f"http://{member.host}:{member.client_port}",
+                "advertise-client-urls": f"http://{member.host}:{member.client_port}",
+                "listen-peer-urls": f"http://{member.host}:{member.peer_port}",
+                "initial-advertise-peer-urls": f"http://{member.host}:{member.peer_port}",
             }
             words = [word for name, value in options.items() for word in (f"--{name}", value)]
-            pids[client] = stack.enter_context(_process(program, *words, cwd=folder))
-        leader = until("etcd has a leader", lambda: next(filter(_leads, pids), 0))
+            pids[member] = stack.enter_context(_process(*member.prefix, program, *words, cwd=folder))
+        leader = until("etcd has a leader", lambda: list(filter(_leads, pids)))[0]
         yield {leader: pids[leader], **pids}
 
 
-def _leads(port: int) -> bool:
-    with suppress(OSError, ValueError, KeyError), closing(HTTPConnection("127.0.0.1", port, timeout=5)) as connection:
+def _leads(member: EtcdMember) -> bool:
+    connection = HTTPConnection(member.host, member.client_port, timeout=5)
+    with suppress(OSError, ValueError, KeyError), closing(connection):
         connection.request("POST", "/v3/maintenance/status", "{}")
         status = json.load(connection.getresponse())
         return bool(status["leader"] == status["header"]["member_id"])
