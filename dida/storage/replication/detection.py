@@ -314,13 +314,22 @@ class Detection:
             living = (m for m in behind if m.component not in suspects and m.component not in dead)
             witnesses = list(islice(living, WITNESSES if large else None))
             agreed = all(suspicion.silent.get(m.component, 0) >= least for m in witnesses) or self.links.shuns(member)
-            if silence[peer] > config.ping_timeout and (agreed or silence[peer] > 4 * config.ping_timeout):
+            if silence[peer] > config.ping_timeout and (agreed or silence[peer] > self._longest_silence(member)):
                 dead.add(peer)
             elif now - suspicion.asked >= SUSPECT_AGAIN:
                 suspicion.asked = now
                 for witness in witnesses:
                     self.context.send(witness, Suspect(**self.context.stamp(), component=peer))
         return dead
+
+    def _longest_silence(self, member: Member) -> float:
+        """Return the seconds after which a silent member is removed although others hear it.
+
+        Of two that miss each other, the lower one acts first. Rival changes could commit different records.
+        """
+        config = self.context.config
+        head_start = 2 * config.ping_interval if member.replica < self.context.me.replica else 0.0
+        return 4 * config.ping_timeout + head_start
 
     def leads(self, now: float) -> bool:
         """Return True if this node is the lowest member that is not suspected, of those that are most to stay."""

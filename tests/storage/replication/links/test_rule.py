@@ -134,3 +134,13 @@ def test_two_views_that_serve_are_never_healthy():
     assert str(trial.health()).startswith("degraded: the storage has two views (s1 against s2)")
     trial.wait(8)
     assert "the link between s1 on node and s2 on node" in str(trial.health())
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.1, 0.2, 0.3, 0.4])
+def test_the_two_lowest_members_do_not_remove_each_other_at_once(delay):
+    trial, cluster, _ = group("3 majority disk drop 1-2")
+    trial.wait(delay)
+    trial.break_links()
+    trial.wait(12)
+    assert list(cluster.views) == ["1@1:1", "2@1:1"]
+    assert list(trial.serving()) == ["s1", "s3"]
