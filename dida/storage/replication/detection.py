@@ -325,11 +325,14 @@ class Detection:
     def _longest_silence(self, member: Member) -> float:
         """Return the seconds after which a silent member is removed although others hear it.
 
-        Of two that miss each other, the lower one acts first. Rival changes could commit different records.
+        Under `majority`, the lower of two that miss each other acts first. The loser of two rival changes would report
+        the records that only its own view has committed as lost.
         """
         config = self.context.config
-        head_start = 2 * config.ping_interval if member.replica < self.context.me.replica else 0.0
-        return 4 * config.ping_timeout + head_start
+        seconds = 4 * config.ping_timeout
+        if config.majority and member.replica < self.context.me.replica:
+            seconds += 2 * config.ping_interval
+        return seconds
 
     def leads(self, now: float) -> bool:
         """Return True if this node is the lowest member that is not suspected, of those that are most to stay."""

@@ -59,6 +59,7 @@ from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.durable import FOREVER, Durable, says_nothing
 from dida.storage.replication.base.entries import Began, Complete, Noted
 from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW, Answer, FlushRequested, Left, Output
+from dida.storage.replication.base.streams import replica_of
 from dida.storage.replication.clients.directory import Directory
 from dida.storage.replication.clients.requests import Requests
 from dida.storage.replication.commit.coordinator import Coordinator
@@ -307,6 +308,8 @@ class Replica:
                 self.detection.links.on_apart(member, now)
         elif member is not None:
             self.detection.reach.on_sign_of_life(member.url, now)
+        elif departed := self.membership.departed.get(replica_of(message.sender) or 0):
+            self.detection.reach.on_sign_of_life(departed.url, now)
 
     def _meet_outsider(self, message: PeerMessage, reply: Reply) -> Reply:
         """Let this node and one outside its view compare their sides. Return the reply, with counts if needed."""
