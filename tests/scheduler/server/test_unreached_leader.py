@@ -99,3 +99,8 @@ def test_a_client_of_one_scheduler_follows_the_referral_until_the_leader_fails()
     call.throw(Unreachable("refused"))
     asked.append(next(call).address)
     assert list(map(str, asked)) == [STANDBY, LEADER, STANDBY]
+
+
+def test_a_referral_keeps_the_doubt_about_a_request_that_may_have_arrived():
+    refusal = Standby(TimedOut("no reply")).answer(ListQueues(deadline=1))
+    assert refusal.object == {IN_DOUBT: True, "leader": LEADER}

@@ -78,3 +78,16 @@ def test_clients_are_told_of_a_node_that_is_kept_out_for_as_long_as_it_runs(clus
     cluster.crash(s3)
     cluster.run(30)
     assert [each.id for each in s2.replica.directory.pool()] == ["s1", "s2"]
+
+
+def test_a_node_that_is_taken_in_forgets_who_kept_it_out(cluster):
+    """After its next removal, it would otherwise refuse requests for a link that has long been repaired."""
+    _, s2, s3 = cluster.nodes.values()
+    cluster.crash(s3)
+    cluster.pause(s2)  # so that no reply takes it back
+    cluster.run(10)
+    cluster.start(s3)
+    context = s3.replica.context
+    context.kept_out_from[s2.url] = cluster.time(s3)
+    assert cluster.run(11, lambda: context.view is not None)
+    assert not context.kept_out_from
