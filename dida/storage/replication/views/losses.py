@@ -51,6 +51,10 @@ class Losses:
         self._silent |= confirmed.keys()
         self._silent -= {m.replica for m in view.members}
 
+    def lacking_elsewhere(self, is_view_complete: bool) -> int:
+        """Return `alone`, or 0 once all removed replicas are known to have entered the view again."""
+        return self.alone if self._silent or not is_view_complete else 0
+
     def discard(self, updates: int, now: float) -> None:
         """This replica forgets its state, with so many updates that nobody else may have."""
         self.alone = 0

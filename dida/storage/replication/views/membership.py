@@ -684,7 +684,7 @@ class Membership:
         # What a member that goes on there has confirmed is not lost.
         stay = [m.component for m in context.others() if view.member(m.component) is not None]
         known = [self.state.table.known[incarnation] for incarnation in stay]
-        lost = beyond(have, merged(context.base, *known)) + self.losses.alone
+        lost = beyond(have, merged(context.base, *known)) + self.losses.lacking_elsewhere(context.complete)
         if not self.leaving.next_views.isdisjoint((view.name, view.previous)):
             lost = 0  # it has left in order, so that view has all its updates
         elif context.view is not None:

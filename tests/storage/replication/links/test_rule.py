@@ -144,3 +144,17 @@ def test_the_two_lowest_members_do_not_remove_each_other_at_once(delay):
     trial.wait(12)
     assert list(cluster.views) == ["1@1:1", "2@1:1"]
     assert list(trial.serving()) == ["s1", "s3"]
+
+
+def test_what_a_returned_member_once_lacked_does_not_count_as_discarded_later():
+    trial, cluster, (s1, s2, _) = group("3 majority memory drop 2-3")
+    trial.break_links()
+    trial.wait(14)
+    assert trial.probes.round()
+    cluster.links.heal()
+    trial.wait(3)
+
+    cluster.damage("drop", s1, s2)
+    trial.wait(12)
+    assert list(trial.serving()) == ["s1", "s3"]
+    assert s2.replica.membership.losses.discarded == trial.saved_files == 0
