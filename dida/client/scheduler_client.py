@@ -26,7 +26,8 @@ from dida.client.system_client import Connections
 from dida.errors import UNAVAILABLE, TimedOut, Unavailable
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
-from dida.protocols.wire.messages import DEFAULT_DEADLINE, Error, Ok, Reply, Request, expect_ok
+from dida.protocols.wire.messages import DEFAULT_DEADLINE, IN_DOUBT, Error, Ok, Reply, Request, expect_ok
+from dida.protocols.wire.reach import REFERRAL
 from dida.protocols.wire.runs import DONE, ListRuns, Result, Run
 
 T = TypeVar("T")
@@ -62,13 +63,24 @@ class DirectConversation(Conversation):
         """The leader that a standby's refusal has named. It is asked instead, until it fails to reply."""
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
-        given = self._find()
+        return (yield from self._ask(self._find(), request))
+
+    def ask_once(self, given: Address, request: Request) -> Call[Ok]:
+        """Send a request, and again to the leader only if a standby has refused it without passing it on."""
+        try:
+            return (yield from self._ask(given, request))
+        except Unavailable as refusal:
+            if REFERRAL not in refusal.object or IN_DOUBT in refusal.object:
+                raise
+        return (yield from self._ask(given, request))
+
+    def _ask(self, given: Address, request: Request) -> Call[Ok]:
         try:
             reply = yield Ask(self._referrals.get(given, given), request, request.deadline + 2 * GRACE)
         except (TimedOut, Unavailable):
             self._referrals.clear()
             raise
-        if isinstance(reply, Error) and reply.code == UNAVAILABLE and "leader" in reply.object:
+        if isinstance(reply, Error) and reply.code == UNAVAILABLE and REFERRAL in reply.object:
             self._referrals = {given: Address.parse(reply.object["leader"])}
         return expect_ok(reply)
 
@@ -178,8 +190,7 @@ class SchedulerClient:
 
     def ask(self, request: Request) -> Deferred[Ok]:
         """Send a request and return its `ok` reply. Raises `Unreachable` if there is no scheduler."""
-        step = Ask(self._find(), request, request.deadline + 2 * GRACE)
-        return Deferred.fromCoroutine(self._driver.ask(step)).addCallback(expect_ok)
+        return self._driver.drive(self._talk.ask_once(self._find(), request))
 
     def drive(self, call: Call[T]) -> Deferred[T]:
         """Carry out a call of a `DirectConversation` on this client's connection."""

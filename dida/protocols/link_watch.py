@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import WeakSet
 
-from attrs import define
+from attrs import Factory, define
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger, LogLevel
@@ -36,6 +37,8 @@ class _Suspect:
     outage: LinkOutage
     node: Reached | None = None
     """Whom a witness has found there."""
+    links: WeakSet[ReconnectingClient] = Factory(WeakSet)
+    """The links that have failed. They may work again although a new connection is too slow, as with a slow DNS."""
 
 
 class LinkWatch:
@@ -74,6 +77,8 @@ class LinkWatch:
         """Examine a link that has failed. A broken one loses its connection: TCP would be late to notice a repair."""
         address = Address(link.host, link.port)
         self.suspect(address)
+        if address in self._suspects:
+            self._suspects[address].links.add(link)
         if self.is_broken(address) and link.client is not None:
             link.client.close()
 
@@ -116,6 +121,10 @@ class LinkWatch:
         """Return True if nothing is wrong with the network between this node and the address."""
         suspect = self._suspects[address]
         candidates = [str(each) for each in self._others() if each not in self._suspects and each != self._me.address]
+        began = self._reactor.seconds()
+        connections = [link.client for link in suspect.links if link.client is not None]
+        for connection in connections:
+            connection.send(Ping(), PING_TIMEOUT, lambda came: None)
         ping = self.witness.ask(address, Ping(), PING_TIMEOUT)
         testimonies = {
             url: self.witness.ask(Address.parse(url), TryReach(str(address)), PING_TIMEOUT)
@@ -131,6 +140,8 @@ class LinkWatch:
         for url, testimony in testimonies.items():
             if node := node_in(await testimony):
                 suspect.node, witness = node, url
+        if any(connection.heard_at >= began - ROUND_PAUSE for connection in connections):
+            return True
         suspect.outage.on_round(witness)
         return False
 

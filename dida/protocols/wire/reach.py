@@ -9,6 +9,8 @@ from msgspec import Meta, Struct
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
+REFERRAL = "referral"
+"""Marks the refusal of a standby that cannot reach its `leader`. Every forwarded reply names the leader too."""
 CANNOT_REPORT = "cannot_report"
 """The member by which a worker's reply to `scheduler` says that its own link to that scheduler is broken."""
 

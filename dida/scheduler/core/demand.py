@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 from dida.scheduler.ledger.ledger import Ledger
 from dida.scheduler.ledger.queue_load import QueueLoad
+from dida.scheduler.ledger.store.rows import Queue
 from dida.scheduler.runs.runs import Runs
 
 
@@ -25,7 +26,9 @@ def waiting_without_slot(ledger: Ledger) -> Counter[str]:
     return Counter(job.queue for job in waiting)
 
 
-def has_waiting_work(runs: Runs, ledger: Ledger | None, workers: Collection[str]) -> bool:
+def has_waiting_work(
+    runs: Runs, ledger: Ledger | None, workers: Collection[str], with_limited_queues: bool = True
+) -> bool:
     """Return True if work is due that none of these workers has. Delayed runs and sleeping flows are not due."""
     if any(run.unassigned or (run.current is not None and run.current.worker not in workers) for run in runs.open):
         return True
@@ -33,4 +36,9 @@ def has_waiting_work(runs: Runs, ledger: Ledger | None, workers: Collection[str]
         return False
     if ledger.turns.stalled or ledger.jobs.flows.runnable:
         return True
-    return any(backlog.has_due_runs for backlog in ledger.jobs.backlogs.values())
+    due = (backlog.settings for backlog in ledger.jobs.backlogs.values() if backlog.has_due_runs)
+    return any(with_limited_queues or not _has_limit(queue) for queue in due)
+
+
+def _has_limit(queue: Queue) -> bool:
+    return bool(queue.concurrency or queue.rate or queue.per_key or queue.per_key_rate)

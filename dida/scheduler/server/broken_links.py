@@ -56,7 +56,9 @@ class SchedulerLinks:
         if election.standby:
             return False
         # Without any worker, plain runs are refused instead of waiting.
-        return not there or has_waiting_work(self._machine.context.runs, election.state.ledger, there)
+        if not there:
+            return True
+        return has_waiting_work(self._machine.context.runs, election.state.ledger, there, with_limited_queues=False)
 
     def _on_storage_delay(self, address: Address) -> None:
         if not self._machine.election.standby:

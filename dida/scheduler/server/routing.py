@@ -20,6 +20,7 @@ from dida.protocols.link_pool import ConnectionPool
 from dida.protocols.wire.chains import HOP_TIMEOUT
 from dida.protocols.wire.deployments import Install
 from dida.protocols.wire.messages import IN_DOUBT, Error, Reply, Request, Status, System
+from dida.protocols.wire.reach import REFERRAL
 from dida.protocols.wire.runs import Cancel, Result, Run
 from dida.scheduler.core.election import Election, NotLeading, repeatable
 from dida.scheduler.ledger.leading.succession import HEARTBEAT
@@ -129,10 +130,10 @@ class Router:
             self.on_delay(Address.parse(leader))
             raise NotLeading(f"this standby cannot reach the leader: ask {leader}", object=referral)
 
-    def _referral(self, leader: str) -> dict[str, str]:
+    def _referral(self, leader: str) -> dict[str, object]:
         """Return the members of a refusal that send a client to the leader, if that is still committing."""
         is_alive = self._election.standby == leader and self._now() < self._election.state.heard + COMMIT_GAP
-        return {"leader": leader} if is_alive else {}
+        return {"leader": leader, REFERRAL: True} if is_alive else {}
 
     async def _forward(self, request: Request, leader: str) -> Reply:
         to = Address.parse(leader)

@@ -1,13 +1,18 @@
 """Broken links of schedulers and workers are named, and work goes around them."""
 
 import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import formatEvent, globalLogPublisher
 
+from dida.client.scheduler_client import SchedulerClient
+from dida.protocols import links
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import No, Ok, Ping
 from dida.protocols.wire.reach import TryReach
-from tests.support.linked_nodes import LinkedNodes
+from dida.protocols.wire.runs import Cancel, Run
+from tests.support.linked_nodes import Host, LinkedNodes, address_of
 
 pytestmark = pytest.mark.slow
 
@@ -152,3 +157,38 @@ def test_every_node_is_a_witness(system):
         assert system.ask(id, TryReach("host-w1:1")) == Ok((), {"id": "w1", "role": "worker", "format": 0})
         assert system.ask(id, TryReach("host-w9:1")) == No()
         assert system.ask(id, TryReach("no address")).code == "bad-request"
+
+
+def test_a_worker_whose_new_connections_are_slow_is_kept(system, monkeypatch):
+    def slow_endpoint(reactor, host, port, original=links.endpoint, **options):
+        endpoint = original(reactor, host, port, **options)
+        if endpoint.link == ("w1", "sc1"):
+            connect = endpoint.connect
+            endpoint.connect = lambda factory: deferLater(system, 5, connect, factory)
+        return endpoint
+
+    monkeypatch.setattr(links, "endpoint", slow_endpoint)
+    for connection in list(system.ports[address_of("sc1")].connections):
+        connection.transport.abortConnection()
+    system.run(25)
+    assert system.nodes["sc1"].workers.there == {"w1", "w2"}
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_client_of_the_standby_changes_its_connection_only_for_a_referral(system, is_cut):
+    system.stop("w1")
+    system.stop("w2")
+    if is_cut:
+        system.cut("sc1", "sc2")
+    system.run(12)
+    run = system.ask("sc1", Run("x", ("A",), durable=True, delay=100)).words[0]
+
+    client = SchedulerClient(Host(system, "c"), lambda: address_of("sc2"))
+    result = Deferred.fromCoroutine(client.result(run, 25))
+    system.run(1)
+    Deferred.fromCoroutine(client.run("x", ["A"])).addErrback(lambda no_worker: None)
+    system.run(13)
+    system.result(Deferred.fromCoroutine(client.runs()))
+    system.ask("sc1", Cancel(run))
+    assert system.result(result).state == "failed"
+    client.stop()

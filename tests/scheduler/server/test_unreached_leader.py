@@ -94,7 +94,7 @@ def test_a_client_of_one_scheduler_follows_the_referral_until_the_leader_fails()
     talk = DirectConversation(lambda: Address.parse(STANDBY), lambda: 0.0)
     call = talk.ask_leader(ListQueues())
     asked = [next(call).address]
-    call.send(Error("unavailable", (), {"leader": LEADER}))
+    call.send(Error("unavailable", (), {"leader": LEADER, "referral": True}))
     asked.append(next(call).address)
     call.throw(Unreachable("refused"))
     asked.append(next(call).address)
@@ -103,4 +103,4 @@ def test_a_client_of_one_scheduler_follows_the_referral_until_the_leader_fails()
 
 def test_a_referral_keeps_the_doubt_about_a_request_that_may_have_arrived():
     refusal = Standby(TimedOut("no reply")).answer(ListQueues(deadline=1))
-    assert refusal.object == {IN_DOUBT: True, "leader": LEADER}
+    assert refusal.object == {IN_DOUBT: True, "leader": LEADER, "referral": True}
