@@ -260,7 +260,7 @@ RULES = {
     "a witness has entered no later view": (
         _witness(last_view=False),
         {},
-        ["13", "12@install.send", "13@flush.send", "23"],
+        ["13", "12@install.send", "restart 123", "13@flush.send", "23"],
         LOST,
     ),
     "an emptied volume is no witness": (_witness(folder=False), {}, ["13", "empty 3", "23"], LOST),
@@ -305,7 +305,7 @@ RULES = {
     "an abandoned witness takes its own state back": (
         ((Membership, "_is_abandoned_witness", lambda self, now: False),),
         {},
-        ["13", "12@install.send", "13@flush.send", "23"],
+        ["13", "12@install.send", "restart 123", "13@flush.send", "23"],
         STALLED,
     ),
 }
