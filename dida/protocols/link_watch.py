@@ -6,6 +6,7 @@ The rule is in `dida.base.link_outage`. Only a failure starts a round, so workin
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Any
 from weakref import WeakSet
 
@@ -72,6 +73,11 @@ class LinkWatch:
             self._suspects[address] = _Suspect(LinkOutage(now))
             self._examinations[address] = Deferred.fromCoroutine(self._examine(address))
             self._examinations[address].addBoth(self._forget, address)
+
+    def release(self, address: Address) -> None:
+        """Stop examining an address that is no longer needed after its next round, unless a node lives there."""
+        if address in self._suspects:
+            self._suspects[address].outage.failed_at = -inf
 
     def on_failure(self, link: ReconnectingClient) -> None:
         """Examine a link that has failed. A broken one loses its connection: TCP would be late to notice a repair."""

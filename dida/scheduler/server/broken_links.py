@@ -32,14 +32,20 @@ class SchedulerLinks:
         self._machine = machine
         self._workers = workers
         self._storage = storage
+        self._missing: set[Address] = set()
+        """The addresses of the workers that did not answer at the last tick."""
         storage.on_failure = self.watch.on_failure
         storage.on_delay = self._on_storage_delay
 
     def tick(self) -> None:
         """Examine the workers that do not answer. A silent one keeps its connection, and with that its steps."""
+        before, self._missing = self._missing, set()
         for worker in self._workers:
             if worker.silent or (worker.link.client is None and not worker.left):
                 self.watch.suspect(worker.address)
+                self._missing.add(worker.address)
+        for address in before - self._missing:
+            self.watch.release(address)
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status`."""
