@@ -76,6 +76,8 @@ class LinkNews(Struct, frozen=True):
     """The addresses that have long left the answering node's requests unanswered."""
     reached: dict[str, float] = {}
     """Those of the request's `unreached` that do answer this node, each with the seconds since it last has."""
+    stopping: bool = False
+    """True if the answering node is shutting down. Its `stop` may be unable to get through."""
 
 
 class Suspect(PeerMessage, frozen=True):

@@ -223,8 +223,8 @@ class Detection:
         """Note that `incarnation` is alive: a message came from it."""
         self.heard[incarnation] = now
         self._suspicions.pop(incarnation, None)
-        if len(self._listens) > 1 and self.is_hub(incarnation) and not self._halted:
-            # the hub: the silence of the others counts no more
+        if len(self._listens) > 1 and self.is_hub(incarnation) and not (self._halted or incarnation in self.gone):
+            # The hub judges the silence of the others again. For a dead one, only its next process has answered.
             self._listens = {incarnation: self._listens[incarnation]}
             self._suspicions.clear()
 
@@ -357,6 +357,8 @@ class Detection:
         news: dict[str, object] = {}
         if (report := self.links.report()) is not None:
             news["unreached"] = report
+        if report and self.context.leaves:
+            news["stopping"] = True
         if unreached and (ages := self.reach.reply_ages(unreached, now)):
             news["reached"] = ages
         return news
@@ -366,6 +368,8 @@ class Detection:
         self.reach.on_reply_ages(news.reached, now)
         if self.context.member(peer) is not None:
             self.links.on_report(peer, news.unreached)
+            if news.stopping:
+                self.context.stops.setdefault(peer, now)
 
     def on_ignored(self, incarnation: str, now: float) -> None:
         """Note a message of a shunned member. It keeps that member's report fresh, but does not end its silence."""
@@ -389,8 +393,29 @@ class Detection:
         late = [peer for peer, since in self._listens.items() if max(since, self._renewed_at.get(peer, since)) < limit]
         return [member for member in self.context.others() if member.component in late]
 
+    def unsuspected(self, now: float) -> list[Member]:
+        """Return the other members that are neither dead nor silent."""
+        timeout = self.context.config.ping_timeout
+        living = (member for member in self.context.others() if member.component not in self.gone)
+        return [member for member in living if self._silence(member.component, now) <= timeout]
+
+    def _is_replaced(self, member: Member) -> bool:
+        """Return True if a member is dead although its address answers, as it does after a restart."""
+        return member.component in self.gone and member.url not in self.reach.unreached
+
     def _review_links(self, now: float) -> None:
-        self.links.review({} if self.follows else self.heard_members(now), self._hub, now)
+        heard = {member: at for member, at in self.heard_members(now).items() if not self._is_replaced(member)}
+        if self._hub is None or not self.follows:
+            self.links.review(heard, self._hub, now)
+        elif self._halted:  # the hub is leaving, and only this node has all reports
+            self.links.review(heard, self.context.me, now)
+        elif self._hub not in heard:  # without their hub, all listen to all
+            self.links.review(heard, None, now)
+        elif self.links.needs_earlier_voters:  # the hub's own report may show that it has to leave
+            self.links.review(dict.fromkeys(self.unsuspected(now), heard[self._hub]), self._hub, now)
+        else:
+            self.links.review({}, self._hub, now)
+
         if self.context.incarnation in self.context.cut_off and self.context.serving:
             self.state.sender.hasten(self.state.log.have)  # the leader may be unable to fetch them
 

@@ -370,11 +370,14 @@ class Replica:
         self.detection.reach.on_reply(url, now)
 
     def _is_elsewhere(self, message: PeerMessage, reply: Reply) -> bool:
-        """Return True if the reply is from another group or, with `majority`, view. The member counts as silent."""
+        """Return True if the member counts as silent despite this reply.
+
+        That is so if it comes from another group, from a node without a view or, with `majority`, from another view.
+        """
         if isinstance(reply, Error) and reply.code == errors.BAD_REQUEST and "view" in reply.object:
             return True
         if not self.config.majority:
-            return False
+            return isinstance(reply, Error) and reply.code == OTHER_VIEW and "view" not in reply.object
         if isinstance(reply, Error):
             return reply.code == OTHER_VIEW
         return isinstance(message, Install) and message.installs.name != self.context.view_name

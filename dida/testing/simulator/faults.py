@@ -325,8 +325,6 @@ class Faults:
     @property
     def _drain(self) -> float:
         """While servers are being removed, the only member that stays may be one that cannot take over."""
-        if self.plan.links and self.plan.has_hub:
-            return SHORT_DRAIN
         return SHORT_DRAIN if self._needs_both or self.plan.resizes else DRAIN
 
     @property

@@ -12,7 +12,7 @@ from random import Random
 
 from dida.protocols.replication.quorums import is_quorum
 from dida.protocols.replication.views import votes_of
-from dida.testing.simulator.faults import SHORT_DRAIN, Faults
+from dida.testing.simulator.faults import Faults
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.outages import Outages
 from dida.testing.simulator.probes import Probes
@@ -76,8 +76,6 @@ class LastingLinks:
         cluster = self._cluster
         cluster.run(cluster.now + max(WORKING_FOR))
         deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
-        if self._plan.has_hub:
-            deadline += SHORT_DRAIN  # only the hub applies the rule, and it leads no change while it shuts down
         good_rounds = 0
         while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
             views = len(cluster.views)

@@ -158,10 +158,6 @@ class Plan:
         return self.outage < NEVER and self.majority and self.disks
 
     @property
-    def has_hub(self) -> bool:
-        return self.replicas > self.all_to_all
-
-    @property
     def allows_runs(self) -> bool:
         """False where two sides may go on, or where there may be no room for the records of runs."""
         return not (self.forks or self.max_memory or self.full < NEVER)

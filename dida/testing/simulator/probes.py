@@ -64,7 +64,10 @@ class Probes:
             self.ask(node, Read(next(iter(self._values)), deadline=DEADLINE), partial(_on_read, served))
             context = node.replica.context
             for key in self._values:
-                if context.view is not None and context.home(key).url == node.url:  # others would forward it there
+                if context.view is None:
+                    continue
+                home = context.home(key)
+                if home.url == node.url or home.component in context.stops:  # such a home takes only forwarded ones
                     self._swap(node, key, served)
         self._cluster.run(self._cluster.now + ROUND)
         return served == {"write", "read", *self._values}

@@ -30,3 +30,8 @@ def test_a_seed_fails_if_a_pause_is_taken_for_a_broken_link(monkeypatch):
     monkeypatch.setattr(Reach, "on_failure", lambda reach, url, now: reach.broken.add(url))
     plan = plan_of(0, SMALL | {"partitions": "no", "pause": "0.5", "runs": "0", "durable": "0"})
     assert "a link that is not broken" in " ".join(Simulation(0, plan=plan).run())
+
+
+@pytest.mark.slow
+def test_a_leader_goes_on_without_members_that_stepped_down_for_a_node_that_it_cannot_hear():
+    assert Simulation(2701437).run() == []

@@ -15,22 +15,30 @@ MAX_ENDS = 16
 def left_out(links: frozenset[Link], hub: int | None = None) -> frozenset[int]:
     """Return the fewest nodes without which no link remains. Lower numbers stay in a tie, and a hub always does."""
     out = frozenset[int]() if hub is None else _partners(hub, links)
-    links = _without(out, links)
+    return out | alternatives(_without(out, links))[0]
+
+
+def alternatives(links: frozenset[Link]) -> list[frozenset[int]]:
+    """Return sets of nodes without which no link remains, the best first. All minimal ones are among them."""
+    return sorted(_covers(_considered(links)), key=len)
+
+
+def _considered(links: frozenset[Link]) -> frozenset[Link]:
     ends: set[int] = set()
     for link in sorted(links, key=sorted):
         if len(ends | link) <= MAX_ENDS:
             ends |= link
-    return out | _smallest_cover(frozenset(filter(ends.issuperset, links)))
+    return frozenset(filter(ends.issuperset, links))
 
 
-@lru_cache(maxsize=1024)
-def _smallest_cover(links: frozenset[Link]) -> frozenset[int]:
+@lru_cache(maxsize=128)
+def _covers(links: frozenset[Link]) -> tuple[frozenset[int], ...]:
     """Either the lowest node stays, and all its partners go, or it goes itself."""
     if not links:
-        return frozenset()
+        return (frozenset(),)
     lowest = min(chain(*links))
     choices = (_partners(lowest, links), frozenset({lowest}))
-    return min((out | _smallest_cover(_without(out, links)) for out in choices), key=len)
+    return tuple(out | rest for out in choices for rest in _covers(_without(out, links)))
 
 
 def _partners(node: int, links: frozenset[Link]) -> frozenset[int]:

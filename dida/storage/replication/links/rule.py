@@ -17,9 +17,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from attrs import Factory, define
 
-from dida.protocols.replication.views import Member
+from dida.protocols.replication.quorums import is_quorum
+from dida.protocols.replication.views import Member, votes_of
 from dida.storage.replication.base.context import ReplicaContext
-from dida.storage.replication.links.choice import left_out
+from dida.storage.replication.links.choice import alternatives, left_out
 from dida.storage.replication.links.reach import UNREACHED_TIMEOUTS, Reach
 
 Report = tuple[str, ...] | None
@@ -82,6 +83,8 @@ class LinkRule:
         if not context.leaves:  # a change would wait in vain for an unreached member that is shutting down
             unreached = self._unreached_by(context.me)
             choice |= {member.component for member in heard if member.url in unreached} & context.stops.keys()
+        if hub is not None and hub.component not in (context.incarnation, *choice):
+            choice = frozenset()  # a hub that stays decides alone
 
         if choice != self._choice:
             self._choice, self._chosen_at = choice, now
@@ -97,17 +100,29 @@ class LinkRule:
         return [(one, by_url[url]) for one in members for url in self._unreached_by(one) if url in by_url]
 
     def _choose(self, members: Sequence[Member], hub: Member | None) -> frozenset[str]:
-        """In a large view only the hub has all reports, so it must stay to act on them."""
+        """In a large view only the hub has all reports, so it stays to act on them if a quorum permits that."""
         links = self._links_among(members)
         ends = frozenset(frozenset((one.replica, other.replica)) for one, other in links if one is not other)
         if not ends:
             return frozenset()
 
         out = left_out(ends, None if hub is None else hub.replica)
+        if self.needs_earlier_voters and not self._leaves_quorum(members, out):
+            out = next((other for other in alternatives(ends) if self._leaves_quorum(members, other)), out)
         leader = min((member for member in members if member.replica not in out), key=lambda member: member.replica)
         if leader is not self.context.me and leader.component not in self._reports:
             return frozenset()  # an earlier release would not take the lead
         return frozenset(member.component for member in members if member.replica in out)
+
+    @property
+    def needs_earlier_voters(self) -> bool:
+        """True if a change needs a quorum of an earlier view too. The largest connected set may not have that."""
+        return self.context.config.majority and not self.context.complete
+
+    def _leaves_quorum(self, members: Iterable[Member], out: Collection[int]) -> bool:
+        assert self.context.view is not None
+        staying = (member for member in members if member.replica not in out)
+        return is_quorum(votes_of(staying), self.context.view.voters(self.context.complete))
 
     def _has_held(self, spoken_at: Iterable[float], now: float) -> bool:
         """Return True once all have had time to take a report back, and none of them is merely paused."""

@@ -18,8 +18,9 @@ from dida.base.timestamps import covers
 from dida.errors import BAD_REQUEST, UNAVAILABLE, UserError
 from dida.protocols.replication.peers import PeerMessage
 from dida.protocols.replication.pings import Heartbeat
+from dida.protocols.replication.quorums import is_quorum
 from dida.protocols.replication.records import Record
-from dida.protocols.replication.views import NO_VIEW, Heard, Install, Join, Load, Member, Rank, View
+from dida.protocols.replication.views import NO_VIEW, Heard, Install, Join, Load, Member, Rank, View, votes_of
 from dida.protocols.wire.messages import Error, Ok, Reply
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.entries import Copied
@@ -429,7 +430,8 @@ class Joining:
         is_barred = self.detection.links.bars(member, request.unreached, self.detection.heard_members(now))
         # A returning voter may be needed for a quorum, but it can vote only if this node reaches it.
         is_voter = returns and former_self is not None and member.url not in reach.broken
-        if (request.full or is_barred or self._is_too_slow(request, view)) and not is_voter:
+        must_wait = (request.full or is_barred or self._is_too_slow(request, view)) and not is_voter
+        if must_wait or (is_voter and self._would_stall_again(request, view, now)):
             self.joiners.drop(member.url)
             return
         joiner = self.joiners.add(request, now)
@@ -441,6 +443,18 @@ class Joining:
             table = self.state.table
             if member.component not in table.known:
                 table.add_joiner(member.component, table.synced_at(former_self.component))
+
+    def _would_stall_again(self, request: Join, view: View, now: float) -> bool:
+        """Return True if a voter's broken link has kept this view from serving, and the others need no vote of it.
+
+        With that node, the next view would not serve either, and it would step down again before the rule applies.
+        """
+        if not self.detection.links.needs_earlier_voters:
+            return False
+        others = [member for member in self.detection.unsuspected(now) if member.replica != request.member.replica]
+        if not self.detection.links.bars(request.member, request.unreached, others):
+            return False
+        return is_quorum(votes_of((self.context.me, *others)), view.voters(False))
 
     def _is_too_slow(self, request: Join, view: View) -> bool:
         staying = sum(not self.context.rank(member.component) for member in view.members)
