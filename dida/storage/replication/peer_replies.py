@@ -90,7 +90,8 @@ class PeerReplies:
                 have = grammar.structure(ok.object, Has).have if ok is not None else None
                 self.membership.joining.joiners.on_gossiped(peer, message, have, isinstance(reply, Error))
             case Gossip():
-                have = grammar.structure(ok.object, Has).have if ok is not None and in_force else None
+                has = grammar.structure(ok.object, Has) if ok is not None and in_force else None
+                have = has.have if has is not None and has.component in ("", peer) else None
                 self.state.on_gossiped(peer, have, now)
             case FenceRun():
                 self.fences.on_fenced(peer, message, reply if in_force else None, now)

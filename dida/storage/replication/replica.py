@@ -275,7 +275,9 @@ class Replica:
             case Fetch() if self.context.view is None and message.view == self.context.recovered_view != "":
                 reply = self.state.on_fetch(message, now)
             case Gossip() if self.joining.has_snapshot_of(message.sender, message.view):
-                reply = self.state.on_gossip(message, now)
+                # It may be meant for this node's dead predecessor, for which a joiner's copy must not count.
+                has = self.state.on_gossip(message, now).object
+                reply = Ok((), {**has, "component": self.context.incarnation})
             case _ if not same_view or member is None:
                 reply = self.context.other_view()
             case Fetch():

@@ -85,6 +85,9 @@ class Joining:
     """The keys of recovered updates that no other node may have, or None if there are many."""
     _urls: dict[str, str] = Factory(dict)
     """The nodes that this one has met, each with the view from which it last sent a probe, if any."""
+    _losing_side: set[str] = Factory(set)
+    """The rest of the view that this node has left for a side with updates. They are not asked while that side is
+    taking it in, since two views with a common member are no rivals, and rank alone would decide between them."""
     _probed: float = -FOREVER
     _told: str = ""
     """The view in force at the node that answered last."""
@@ -166,6 +169,7 @@ class Joining:
         self.is_stalled = False
         self.joiners.clear()
         self._requests.clear()
+        self._losing_side.clear()
 
     def forget(self) -> None:
         """Begin again as a new incarnation, in no view."""
@@ -246,8 +250,13 @@ class Joining:
             self._probed = now
             request = replace(self.request(), view_age=self._view_age(now))
             urls, present = self._addresses(), self.present(now)
-            if self.kept_running and sides.gives_way(request, present):
+            if self.kept_running and request.recovered is not None and sides.gives_way(request, present):
                 urls = [each.member.url for each in present]  # the rest of its view would take it in again
+                self._losing_side = {member.url for member in request.recovered.members}.difference(urls)
+            elif now - self.wanted_at < self.context.config.ping_timeout:
+                urls = [url for url in urls if url not in self._losing_side]
+            else:
+                self._losing_side.clear()
             for url in urls:
                 self.context.out.append(Send(url, "", request, self.context.config.call_timeout))
 
