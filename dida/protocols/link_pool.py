@@ -7,6 +7,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
+from dida.protocols.barrier import Barrier
 from dida.protocols.links import LinkListener, LinkRecorder, ReconnectingClient, Taker
 from dida.protocols.tls import peer_of
 from dida.protocols.wire.messages import Reply, Request
@@ -18,12 +19,15 @@ MAX_LINKS = 256
 class ConnectionPool(LinkListener):
     """A table of links. A node that can't be reached keeps no link: the next request makes a new one."""
 
-    def __init__(self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None) -> None:
-        """`max_sent` and `recorder` are those of each `ReconnectingClient`."""
+    def __init__(
+        self, reactor: Any, max_sent: int = 0, recorder: LinkRecorder | None = None, barrier: Barrier | None = None
+    ) -> None:
+        """`max_sent`, `recorder` and `barrier` are those of each `ReconnectingClient`."""
         self.on_failure: Callable[[ReconnectingClient], None] = lambda link: None
         """Called when a link has no connection, or lets a request time out."""
         self._reactor = reactor
         self._recorder = recorder
+        self._barrier = barrier
         self._max_sent = max_sent
         self._links: dict[tuple[str, int], ReconnectingClient] = {}
 
@@ -50,7 +54,9 @@ class ConnectionPool(LinkListener):
     def _link(self, address: tuple[str, int]) -> ReconnectingClient:
         link = self._links.pop(address, None)
         if link is None:
-            link = ReconnectingClient(self._reactor, *address, self, max_sent=self._max_sent, recorder=self._recorder)
+            link = ReconnectingClient(
+                self._reactor, *address, self, max_sent=self._max_sent, recorder=self._recorder, barrier=self._barrier
+            )
             if len(self._links) >= MAX_LINKS:
                 self._links.pop(next(iter(self._links))).stop()
         self._links[address] = link  # the most recently used one is the last

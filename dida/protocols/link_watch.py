@@ -48,7 +48,7 @@ class LinkWatch:
     def __init__(
         self, reactor: Any, me: NodeAddress, others: Callable[[], Iterable[Address]], recorder: Recorder
     ) -> None:
-        self.witness = Witness(reactor)
+        self.witness = Witness(reactor, recorder.barrier)
         self._reactor = reactor
         self._me = me
         self._others = others

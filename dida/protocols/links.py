@@ -29,8 +29,10 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from dida import errors
+from dida.base.addresses import Address
 from dida.base.permissions import Permission
 from dida.errors import DidaError, SpeaksHttp, Unavailable, Unreachable
+from dida.protocols.barrier import Barrier, HeldBytes
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import ClientService
 from dida.protocols.tls import auth_for, close, endpoint, mine
@@ -125,7 +127,8 @@ class LineClient(Protocol):
     def connectionMade(self) -> None:
         self._open = True
         tune(self.transport)
-        self._writer = Writer(self.transport)
+        self._socket_writer = Writer(self.transport)
+        self._writer: Writer | HeldBytes = self._socket_writer
         self._listener.on_made(self)
 
     def ask(self, request: Request, timeout: float) -> Deferred[Reply]:
@@ -193,6 +196,29 @@ class LineClient(Protocol):
     def _flush(self) -> None:
         self._flush_call = None
         self.flush()
+
+    # --- cuts -----------------------------------------------------------------------------------
+
+    @property
+    def is_held(self) -> bool:
+        """True while a cut lets nothing pass."""
+        return self._writer is not self._socket_writer
+
+    def hold(self) -> None:
+        """Stop writing and reading. Deadlines pass as usual."""
+        if self._open and not self.is_held:
+            self.flush()
+            self._writer = HeldBytes(lambda: self._give_up("a cut has held too many bytes"))
+            cast(Any, self.transport).pauseProducing()
+
+    def release(self) -> None:
+        """Send what was held, and read again. A connection that is closing loses it."""
+        held = self._writer
+        if isinstance(held, HeldBytes) and self._open and self._cut is None:
+            self._writer = self._socket_writer
+            if held.data:
+                self._writer.write(bytes(held.data))
+            cast(Any, self.transport).resumeProducing()
 
     # --- lines that requests share --------------------------------------------------------------
 
@@ -399,6 +425,23 @@ class _Told:
         return failure
 
 
+@implementer(IStreamClientEndpoint)
+class _BehindBarrier:
+    """An endpoint whose attempts wait during a cut, and time out if it lasts."""
+
+    def __init__(self, endpoint: Any, clock: IReactorTime, barrier: Barrier, address: Address) -> None:
+        self._endpoint = endpoint
+        self._clock = clock
+        self._barrier = barrier
+        self._address = address
+
+    def connect(self, protocolFactory: Any) -> Deferred[Any]:
+        opened = succeed(None)
+        if self._barrier.blocks(self._address):
+            opened = self._barrier.until_open(self._address).addTimeout(CONNECT_TIMEOUT, self._clock)
+        return opened.addCallback(lambda _: self._endpoint.connect(protocolFactory))
+
+
 class _QuietClientService(ClientService):
     """A ClientService that logs nothing: it logs every attempt, and the owner of the link logs what matters."""
 
@@ -439,6 +482,7 @@ class LinkRecorder(typing.Protocol):
     """What a link needs of `dida.protocols.monitor.recorder`."""
 
     is_on: bool
+    barrier: Barrier
 
     def tap(self, address: str) -> LinkTap:
         """Return the way by which a link to HOST:PORT sends requests while `is_on`."""
@@ -472,8 +516,12 @@ class ReconnectingClient(LineClientListener):
         greeting: Request | None = None,
         max_sent: int = 0,
         recorder: LinkRecorder | None = None,
+        barrier: Barrier | None = None,
     ) -> None:
-        """`max_sent`: as for a `LineClient`. `recorder` shows the requests to the monitors of the sending node."""
+        """`max_sent`: as for a `LineClient`. `recorder` shows the requests to the monitors of the sending node.
+
+        A node's link obeys the `barrier` of that node, which is by default its recorder's. A client's has none.
+        """
         self.clock: IReactorTime = steady(reactor)
         self.host, self.port = host, port
         self.address = f"{host}:{port}"
@@ -484,9 +532,12 @@ class ReconnectingClient(LineClientListener):
         self._stopped = False
         self._broke = False
         there = endpoint(reactor, host, port, timeout=CONNECT_TIMEOUT, attemptDelay=ATTEMPT_DELAY)
-        told = _Told(there, self.clock, lambda tried: listener.on_refused(self, tried))
+        there = _Told(there, self.clock, lambda tried: listener.on_refused(self, tried))
+        self._barrier = barrier if recorder is None else recorder.barrier
+        if self._barrier is not None:
+            there = _BehindBarrier(there, self.clock, self._barrier, Address(host, port))
         self._service = _QuietClientService(
-            cast(Any, told),
+            there,
             cast(Any, _LineClientFactory(lambda: LineClient(self.clock, self, max_sent=max_sent))),
             retryPolicy=self._retry,
             clock=reactor,
@@ -575,6 +626,8 @@ class ReconnectingClient(LineClientListener):
 
     def on_made(self, client: LineClient) -> None:
         self.client = client
+        if self._barrier is not None:
+            self._barrier.add(client, Address(self.host, self.port))
         if self._greeting is not None:
             greeting = self._greeting
             if isinstance(greeting, Auth):
@@ -583,6 +636,8 @@ class ReconnectingClient(LineClientListener):
         self._listener.on_up(self)
 
     def on_lost(self, client: LineClient) -> None:
+        if self._barrier is not None:
+            self._barrier.remove(client)
         if self.client is client:
             self.client = None
             self._broke = True

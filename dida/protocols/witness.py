@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from dida.base.addresses import Address
 from dida.base.link_outage import WITNESS_TIMEOUT
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
+from dida.protocols.barrier import Barrier
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import No, Ok, Reply, Request, Status
@@ -22,7 +23,8 @@ MAX_TRIES = 16
 class Witness:
     """A new connection has no queue of requests, and does not wait for TCP to retransmit after a repair."""
 
-    def __init__(self, reactor: Any) -> None:
+    def __init__(self, reactor: Any, barrier: Barrier | None = None) -> None:
+        self._barrier = barrier
         self._reactor = reactor
         self._links: set[ReconnectingClient] = set()
 
@@ -33,7 +35,7 @@ class Witness:
 
     def ask(self, to: Address, request: Request, timeout: float) -> Deferred[Reply | DidaError]:
         """Return the reply to a request, or the reason why there is none."""
-        link = ReconnectingClient(self._reactor, to.host, to.port)
+        link = ReconnectingClient(self._reactor, to.host, to.port, barrier=self._barrier)
         outcome: Deferred[Reply | DidaError] = Deferred()
 
         def take(came: Reply | DidaError) -> None:

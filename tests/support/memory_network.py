@@ -22,9 +22,19 @@ class Pipe(StringTransport):
         self.network = network
         self.protocol = protocol
         self.other = None
+        self.unread = deque()
 
     def write(self, data):
-        self.network.pending.append(lambda: self.connected and self.other.protocol.dataReceived(data))
+        self.network.pending.append(lambda: self.other.receive(data))
+
+    def receive(self, *chunks):
+        self.unread += chunks
+        while self.unread and self.connected and self.producerState != "paused":
+            self.protocol.dataReceived(self.unread.popleft())
+
+    def resumeProducing(self):
+        super().resumeProducing()
+        self.network.pending.append(self.receive)
 
     def loseConnection(self):
         self.network.pending.append(self._close)

@@ -127,6 +127,7 @@ def protected(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Protected]:
         ("forget s", "runner"),
         ("slow 0", "admin"),
         ("monitor", "admin"),
+        ("cut", "admin"),
         ("crash-at nowhere", "admin"),
     ],
 )

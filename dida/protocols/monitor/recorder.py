@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 
 from dida import errors
 from dida.errors import DidaError, Unreachable
+from dida.protocols.barrier import Barrier
 from dida.protocols.clock import time_of_day
 from dida.protocols.lines import Answer, LateReply, LineServer
 from dida.protocols.links import CONNECT_TIMEOUT, LineClient, Taker
@@ -29,6 +30,7 @@ from dida.protocols.monitor.meaning import Meaning, Meanings, printable, routine
 from dida.protocols.monitor.names import MAX_NAMES, Names
 from dida.protocols.wire.messages import Error, Ok, Reply, Request
 from dida.protocols.wire.monitor import (
+    BLOCKED,
     CLIENT,
     CRASH,
     NOTE,
@@ -70,6 +72,8 @@ class Recorder:
         self._is_dying = False
         """True if the node is about to die, and serves nobody but its monitors."""
         self.audience = Audience(clock, self._on_topics)
+        self.barrier = Barrier()
+        """What cuts have blocked. The node's links get it from here."""
         self._names = names
         self._meanings = meanings
         self._main_topic = main_topic
@@ -178,14 +182,16 @@ class Recorder:
         """Return the way by which a connection to HOST:PORT sends requests while the node is monitored."""
         return Tap(self, address)
 
-    def on_sent(self, address: str, request: Request, message: str | None) -> Exchange | None:
+    def on_sent(self, address: str, request: Request, message: str | None, is_held: bool = False) -> Exchange | None:
         """Record a request to the node at HOST:PORT. Without a `message`, it could not be sent."""
         try:
             meaning = self._meanings.get(type(request), routine)(request)
             if meaning.receiver:
                 self._names.add(address, meaning.receiver)
             exchange = Exchange(meaning, self.id, printable(self._names.of_address(address)), message or "")
-            if message is not None:
+            if is_held:
+                self._on_request(exchange._replace(message=""), BLOCKED)
+            elif message is not None:
                 self._on_request(exchange)
         except Exception:  # noqa: BLE001 - no bug in a monitor affects a request
             self._on_bug()
@@ -194,11 +200,11 @@ class Recorder:
 
     # --- both -----------------------------------------------------------------------------------
 
-    def _on_request(self, exchange: Exchange) -> None:
+    def _on_request(self, exchange: Exchange, kind: str = REQUEST) -> None:
         meaning, sender, receiver, message = exchange
         now = time_of_day()
         for line in meaning.lines:
-            self.audience.publish(Event(now, meaning.topic, REQUEST, sender, receiver, printable(line), message))
+            self.audience.publish(Event(now, meaning.topic, kind, sender, receiver, printable(line), message))
 
     def on_outcome(self, exchange: Exchange, outcome: Reply | DidaError) -> None:
         """Record the reply to a request, or the reason why its sender has got none."""
@@ -211,6 +217,8 @@ class Recorder:
                 topic = VIEWS
             if isinstance(outcome, DidaError):
                 event = Event(time_of_day(), topic, NOTE, sender, "", printable(_silence(exchange, outcome)))
+            elif sender in self.barrier.ids:
+                event = Event(time_of_day(), topic, BLOCKED, receiver, sender, printable(meaning.of_reply(outcome)))
             else:
                 text = meaning.of_reply(outcome)
                 if topic != meaning.topic:
@@ -287,7 +295,7 @@ class Tap:
             take(outcome)
 
         if tag := client.send(request, timeout, record_and_take):
-            exchange = self.recorder.on_sent(self._address, request, f"{self._link}.{tag}")
+            exchange = self.recorder.on_sent(self._address, request, f"{self._link}.{tag}", client.is_held)
 
     def on_unsent(self, request: Request, problem: DidaError) -> None:
         """Record that a request could not be sent."""

@@ -14,6 +14,8 @@ TOPICS = RECORDS, GOSSIP, COMMIT, VIEWS, RUNS, PINGS = "records", "gossip", "com
 DEFAULT_TOPICS = frozenset(TOPICS) - {PINGS}
 
 REQUEST, REPLY = "request", "reply"
+BLOCKED = "blocked"
+"""The kind of a message that a cut holds. Its receiver reports it anew if it arrives."""
 NOTE, NEW_VIEW, CRASH = "note", "view", "crash"
 """The kinds of events that happen at one node."""
 
@@ -73,7 +75,7 @@ class Event(Struct, frozen=True, omit_defaults=True, gc=False):
     kind: str
     sender: str
     receiver: str
-    """Empty unless the event is a request or a reply."""
+    """Empty unless the event is a message."""
     text: str
     """What it means, for people."""
     message: str = ""

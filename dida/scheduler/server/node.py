@@ -21,8 +21,9 @@ from dida.base.metrics import Metric, counter, gauge
 from dida.client.storage.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.protocols.clock import time_of_day
+from dida.protocols.cuts import Cuts
 from dida.protocols.deadlines import Deadlines
-from dida.protocols.lines import Answer, ok
+from dida.protocols.lines import Answer, LineServer, ok
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.monitor.names import Names
 from dida.protocols.monitor.recorder import Recorder
@@ -40,6 +41,7 @@ from dida.protocols.wire.chains import (
     ReportTo,
 )
 from dida.protocols.wire.cluster import ClusterSettings
+from dida.protocols.wire.cuts import Cut
 from dida.protocols.wire.declarations import CODE_IS_DEPLOYED, HAS_DEPLOYMENT
 from dida.protocols.wire.deployments import ListDeployments
 from dida.protocols.wire.messages import NODE, Debug, Ok, Reply, Request, Status, System, vocabulary
@@ -99,7 +101,7 @@ _log = Logger("dida.scheduler.node")
 class SchedulerNode(ClientVerbs):
     """The scheduler. `start_deadline`: time-out for a declared worker to come, in seconds."""
 
-    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, *SCHEDULER, TryReach)
+    vocabulary: Mapping[str, type[Request]] = vocabulary(*NODE, *MONITORING, Cut, *SCHEDULER, TryReach)
 
     def __init__(
         self,
@@ -129,6 +131,7 @@ class SchedulerNode(ClientVerbs):
         self.runs = runs
         self.max_line = max_line
         self.recorder = Recorder(reactor, me.id, Names(lambda: self.cmd_system(System())), MEANINGS, RUNS)
+        self._cuts = Cuts(reactor, me.id, self.recorder.barrier)
         self.storage_client = StorageClient(reactor, storage, on_change=self._storage_changed, recorder=self.recorder)
         report = ReportTo(str(me.address), life=runs.incarnation)
         self.workers = Workers(
@@ -209,6 +212,7 @@ class SchedulerNode(ClientVerbs):
         if self._ticking.running:
             self._ticking.stop()
         self._trends.sample(None, time_of_day())
+        self._cuts.stop()
         self._broken_links.watch.stop()
         self.machine.stop()
         self.driver.stop()
@@ -258,6 +262,11 @@ class SchedulerNode(ClientVerbs):
     def cmd_reach(self, request: TryReach) -> Answer:
         return self._broken_links.watch.witness.answer(request)
 
+    def peer_request(self, request: Request, connection: LineServer) -> Answer:
+        if isinstance(request, Cut):
+            return self._cuts.serve(request, connection)
+        return super().peer_request(request, connection)
+
     def cmd_system(self, request: System) -> Ok:
         workers = [NodeAddress(worker.id, worker.address) for worker in self.workers if worker.there]
         return whole(self.storage_client.replicas.living, self.election.schedulers, workers)
@@ -306,6 +315,8 @@ class SchedulerNode(ClientVerbs):
         if self.machine.term is not None and (late := self.workers.late_reporters):
             problem = f"durable runs are waiting for {', '.join(late[:MAX_NAMED])} to report to the new leader"
             members["problems"] = [*members.get("problems", ()), f"{problem}: check the load and the network"]
+        if cuts := self._cuts.problems():
+            members["problems"] = [*cuts, *members.get("problems", ())]
         return members
 
     def _needs_workers(self) -> bool:

@@ -18,6 +18,7 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, StorageAddress
 from dida.base.metrics import Metric, counter, gauge
+from dida.protocols.cuts import Cuts
 from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
 from dida.protocols.monitor import records
@@ -30,6 +31,7 @@ from dida.protocols.replication.peers import INTRODUCTIONS, Vouch
 from dida.protocols.replication.views import Member
 from dida.protocols.wire.backups import BackupRecords
 from dida.protocols.wire.cluster import ClusterSettings
+from dida.protocols.wire.cuts import Cut
 from dida.protocols.wire.messages import (
     NODE,
     Debug,
@@ -79,7 +81,8 @@ class StorageNode(NodeCommands):
     """One replica and its connections."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(
-        *NODE, *MONITORING, TryReach, CrashAt, Slow, *Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER
+        *(*NODE, *MONITORING, Cut, TryReach, CrashAt, Slow),
+        *(*Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER),
     )
 
     def __init__(
@@ -101,7 +104,6 @@ class StorageNode(NodeCommands):
         self._reactor = reactor
         self._die = die
         self._debug = debug
-        self._witness = Witness(reactor)
         self._schedulers = Schedulers()
         self._gone: set[Token] = set()
         """Requests of clients that are gone."""
@@ -117,6 +119,8 @@ class StorageNode(NodeCommands):
         meanings = {**records.MEANINGS, **Replication(names).meanings}
         self.recorder: Recorder = Recorder(reactor, me.id, names, meanings, RECORDS)
         self._faults = Faults(failpoints or Failpoints(()), self.recorder)
+        self._cuts = Cuts(reactor, me.id, self.recorder.barrier)
+        self._witness = Witness(reactor, self.recorder.barrier)
         self._peers = Peers(reactor, self.replica, self._turn, named, self._faults, self.recorder)
         if self._disk is not None:
             self._disk.on_synced = self._on_synced
@@ -209,6 +213,7 @@ class StorageNode(NodeCommands):
     def stop(self) -> Deferred[None] | None:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
+        self._cuts.stop()
         self._peers.stop()
         self._witness.stop()
         if self._disk is not None:
@@ -328,7 +333,7 @@ class StorageNode(NodeCommands):
         if (speeds := self.replica.context.speeds).is_alarming:
             disk["disk"] |= {"slow": speeds.longest, "left_out": speeds.is_slow}
         status = self.replica.status(now)
-        problems = [*self._discarded.problems(), *status.get("problems", ())]
+        problems = [*self._cuts.problems(), *self._discarded.problems(), *status.get("problems", ())]
         if self._disk is not None and self.replica.context.view is not None:
             problems += self._disk.problems(self.replica.state.store.bytes)
         if problems:
@@ -375,6 +380,8 @@ class StorageNode(NodeCommands):
         return self._peers.vouch(request)
 
     def peer_request(self, request: Any, connection: LineServer) -> LineAnswer:
+        if type(request) is Cut:
+            return self._cuts.serve(request, connection)
         if type(request) is CrashAt:
             return self._faults.arm(request, connection)
         return self._peers.on_request(request, connection)

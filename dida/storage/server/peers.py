@@ -63,7 +63,7 @@ class Peers:
         self._links: dict[str, ReconnectingClient] = {}
         self._accepted: dict[str, LineClient | None] = {}
         """The connection on which each peer has last taken a request."""
-        self._vouchers = ConnectionPool(reactor)
+        self._vouchers = ConnectionPool(reactor, barrier=recorder.barrier)
 
     def stop(self) -> None:
         """Close all connections."""

@@ -1,0 +1,91 @@
+"""Makes some addresses unreachable for one node's own connections, as a firewall that drops packets would.
+
+Every connection between two nodes is made by one of them. So if both stop writing and reading on their own, nothing
+passes in either direction, and clients are not affected. Nothing is ever refused, since that would suggest a death.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from twisted.internet.defer import Deferred
+
+from dida.base.addresses import Address, NodeAddress
+
+MAX_HELD = 16 * 2**20
+"""The most bytes that wait on one connection. Beyond that it breaks, as one does that TCP has given up."""
+
+
+class Holdable(Protocol):
+    """What a barrier needs of a `LineClient`."""
+
+    def hold(self) -> None: ...
+
+    def release(self) -> None: ...
+
+
+class HeldBytes:
+    """Takes the place of a connection's writer during a cut."""
+
+    def __init__(self, on_overflow: Callable[[], None]) -> None:
+        self.data = bytearray()
+        self._on_overflow = on_overflow
+
+    def write(self, data: bytes) -> None:
+        """Keep bytes, after all that were written before."""
+        if len(self.data) + len(data) > MAX_HELD:
+            self._on_overflow()
+        else:
+            self.data += data
+
+
+def place_of(address: Address) -> Address:
+    """Return the address with one name for all names of this machine."""
+    return Address(address.machine, address.port)
+
+
+class Barrier:
+    """The nodes from which one node is cut off, and all the connections that it has made."""
+
+    def __init__(self) -> None:
+        self.ids: frozenset[str] = frozenset()
+        self.connections: dict[Holdable, Address] = {}
+        self._places: frozenset[Address] = frozenset()
+        self._attempts: dict[Deferred[None], Address] = {}
+
+    def blocks(self, address: Address) -> bool:
+        """Return True if nothing may pass to or from that address."""
+        return place_of(address) in self._places
+
+    def until_open(self, address: Address) -> Deferred[None]:
+        """Return a Deferred that fires when an address is no longer blocked. The caller limits the wait."""
+        attempt: Deferred[None] = Deferred(self._attempts.__delitem__)
+        self._attempts[attempt] = address
+        return attempt
+
+    def add(self, connection: Holdable, address: Address) -> None:
+        """Follow a new connection, which may have been begun before the cut."""
+        self.connections[connection] = address
+        if self.blocks(address):
+            connection.hold()
+
+    def remove(self, connection: Holdable) -> None:
+        """Forget a connection that has ended."""
+        self.connections.pop(connection, None)
+
+    def block(self, nodes: Iterable[NodeAddress]) -> None:
+        """Block exactly these nodes from now on."""
+        nodes = list(nodes)
+        self.ids = frozenset(node.id for node in nodes)
+        self._places = frozenset(place_of(node.address) for node in nodes)
+
+        for connection, address in list(self.connections.items()):
+            if self.blocks(address):
+                connection.hold()
+            else:
+                connection.release()
+
+        for attempt, address in list(self._attempts.items()):
+            if not self.blocks(address) and self._attempts.pop(attempt, None):
+                attempt.callback(None)

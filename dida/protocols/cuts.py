@@ -1,0 +1,97 @@
+"""A node's side of `cut`: who has asked for which cut, and when each ends. `dida.protocols.barrier` holds the bytes."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, cast
+
+from attrs import define
+from msgspec.structs import asdict
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from dida.base.addresses import NodeAddress
+from dida.errors import BadRequest, UserError
+from dida.protocols.barrier import Barrier
+from dida.protocols.lines import LineServer
+from dida.protocols.wire.cuts import LIFETIME, Cut, Links
+from dida.protocols.wire.messages import Ok
+
+_log = Logger("dida.cuts")
+
+
+@define
+class _Lease:
+    nodes: list[NodeAddress]
+    seconds_left: int = LIFETIME
+    """It is counted down by ticks, because a node that was paused has yet to read the renewals."""
+
+
+class Cuts:
+    """The cuts of the node `id`, each of which belongs to one connection."""
+
+    def __init__(self, clock: IReactorTime, id: str, barrier: Barrier) -> None:
+        self._id = id
+        self._barrier = barrier
+        self._leases: dict[LineServer, _Lease] = {}
+        self._ticking = LoopingCall(self._tick)
+        self._ticking.clock = clock
+
+    def serve(self, request: Cut, connection: LineServer) -> Ok:
+        """Replace the cut of a connection. Raises BadRequest."""
+        try:
+            nodes = [NodeAddress.parse(text) for text in request.node]
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        if any(node.id == self._id for node in nodes):
+            raise BadRequest(f"{self._id} cannot be cut from itself: name only other nodes")
+
+        self._leases.pop(connection, None)
+        if nodes and not connection.is_half_closed:
+            self._leases[connection] = _Lease(nodes)
+            connection.on_gone = partial(self._end, connection, "its console has disconnected")
+        self._apply("it was healed")
+
+        urls = sorted({str(address) for address in self._barrier.connections.values()})
+        return Ok((), asdict(Links(tuple(urls))))
+
+    def problems(self) -> list[str]:
+        """Return what makes the status `degraded`."""
+        if not self._barrier.ids:
+            return []
+        return [f"a console has cut {self._id} from {_listed(self._barrier.ids)}: type heal there, or end it"]
+
+    def stop(self) -> None:
+        """Stay cut while the connections close, so that what was held ends with the process."""
+        self._leases.clear()
+        if self._ticking.running:
+            self._ticking.stop()
+
+    def _tick(self) -> None:
+        for connection, lease in list(self._leases.items()):
+            lease.seconds_left -= 1
+            if lease.seconds_left <= 0:
+                self._end(connection, f"it was not renewed for {LIFETIME} s")
+                cast(Any, connection.transport).abortConnection()  # a late renewal would hide the gap
+
+    def _end(self, connection: LineServer, reason: str) -> None:
+        if self._leases.pop(connection, None) is not None:
+            self._apply(reason)
+
+    def _apply(self, reason_for_ends: str) -> None:
+        before = self._barrier.ids
+        self._barrier.block(node for lease in self._leases.values() for node in lease.nodes)
+        if added := self._barrier.ids - before:
+            _log.warn("a console has cut this node from {ids}", ids=_listed(added))
+        if ended := before - self._barrier.ids:
+            _log.info("the cut from {ids} has ended: {reason}", ids=_listed(ended), reason=reason_for_ends)
+
+        if self._leases and not self._ticking.running:
+            self._ticking.start(1.0, now=False)
+        elif not self._leases and self._ticking.running:
+            self._ticking.stop()
+
+
+def _listed(ids: frozenset[str]) -> str:
+    return ", ".join(sorted(ids))

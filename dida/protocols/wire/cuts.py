@@ -1,0 +1,31 @@
+"""The verb `cut`, with which a console separates nodes for an experiment. `dida.protocols.cuts` carries it out."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta, Struct
+
+from dida.base.permissions import Permission
+from dida.protocols.wire.messages import Request
+
+LIFETIME = 30
+"""The seconds after which a cut ends unless it is renewed."""
+
+
+class Cut(Request, frozen=True):
+    """It replaces the earlier `cut` of its connection. So repeating it renews the cut, and one without nodes heals."""
+
+    usage: ClassVar[str] = "cut [NODE…]"
+    about: ClassVar[str] = f"hold this node's connections to each ID=URL for {LIFETIME} s, or until you disconnect"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    of_connection: ClassVar[bool] = True
+    strict: ClassVar[bool] = True
+    node: Annotated[tuple[str, ...], Meta(max_length=1000)] = ()
+
+
+class Links(Struct, frozen=True):
+    """The reply to `cut`."""
+
+    urls: tuple[str, ...]
+    """The addresses to which the node is connected, as it spells them."""
