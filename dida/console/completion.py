@@ -59,7 +59,9 @@ def complete(text: str, known: Callable[[str, str, str], Iterable[str]]) -> Comp
     usages = list(known("", USAGE, ""))
     place, flags = expected(before, usages)
     if place == COMMAND:
-        found = [name for name, *_ in map(str.split, usages) if name.lower().startswith(last.lower())]
+        names = [*known(before[0].lower(), place, last)] if before else []
+        names = names or [name for name, *_ in map(str.split, usages)]
+        found = [name for name in names if name.lower().startswith(last.lower())]
     else:
         offers = [*known(before[0].lower(), place, last)] if place else []
         offers += flags if last or not place else ()

@@ -59,6 +59,7 @@ class Options(CommonOptions):
         ["keep", None, "leave nodes running at the end"],
         ["stay", None, "keep running after the script, until a signal arrives"],
         ["fresh", None, "with --data: start empty, renaming existing data directories"],
+        ["allow-cuts", None, "with --attach: allow cut, which can make the running system discard updates"],
         ["check", None, "check mode: report errors in the script and the files that it names; start nothing"],
     ]
 

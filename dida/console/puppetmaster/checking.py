@@ -18,6 +18,7 @@ def check(
     machines: Iterable[str],
     operators: Collection[str] | None = None,
     there: Iterable[NodeSpec] = (),
+    allows_cuts: bool = True,
 ) -> list[tuple[Line, str]]:
     """Return the lines that cannot succeed, and why.
 
@@ -25,7 +26,7 @@ def check(
     that run already.
     """
     ran = {command.id: command for command in there}
-    state = ScriptState(folders, {HERE, *machines}, operators, there={**ran}, ran={**ran})
+    state = ScriptState(folders, {HERE, *machines}, operators, there={**ran}, ran={**ran}, allows_cuts=allows_cuts)
     wrong = []
     for line in lines:
         try:

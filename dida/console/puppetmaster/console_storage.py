@@ -7,6 +7,7 @@ fail, for ever.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -49,6 +50,8 @@ class ConsoleStorage:
     """One client for all commands, so that each sees what those before it have written."""
 
     def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_TIME) -> None:
+        self.probing: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
+        """Keeps the requests with a verb out of the diagram."""
         self._cluster = cluster
         self._output = output
         self._lost_time = lost_time
@@ -132,7 +135,8 @@ class ConsoleStorage:
         if asked_of == self._asked_of:
             return
         try:
-            await client.drop_lost(self._lost_time)
+            async with self.probing("list"):
+                await client.drop_lost(self._lost_time)
             self._asked_of = asked_of
         except DidaError as problem:  # the result of a run reports it, too
             _log.info("the storage does not say what is lost: {problem}", problem=plain(problem))

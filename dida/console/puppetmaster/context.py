@@ -10,6 +10,7 @@ from dida.console.puppetmaster.armed_crashes import ArmedCrashes
 from dida.console.puppetmaster.client_runs import ClientRuns
 from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.console_storage import ConsoleStorage
+from dida.console.puppetmaster.cuts import NetworkCuts
 from dida.console.puppetmaster.line_work import LineWork, Output
 from dida.console.puppetmaster.monitoring.monitors import Monitors
 from dida.console.puppetmaster.node_spec import NodeSpec
@@ -29,6 +30,7 @@ class Context:
     runs: ClientRuns
     monitors: Monitors
     crashes: ArmedCrashes
+    cuts: NetworkCuts
     operators: Callable[[], Collection[str] | None] = tuple
     """Returns the names of the workers' operators, or None if they are unknown."""
     waits_until: float | None = None

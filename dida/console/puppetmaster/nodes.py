@@ -181,6 +181,10 @@ class Nodes:
             raise gone(id, _short(node.problem))
         return node
 
+    def running_ids(self, *roles: str) -> list[str]:
+        """Return the ids of the running nodes that have one of these roles."""
+        return [node.id for node in self.named() if node.there and node.role in roles]
+
     def scheduler_address(self) -> Address:
         """Return the address of the scheduler that is ready; Unreachable when there is none."""
         try:

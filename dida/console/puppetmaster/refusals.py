@@ -10,11 +10,13 @@ from difflib import get_close_matches
 
 from dida.console.puppetmaster.node_spec import NodeSpec
 from dida.errors import UserError, shown
+from dida.protocols.barrier import place_of
 
 CRASHED = "crashed by command"
 STOPPED = "stopped by command"
 DELAYED = ("storage", "worker")
 """The roles of the nodes that take `slow`."""
+CUTTABLE = ("storage", "worker", "scheduler")
 
 
 def clash(command: NodeSpec, there: Iterable[NodeSpec]) -> str | None:
@@ -87,6 +89,28 @@ def no_delay(id: str, role: str) -> UserError:
 def no_records(id: str, role: str) -> UserError:
     """Return the error for the records of a node that is not a storage node."""
     return UserError(f"{id} is a {_called(role)}: only storage nodes have records")
+
+
+def check_storage(node: NodeSpec) -> None:
+    """Raise UserError unless that is a storage node."""
+    if node.role != "storage":
+        raise UserError(f"{node.id} is a {_called(node.role)}: name a storage node")
+
+
+def check_cut(nodes: Iterable[NodeSpec], is_allowed: bool) -> None:
+    """Raise UserError if this session may not cut these nodes."""
+    if not is_allowed:
+        raise UserError("a cut can make a running system discard updates: add --allow-cuts if you accept that")
+    for node in nodes:
+        if node.role not in CUTTABLE:
+            raise UserError(f"{node.id} is a {_called(node.role)}: cut only storage nodes, workers and schedulers")
+
+
+def check_not_cut(command: NodeSpec, cut: Iterable[NodeSpec]) -> None:
+    """Raise UserError if a node would start under the id, or at the address, of one that is cut."""
+    for node in cut:
+        if node.id == command.id or place_of(node.address) == place_of(command.address):
+            raise UserError(f"{node.id} is cut, which a new process would forget: heal first")
 
 
 def _called(role: str) -> str:

@@ -21,6 +21,7 @@ from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.commands.base import Execution, command_of
 from dida.console.puppetmaster.console_storage import ConsoleStorage
 from dida.console.puppetmaster.context import Context
+from dida.console.puppetmaster.cuts import NetworkCuts
 from dida.console.puppetmaster.line_work import LineWork, Output, copied
 from dida.console.puppetmaster.monitoring.monitors import Monitors
 from dida.console.puppetmaster.nodes import Node
@@ -44,7 +45,9 @@ class ScriptRunner:
         runs = ClientRuns(self.cluster, storage)
         self.monitors = Monitors(self.cluster, output)
         crashes = ArmedCrashes(self.cluster, output, self.work)
-        self.context = Context(self.cluster, output, folders, self.work, storage, runs, self.monitors, crashes)
+        cuts = NetworkCuts(self.cluster, self.work, self.monitors)
+        storage.probing = self.monitors.probing
+        self.context = Context(self.cluster, output, folders, self.work, storage, runs, self.monitors, crashes, cuts)
         self._queued: Deferred[None] = succeed(None)
         """Fires when all queued commands are executed."""
         self._closed = False
@@ -109,6 +112,7 @@ class ScriptRunner:
         self.context.storage.close()
         await self.context.crashes.close()
         await self.monitors.hide()
+        await self.context.cuts.heal()
 
     # --- what happens to nodes --------------------------------------------------------------------
 

@@ -7,7 +7,17 @@ from collections.abc import Collection, Sequence
 from attrs import define, field
 
 from dida.console.puppetmaster.node_spec import NodeSpec
-from dida.console.puppetmaster.refusals import CRASHED, clash, gone, missing, no_operator, no_pcs, same, unknown
+from dida.console.puppetmaster.refusals import (
+    CRASHED,
+    check_not_cut,
+    clash,
+    gone,
+    missing,
+    no_operator,
+    no_pcs,
+    same,
+    unknown,
+)
 from dida.errors import UserError
 
 
@@ -27,6 +37,10 @@ class ScriptState:
     doomed: set[str] = field(factory=set)
     """Nodes with an armed crash, which may or may not have ended."""
     clients: int = 0
+    allows_cuts: bool = True
+    cut: list[NodeSpec] = field(factory=list)
+    """The nodes that have been cut since the last `heal`."""
+    _ended: dict[str, NodeSpec] = field(factory=dict)
 
     def start(self, command: NodeSpec) -> None:
         """Start a node; UserError if it cannot be in this system."""
@@ -38,6 +52,7 @@ class ScriptState:
         problem = clash(command, self.there.values())
         if problem is not None:
             raise UserError(problem)
+        check_not_cut(command, self.cut)
         if command.address.machine not in self.machines:
             raise no_pcs(command.address.host)
         self.gone.pop(command.id, None)
@@ -45,11 +60,18 @@ class ScriptState:
 
     def end(self, id: str, how: str) -> None:
         """End a node."""
-        self.node(id)
+        self._ended[id] = self.node(id)
         del self.there[id]
         self.ran.pop(id, None)
         self.doomed.discard(id)
         self.gone[id] = how
+
+    def restart(self, id: str) -> None:
+        """Start a node again, whether or not it has ended."""
+        command = self._ended[id] if id in self.gone else self.node(id)
+        check_not_cut(command, self.cut)
+        self.gone.pop(id, None)
+        self.there[id] = command
 
     def node(self, id: str) -> NodeSpec:
         """Return a running node; UserError if there is none with that id."""

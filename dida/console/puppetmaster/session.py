@@ -83,6 +83,7 @@ class Session(ConsoleListener):
         self.runner.monitors.is_output_behind = self.console.is_behind
         if options.get("diagram") and not options["check"]:
             self.runner.monitors.diagram = Diagram(options["diagram"])
+        self.runner.context.cuts.are_allowed = bool(options.get("allow-cuts")) or not options["attach"]
         self._known_operators = operators
         self.runner.context.operators = self._operators
         self._typed_lines: DeferredQueue[Line | None] = DeferredQueue(size=MAX_TYPED_AHEAD)
@@ -179,6 +180,9 @@ class Session(ConsoleListener):
         """Write the diagram, if one is wanted and has not been written. Return False if that fails."""
         diagram, self.runner.monitors.diagram = self.runner.monitors.diagram, None
         if diagram is None:
+            return True
+        if not diagram.events and os.path.exists(diagram.path):
+            self.console.say_aside(printable(f"kept     {diagram.path} as it was, since there is nothing to draw"))
             return True
         try:
             diagram.write()
@@ -351,7 +355,7 @@ class Session(ConsoleListener):
         machines = [address.machine for address in self.options["pcs"]]
         operators = self._operators() if {HERE}.issuperset(machines) else None
         there = [node.command for node in self.cluster.nodes.named()]
-        wrong = check(lines, self.runner.folders, machines, operators, there)
+        wrong = check(lines, self.runner.folders, machines, operators, there, self.runner.context.cuts.are_allowed)
         paint = self.console.page.paint
         for line, problem in wrong:
             self.console.say(paint(BAD, printable(f"{line}: {problem}")))

@@ -8,7 +8,18 @@ from typing import Annotated
 from attrs import frozen
 
 from dida.console.guide import help_lines
-from dida.console.puppetmaster.commands import expectations, faults, loading, monitoring, nodes, queries, records, runs
+from dida.console.puppetmaster.commands import (
+    expectations,
+    faults,
+    loading,
+    monitoring,
+    network,
+    nodes,
+    one_node,
+    queries,
+    records,
+    runs,
+)
 from dida.console.puppetmaster.commands.base import Command
 from dida.console.puppetmaster.context import Context
 from dida.console.syntax import Line
@@ -49,7 +60,7 @@ class QuitCommand(Command):
         """Do nothing: the session ends when it sees this command."""
 
 
-_MODULES = (nodes, runs, loading, queries, records, monitoring, faults, expectations)
+_MODULES = (nodes, runs, loading, queries, records, monitoring, faults, network, one_node, expectations)
 COMMANDS: tuple[type[Command], ...] = tuple(
     kind
     for names in (*map(vars, _MODULES), globals())

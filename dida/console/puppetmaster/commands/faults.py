@@ -177,8 +177,7 @@ class RestartCommand(Command):
         return [node.id for node in context.cluster.nodes.named()]
 
     def check(self, state: ScriptState) -> None:
-        if self.id not in state.gone:
-            state.node(self.id)
+        state.restart(self.id)
 
     def needs_nodes(self, context: Context) -> bool:
         """Return False for a node that is down: others may wait for it, when all have crashed."""
@@ -186,4 +185,6 @@ class RestartCommand(Command):
         return node is None or node.there
 
     async def execute(self, context: Context, line: Line) -> None:
+        if node := context.cluster.nodes.get(self.id):
+            context.cuts.check_start(node.command)
         begin_start(context, line, await context.cluster.kill_for_restart(self.id, self.fresh))

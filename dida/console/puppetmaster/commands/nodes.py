@@ -56,6 +56,7 @@ class NodeCommand(Command):
         if node is not None and node.there and node.taken_up and same(self, node.command):
             context.say(node_line("there", node))
         else:
+            context.cuts.check_start(self)
             begin_start(context, line, self)
 
 

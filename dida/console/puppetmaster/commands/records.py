@@ -44,7 +44,7 @@ class ReadCommand(Command):
         context.say(printable(f"read     {record.key} {record.version} -> {record.value}"))
 
 
-class _Update(Command):
+class UpdateCommand(Command):
     """Any update. If its condition does not hold, the record is shown; that does not count as a failure."""
 
     requires = ("storage",)
@@ -64,7 +64,8 @@ class _Update(Command):
             context.say(printable(f"{self.done:8} {key} {version}{value}"))
             return
         try:
-            record = await _call(context, messages.Read(key))
+            async with context.monitors.probing("read"):
+                record = await _call(context, messages.Read(key))
             found = f"{key} {record.version} is {record.value}"
         except NoSuchRecord:
             found = f"there is no record {key}"
@@ -72,7 +73,7 @@ class _Update(Command):
 
 
 @frozen
-class WriteCommand(_Update):
+class WriteCommand(UpdateCommand):
     usage = "write KEY VALUE"
     about = "write a new version of a record"
     examples = ("write 13 1", 'write greeting "hello world"')
@@ -84,7 +85,7 @@ class WriteCommand(_Update):
 
 
 @frozen
-class UpdateIfCommand(_Update):
+class UpdateIfCommand(UpdateCommand):
     usage = "updateif KEY OLD NEW"
     about = "write NEW if the record's value is OLD"
     details = "Executed by all storage nodes of the key at once. If the value is not OLD, it is shown."
@@ -98,7 +99,7 @@ class UpdateIfCommand(_Update):
 
 
 @frozen
-class ReplaceCommand(_Update):
+class ReplaceCommand(UpdateCommand):
     usage = "replace KEY VERSION NEW"
     about = "write NEW if VERSION is the record's newest version"
     examples = ("replace 13 4.1 2",)
@@ -110,7 +111,7 @@ class ReplaceCommand(_Update):
 
 
 @frozen
-class CreateCommand(_Update):
+class CreateCommand(UpdateCommand):
     usage = "create KEY VALUE"
     about = "write a record unless it exists"
     examples = ("create 13 1",)
@@ -121,7 +122,7 @@ class CreateCommand(_Update):
 
 
 @frozen
-class DeleteCommand(_Update):
+class DeleteCommand(UpdateCommand):
     usage = "delete KEY [VERSION]"
     about = "delete a record; with VERSION, only if that is the newest"
     examples = ("delete 13", "delete 13 4.1")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from pathlib import Path
 
+from dida.console.puppetmaster.monitoring.repeats import Repeats
 from dida.console.puppetmaster.monitoring.svg import draw
 from dida.errors import UserError
 from dida.protocols.wire.monitor import Event
@@ -33,26 +35,35 @@ class Diagram:
         self.path = path
         self.title = ""
         self.roles: dict[str, str] = {}
-        """The role of each node that gets a lifeline, by id."""
+        """The role of each node, by id."""
         self.events: list[Event] = []
         self.left_out = 0
+        self._counts: Counter[int] = Counter()
+        """How often each of `events` has happened."""
+        self._repeats = Repeats()
 
     def add(self, event: Event) -> None:
-        """Append an event, or count it if the diagram is full."""
-        if len(self.events) < MAX_EVENTS:
-            self.events.append(event)
-        else:
+        """Append an event, or only count it if it is a repeat or the diagram is full."""
+        row = MAX_EVENTS if self.left_out else self._repeats.row_for(event, len(self.events))
+        if row == MAX_EVENTS:
             self.left_out += 1
+            return
+        if row == len(self.events):
+            self.events.append(event)
+        self._counts[row] += 1
 
     def clear(self) -> None:
         """Begin anew."""
         self.roles.clear()
         self.events.clear()
         self.left_out = 0
+        self._counts.clear()
+        self._repeats = Repeats()
 
     def write(self) -> None:
         """Write the file. Raises UserError."""
+        image = draw(self.title, self.roles, self.events, self.left_out, self._counts)
         try:
-            Path(self.path).write_text(draw(self.title, self.roles, self.events, self.left_out), encoding="utf-8")
+            Path(self.path).write_text(image, encoding="utf-8")
         except OSError as problem:
             raise UserError(f"cannot write the diagram {self.path}: {problem.strerror}") from None

@@ -6,8 +6,8 @@ nothing earlier than those events can still be on its way, so they are shown in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 
 from msgspec.structs import replace
 from twisted.internet import defer
@@ -19,14 +19,14 @@ from dida.console.puppetmaster.cluster import Cluster
 from dida.console.puppetmaster.line_work import Output, copied
 from dida.console.puppetmaster.monitoring.diagram import Diagram
 from dida.console.puppetmaster.monitoring.feed import Feed, explain
-from dida.console.puppetmaster.monitoring.timeline import SKIPPED, STARTED, Timeline
+from dida.console.puppetmaster.monitoring.timeline import CUT, HEALED, SIGNALLED, SKIPPED, STARTED, Timeline
 from dida.console.puppetmaster.nodes import READY, Node
 from dida.console.style import ODD
 from dida.errors import FORBIDDEN, DidaError, UserError
 from dida.protocols.clock import time_of_day
 from dida.protocols.monitor.meaning import printable
 from dida.protocols.monitor.text import line_of
-from dida.protocols.wire.monitor import DEFAULT_TOPICS, NOTE, VIEWS, Event
+from dida.protocols.wire.monitor import CLIENT, DEFAULT_TOPICS, REPLY, REQUEST, VIEWS, Event
 
 ROUND_TIMEOUT = 1.0
 """The seconds for which a round waits for a node. Its events are shown later, out of order, if it is slower."""
@@ -56,6 +56,12 @@ class Monitors:
         self._skipped = 0
         self._explained: set[tuple[str, str]] = set()
         self._forbidden: list[str] = []
+        self._separated: set[tuple[str, str]] = set()
+        """The senders and receivers between which the network is cut."""
+        self._probe = ""
+        """The verb that the console is sending for its own purposes."""
+        self._probed: set[str] = set()
+        """The nodes that have yet to reply to it."""
         cluster.on_ready = self._on_ready
 
     # --- commands -------------------------------------------------------------------------------
@@ -96,10 +102,61 @@ class Monitors:
             await self._follow(DEFAULT_TOPICS)
         self._add_lifelines(self._feeds)
 
-    def note(self, node: Node, text: str, kind: str = NOTE) -> None:
+    def note(self, node: Node, text: str, kind: str = SIGNALLED) -> None:
         """Show something that the console has done to a node."""
         if self._topics:
             self._on_events(node, [Event(time_of_day(), VIEWS, kind, node.id, "", text)])
+
+    # --- cuts and probes ------------------------------------------------------------------------
+
+    async def on_cut(self, pairs: Iterable[tuple[str, str]], description: str) -> None:
+        """Mark that the network between these senders and receivers is about to be cut."""
+        self._separated.update(pairs)
+        await self._round()
+        self._mark(CUT, description)
+
+    def on_failed_cut(self) -> None:
+        """Mark that the last cut has been taken back."""
+        self._mark(HEALED, "is as before, since the cut has failed")
+
+    async def on_heal(self) -> None:
+        """Mark that all cuts are about to end."""
+        await self._round()
+        self._separated.clear()
+        self._mark(HEALED, "is healed")
+
+    def _mark(self, kind: str, text: str) -> None:
+        if self._topics:
+            self._add("", [Event(time_of_day(), VIEWS, kind, "the network", "", text)])
+
+    def _may_be_held(self, node: Node, event: Event) -> bool:
+        """A message may have been on its way when the cut began, so only its receiver knows that it has arrived."""
+        is_sent = event.sender == node.id and event.kind in (REQUEST, REPLY)
+        return is_sent and (event.sender, event.receiver) in self._separated
+
+    @asynccontextmanager
+    async def probing(self, verb: str) -> AsyncIterator[None]:
+        """Keep the console's requests with that verb out of the diagram, since the script has not asked for them."""
+        if self.diagram is None:
+            yield
+            return
+        await self._round()
+        self._probe = verb
+        try:
+            yield
+        finally:
+            await self._round()
+            self._probe = ""
+            self._probed.clear()
+
+    def _skip_probe(self, event: Event) -> bool:
+        if self._probe and event.sender == CLIENT and event.text.startswith(self._probe):
+            self._probed.add(event.receiver)
+            return True
+        if event.receiver == CLIENT and event.sender in self._probed:
+            self._probed.remove(event.sender)
+            return True
+        return False
 
     # --- feeds ----------------------------------------------------------------------------------
 
@@ -146,7 +203,10 @@ class Monitors:
     # --- rounds ---------------------------------------------------------------------------------
 
     def _on_events(self, node: Node, events: Sequence[Event]) -> None:
-        self._timeline.add(node.id, events)
+        self._add(node.id, [event for event in events if not self._may_be_held(node, event)])
+
+    def _add(self, reporter: str, events: Sequence[Event]) -> None:
+        self._timeline.add(reporter, events)
         if not self._rounds.locked:
             showing = Deferred.fromCoroutine(self._show_all())
             showing.addErrback(lambda failure: _log.failure("cannot show the nodes' messages", failure))
@@ -176,7 +236,7 @@ class Monitors:
             event = replace(reported, sender=sender, receiver=receiver, text=printable(reported.text))
             if self._is_printing:
                 self._print(event)
-            if self.diagram is not None and self._is_drawing:
+            if self.diagram is not None and self._is_drawing and not self._skip_probe(event):
                 self.diagram.add(event)
 
     def _print(self, event: Event) -> None:

@@ -6,13 +6,14 @@ Time runs downwards, with one row for each event. ElementTree writes the markup,
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from textwrap import wrap
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
-from dida.console.puppetmaster.monitoring.timeline import STARTED, STOPPED
+from dida.console.puppetmaster.monitoring.timeline import CUT, HEALED, STARTED, STOPPED
 from dida.console.style import columns, cut
 from dida.protocols.monitor.meaning import printable
 from dida.protocols.wire import monitor
-from dida.protocols.wire.monitor import ACKNOWLEDGEMENT, CLIENT, CRASH, NEW_VIEW, REPLY, Event
+from dida.protocols.wire.monitor import ACKNOWLEDGEMENT, BLOCKED, CLIENT, CRASH, NEW_VIEW, REPLY, Event
 
 COLOURS = {
     monitor.RECORDS: "#0b62b8",
@@ -22,7 +23,7 @@ COLOURS = {
     monitor.RUNS: "#08767e",
     monitor.PINGS: "#6e7781",
 }
-INK, FAINT, LINE, RED, PAPER = "#1f2328", "#6e7781", "#c8ced4", "#cf222e", "#ffffff"
+INK, FAINT, LINE, RED, GREEN, PAPER = "#1f2328", "#6e7781", "#c8ced4", "#cf222e", "#1a7f37", "#ffffff"
 ORDER = (CLIENT, "scheduler", "worker", "storage")
 """The roles from left to right."""
 
@@ -35,23 +36,34 @@ MIN_GAP = 104
 ROW = 25
 HEADER_EVERY = 60
 """The number of rows after which the names of the nodes are repeated."""
-MAX_LABEL = 84
+PAGE_WIDTH = 830
+"""Labels wrap at this width, so that a page need not shrink a diagram of a few nodes."""
+LINE_HEIGHT = 14
+MIN_LINE = 40
+"""The characters that a label's line may have wherever it begins."""
+MAX_LABEL = 140
 MAX_NAME = 24
 
 
-def draw(title: str, roles: Mapping[str, str], events: Sequence[Event], left_out: int) -> str:
-    """Return the diagram. `roles` has the nodes by id, and `left_out` counts the events after the last one."""
-    named = [name for event in events for name in (event.sender, event.receiver) if name]
+def draw(
+    title: str, roles: Mapping[str, str], events: Sequence[Event], left_out: int, counts: Mapping[int, int]
+) -> str:
+    """Return the diagram.
+
+    `roles` has the nodes by id, and `left_out` counts the events after the last one. `counts` says how often each
+    event has happened, by its index.
+    """
+    at_nodes = [event for event in events if event.kind not in (CUT, HEALED)]
+    named = dict.fromkeys(name for event in at_nodes for name in (event.sender, event.receiver) if name)
+    nodes = {name: role for name, role in roles.items() if name in named}
     others = {name: "" if name != CLIENT else CLIENT for name in named if name not in roles}
-    drawing = _Drawing({**roles, **others})
-    drawing.heading(printable(title), {event.topic for event in events})
+    drawing = _Drawing({**nodes, **others})
+    drawing.heading(printable(title), events)
 
     for number, event in enumerate(events):
         if number % HEADER_EVERY == 0:
             drawing.names()
-        drawing.event(event, event.time - events[0].time)
-    if not events:
-        drawing.names()
+        drawing.event(event, event.time - events[0].time, counts[number])
     drawing.end_lifelines()
 
     if not events:
@@ -83,6 +95,7 @@ class _Drawing:
         self._x = {name: MARGIN + TIMES_WIDTH + self._gap // 2 + place * self._gap for place, name in enumerate(names)}
         self._y = MARGIN
         self._width: float = MARGIN + TIMES_WIDTH + len(names) * self._gap
+        self._page_width = max(PAGE_WIDTH - MARGIN, self._width)
         self._alive_since: dict[str, int] = {}
         """Where the current lifeline of each running node begins."""
         self._has_begun = False
@@ -94,8 +107,8 @@ class _Drawing:
         _add(self._svg, "rect", width="100%", height="100%", fill=PAPER)
         self._lifelines = _add(self._svg, "g", stroke=LINE, stroke_width=2)
 
-    def heading(self, title: str, topics: set[str]) -> None:
-        """Draw the title, and a legend with the colours of these topics."""
+    def heading(self, title: str, events: Sequence[Event]) -> None:
+        """Draw the title, and a legend for these events."""
         if title:
             self._title.text = f"Sequence diagram of {title}"
             self._y += 14
@@ -103,11 +116,15 @@ class _Drawing:
 
         self._y += 22
         x = float(MARGIN)
+        topics = {event.topic for event in events}
         for topic, colour in COLOURS.items():
             if topic in topics:
                 _add(self._svg, "rect", x=x, y=self._y - 10, width=11, height=11, rx=2, fill=colour)
                 x = self._text(self._svg, x + 16, self._y, topic, fill=colour) + 18
-        self._text(self._svg, x, self._y, "solid: request, dashed: reply", fill=FAINT)
+        arrows = "solid: request, dashed: reply"
+        if any(event.kind == BLOCKED for event in events):
+            arrows += ", cross: held by a cut"
+        self._text(self._svg, x, self._y, arrows, fill=FAINT)
 
     def names(self) -> None:
         """Draw a box with each node's name."""
@@ -144,7 +161,7 @@ class _Drawing:
             self._has_begun = True
             self._alive_since = dict.fromkeys(self._x, self._y - 2)
 
-    def event(self, event: Event, elapsed: float) -> None:
+    def event(self, event: Event, elapsed: float, count: int) -> None:
         """Draw the next row."""
         row = _add(self._svg, "g", fill=COLOURS.get(event.topic, FAINT))
         is_between_nodes = CLIENT not in (event.sender, event.receiver)
@@ -157,24 +174,37 @@ class _Drawing:
         self._y += ROW + (8 if event.kind == CRASH else 0)
         time = f"{1000 * elapsed:,.0f} ms"
         _add(row, "text", time, x=MARGIN + TIMES_WIDTH - 6, y=self._y - 2, text_anchor="end", fill=FAINT, font_size=11)
-        if event.receiver:
-            self._arrow(row, event)
+        repeats = f" ({count:,} times)" if count > 1 else ""
+        if event.kind in (CUT, HEALED):
+            self._band(row, event)
+        elif event.receiver:
             left = min(self._x[event.sender], self._x[event.receiver])
-            self._label(row, left + 10, self._y - 6, event.text)
+            self._label(row, left + 10, self._y - 6, event.text, repeats)
+            self._arrow(row, event)
         else:
-            self._mark(row, event)
+            self._mark(row, event, repeats)
 
     def _arrow(self, row: Element, event: Event) -> None:
         start, end, y = self._x[event.sender], self._x[event.receiver], self._y
         if start == end:
             start += 40
-        base = end + (8 if end < start else -8)
+        gap = 30 if event.kind == BLOCKED else 8
+        base = end + (gap if end < start else -gap)
         line = _add(row, "line", x1=start, y1=y, x2=base, y2=y, stroke=row.get("fill"), stroke_width="1.3")
         if event.kind == REPLY:
             line.set("stroke-dasharray", "4 3")
-        _add(row, "path", d=f"M{end} {y}L{base} {y - 4}V{y + 4}z")
+        if event.kind == BLOCKED:
+            _add(row, "path", d=f"M{base - 4} {y - 4}l8 8m0 -8l-8 8", stroke=RED, stroke_width=2)
+        else:
+            _add(row, "path", d=f"M{end} {y}L{base} {y - 4}V{y + 4}z")
 
-    def _mark(self, row: Element, event: Event) -> None:
+    def _band(self, row: Element, event: Event) -> None:
+        """Draw a change of the network across all lifelines."""
+        colour, left = RED if event.kind == CUT else GREEN, MARGIN + TIMES_WIDTH
+        _add(row, "rect", x=left, y=self._y - 16, width="100%", height=20, fill=colour, fill_opacity="0.12")
+        self._text(row, left + 8, self._y - 2, f"{event.sender} {event.text}", fill=colour, font_weight="bold")
+
+    def _mark(self, row: Element, event: Event, repeats: str) -> None:
         """Draw something that has happened at one node."""
         name, x, y = event.sender, self._x[event.sender], self._y - 5
         if event.kind == CRASH:
@@ -185,19 +215,24 @@ class _Drawing:
             self._label(row, x + 14, y + 4, f"{name} enters {event.text}", font_weight="bold")
         else:
             _add(row, "circle", cx=x, cy=y, r=3)
-            self._label(row, x + 10, y + 4, event.text, font_style="italic")
+            self._label(row, x + 10, y + 4, event.text, repeats, font_style="italic")
 
         if event.kind in (CRASH, STOPPED):
             self._end_lifeline(name, y)
         elif event.kind == STARTED:
             self._alive_since.setdefault(name, y)
 
-    def _label(self, row: Element, x: float, y: int, text: str, **style: object) -> None:
-        """Write a text on a background that hides the lifelines. A tooltip has the whole of a long one."""
-        short = cut(text, MAX_LABEL)
-        _add(row, "rect", x=x - 2, y=y - 11, width=columns(short) * CHARACTER + 4, height=14, fill=PAPER)
-        self._text(row, x, y, short, **style)
-        if short != text:
+    def _label(self, row: Element, x: float, y: int, text: str, repeats: str = "", **style: object) -> None:
+        """Write a text on a background that hides the lifelines. A long one makes the row higher, and has a tooltip."""
+        room = max(MIN_LINE, int((self._page_width - x) / CHARACTER))
+        lines = wrap(cut(text, MAX_LABEL) + repeats, room, break_on_hyphens=False) or [""]
+        for number, line in enumerate(lines):
+            baseline = y + number * LINE_HEIGHT
+            width = columns(line) * CHARACTER + 4
+            _add(row, "rect", x=x - 2, y=baseline - 11, width=width, height=LINE_HEIGHT, fill=PAPER)
+            self._text(row, x, baseline, line, **style)
+        self._y += (len(lines) - 1) * LINE_HEIGHT
+        if lines != [text]:
             _add(row, "title", text)
 
     def _text(self, parent: Element, x: float, y: int, text: str, **style: object) -> float:

@@ -10,6 +10,10 @@ from dida.protocols.wire.monitor import Event
 
 STARTED, STOPPED, SKIPPED = "started", "stopped", "skipped"
 """The kinds of events that only the console makes."""
+SIGNALLED = "signalled"
+"""The console has paused or resumed a node."""
+CUT, HEALED = "cut", "healed"
+"""The console has changed the network, which has no lifeline."""
 
 MAX_REMEMBERED = 100_000
 """The number of messages whose second report is still recognised."""

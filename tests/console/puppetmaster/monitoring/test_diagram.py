@@ -40,3 +40,28 @@ def test_a_long_diagram_says_where_it_is_cut_off(tmp_path):
 def test_a_path_that_would_fail_or_overwrite_a_script_is_refused(tmp_path, name, problem):
     with pytest.raises(UserError, match=problem):
         check_path(str(tmp_path / name))
+
+
+def texts(svg):
+    return [element.text for element in svg.iter() if element.tag.endswith("text")]
+
+
+def test_repeats_are_folded_until_the_situation_changes(tmp_path):
+    joins = [Event(1.0, "views", "request", "s3", id, "join") for id in ("s1", "s2")]
+    heal = Event(2.0, "views", "healed", "the network", "", "is healed")
+    shown = texts(written(tmp_path, [*joins * 1500, heal, *joins]))
+    rows = [text for text in shown if "join" in text or "network" in text]
+    assert rows == ["join (1,500 times)"] * 2 + ["the network is healed", "join", "join"]
+
+
+def test_a_read_is_not_folded_across_a_write(tmp_path):
+    read, write = (Event(1.0, "records", "request", "client", "s1", text) for text in ("read a", "write a 1"))
+    shown = texts(written(tmp_path, [read, read, write, read]))
+    assert [text for text in shown if " a" in text] == ["read a (2 times)", "write a 1", "read a"]
+
+
+def test_a_held_message_has_no_arrowhead_and_an_idle_node_no_lifeline(tmp_path):
+    svg = written(tmp_path, [Event(1.0, "gossip", "blocked", "s2", "s3", "gossip " * 30)])
+    assert not [element for element in svg.iter() if element.get("d", "").endswith("z")]
+    assert "s1" not in texts(svg)
+    assert int(svg.get("width")) <= 830

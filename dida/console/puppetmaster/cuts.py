@@ -1,0 +1,175 @@
+"""The cuts that a session has made in the network.
+
+Each node that is cut has a connection of its own, on which the console keeps renewing the cut. If a living node loses
+it, its cuts would work in one direction only. The console then heals all cuts, and fails the line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+
+from dida.base.addresses import NodeAddress
+from dida.console.puppetmaster.aliases import refuse_aliases
+from dida.console.puppetmaster.cluster import Cluster
+from dida.console.puppetmaster.line_work import LineWork, all_of
+from dida.console.puppetmaster.monitoring.monitors import Monitors
+from dida.console.puppetmaster.node_spec import NodeSpec
+from dida.console.puppetmaster.nodes import Node
+from dida.console.puppetmaster.refusals import check_cut, check_not_cut
+from dida.console.syntax import Line
+from dida.errors import UNKNOWN_VERB, DidaError, UserError, plain
+from dida.protocols.links import LinkListener, ReconnectingClient
+from dida.protocols.slowdown import stretched
+from dida.protocols.wire import grammar
+from dida.protocols.wire.cuts import LIFETIME, Cut, Links
+
+RENEWAL_INTERVAL = 2.0
+REPLY_TIME = 5.0
+
+_log = Logger("dida.puppetmaster.cuts")
+
+
+class _End(LinkListener):
+    """The connection to one node. `on_forgotten` is called if the node lives, but no longer has its cut."""
+
+    def __init__(self, reactor: Any, node: Node, on_forgotten: Callable[[_End], None]) -> None:
+        self.node = node
+        self.others: frozenset[Node] = frozenset()
+        """The nodes from which it is cut."""
+        self._link = ReconnectingClient(reactor, node.address.host, node.address.port, self)
+        self._on_forgotten = on_forgotten
+        self._was_lost = False
+
+    async def confirm(self) -> Links:
+        """Return once the node is cut from `others`. Raises UserError."""
+        try:
+            reply = await self._link.ask_ok(self._request(), stretched(REPLY_TIME))
+        except DidaError as problem:
+            if problem.code == UNKNOWN_VERB:
+                raise UserError(f"{self.node.id} runs an older release: upgrade it") from None
+            raise UserError(f"{self.node.id} does not confirm it: {plain(problem)}") from None
+        return grammar.structure(reply.object, Links)
+
+    def renew(self) -> None:
+        """Send the cut again, without waiting for the reply."""
+        if self._link.client is not None and not self._was_lost:
+            self._link.send(self._request(), REPLY_TIME, lambda outcome: None)
+
+    async def close(self) -> None:
+        """End the node's cut. One that does not answer finds the connection closed when it goes on."""
+        was_cut, self.others = bool(self.others), frozenset()
+        if was_cut and self._link.client is not None and not self.node.paused:
+            with suppress(UserError):
+                await self.confirm()
+        await self._link.stop()
+
+    def _request(self) -> Cut:
+        return Cut(tuple(str(NodeAddress(other.id, other.address)) for other in self.others))
+
+    def on_down(self, link: ReconnectingClient, broken: bool) -> None:
+        self._was_lost |= broken
+
+    def on_up(self, link: ReconnectingClient) -> None:
+        if self._was_lost and self.others:
+            self._on_forgotten(self)
+
+
+class NetworkCuts:
+    """Carries out `cut` and `heal`."""
+
+    def __init__(self, cluster: Cluster, work: LineWork, monitors: Monitors) -> None:
+        self.are_allowed = True
+        self._cluster = cluster
+        self._work = work
+        self._monitors = monitors
+        self._ends: dict[Node, _End] = {}
+        self._lines: dict[Node, Line] = {}
+        """The latest line that has cut each node."""
+        self._changing = DeferredLock()
+        self._renewing = LoopingCall(self._renew)
+        self._renewing.clock = cluster.reactor
+
+    def check_start(self, command: NodeSpec) -> None:
+        """Raise UserError if a new process would take the place of one that is cut."""
+        check_not_cut(command, [node.command for node in self._ends])
+
+    async def cut(self, line: Line, left: Sequence[Node], right: Sequence[Node]) -> None:
+        """Separate two sets of nodes, in addition to earlier cuts. Raises UserError, and then changes nothing."""
+        opposite = dict.fromkeys(left, right) | dict.fromkeys(right, left)
+        check_cut([node.command for node in opposite], self.are_allowed)
+        async with self._changing:
+            try:
+                await self._check(opposite)
+                self._lines.update(dict.fromkeys(opposite, line))
+                await self._separate(opposite, f"is cut between {_ids(left)} and {_ids(right)}")
+            except UserError as problem:
+                raise UserError(f"nothing was cut, because {plain(problem)}") from None
+            finally:
+                await self._close([node for node, end in self._ends.items() if not end.others])
+
+    async def heal(self) -> bool:
+        """End all cuts, and return whether there were any."""
+        async with self._changing:
+            if not self._ends:
+                return False
+            await self._monitors.on_heal()
+            await self._close(list(self._ends))
+            return True
+
+    async def _check(self, opposite: Mapping[Node, Sequence[Node]]) -> None:
+        for node in opposite:
+            if node.paused:
+                raise UserError(f"{node.id} is paused: use resume {node.id}")
+            if node not in self._ends:
+                self._ends[node] = _End(self._cluster.reactor, node, self._on_forgotten)
+
+        links = await all_of(self._ends[node].confirm() for node in opposite)
+        await refuse_aliases(self._cluster, opposite, dict(zip(opposite, links, strict=True)))
+
+    async def _separate(self, opposite: Mapping[Node, Sequence[Node]], description: str) -> None:
+        pairs = {(node.id, other.id) for node, others in opposite.items() for other in others}
+        await self._monitors.on_cut(pairs, description)
+        if not self._renewing.running:
+            self._renewing.start(RENEWAL_INTERVAL, now=False)
+
+        before = {end: end.others for node, end in self._ends.items() if node in opposite}
+        for end in before:
+            end.others = end.others.union(opposite[end.node])
+        try:
+            await all_of(end.confirm() for end in before)
+        except BaseException:
+            for end, others in before.items():
+                end.others = others
+                end.renew()
+            self._monitors.on_failed_cut()
+            raise
+
+    async def _close(self, nodes: Iterable[Node]) -> None:
+        ends = [self._ends.pop(node) for node in nodes]
+        if not self._ends and self._renewing.running:
+            self._renewing.stop()
+            self._lines.clear()
+        await all_of(end.close() for end in ends)
+
+    def _renew(self) -> None:
+        for end in self._ends.values():
+            end.renew()
+
+    def _on_forgotten(self, end: _End) -> None:
+        cause = f"it was restarted, lost its connection to this console, or heard nothing from it for {LIFETIME} s"
+        self._work.fail(self._lines[end.node], f"all cuts are healed, since {end.node.id} has ended its own: {cause}")
+        self._cluster.reactor.callLater(0, self._heal_unasked)
+
+    def _heal_unasked(self) -> None:
+        healing = Deferred.fromCoroutine(self.heal())
+        healing.addErrback(lambda failure: _log.failure("cannot heal the cuts", failure))
+
+
+def _ids(nodes: Iterable[Node]) -> str:
+    return " ".join(node.id for node in nodes)
