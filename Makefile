@@ -279,8 +279,13 @@ s3: $(READY)
 databases: $(READY)
 	@TESTS_DATABASES=all $(pytest) --fail-on-skip $(or $(TESTS),tests/sql -k "pgbouncer or mariadb or long")
 
+draw = @$(BIN)/dida play --diagram docs/images/$(1).svg pmscripts/$(2)
 diagram: $(READY)
-	@$(BIN)/dida play --diagram docs/images/commit-crash.svg pmscripts/commit_crash
+	$(call draw,commit-crash,coordinator_crash)
+	$(call draw,concurrent-writes,concurrent_writes)
+	$(call draw,causal-order,causal_order)
+	$(call draw,split-brain,split_brain)
+	$(call draw,broken-link,broken_link)
 
 makespan: $(READY)
 	@$(BIN)/python -m tools.makespan

@@ -38,7 +38,9 @@ class Repeats:
         key = self._key_of(event)
         if key not in self._seen:
             self._seen.add(key)
-            self._since_news.clear()
+            # A first reply does not keep its own request from being folded.
+            request = (event.topic, REQUEST, event.receiver, event.sender, key[-1], "")
+            self._since_news = {each: row for each, row in self._since_news.items() if each == request}
 
         if event.topic == VIEWS or event.kind == BLOCKED:
             return self._since_change.setdefault(key, next_row)

@@ -56,7 +56,8 @@ def test_repeats_are_folded_until_the_situation_changes(tmp_path):
 
 def test_a_read_is_not_folded_across_a_write(tmp_path):
     read, write = (Event(1.0, "records", "request", "client", "s1", text) for text in ("read a", "write a 1"))
-    shown = texts(written(tmp_path, [read, read, write, read]))
+    reply = Event(1.0, "records", "reply", "s1", "client", "ok 0 1.1")
+    shown = texts(written(tmp_path, [read, reply, read, reply, write, read]))
     assert [text for text in shown if " a" in text] == ["read a (2 times)", "write a 1", "read a"]
 
 
