@@ -28,7 +28,9 @@ from tests.support.schedulers import System
 from tools.harness import forked, secured
 from tools.harness.nodes import ROOT, NodeProcess, environment, free_port
 
-pytest_plugins = [f"tests.support.{name}" for name in ("collecting", "examples", "skips", "tiers", "watchdog")]
+pytest_plugins = [
+    f"tests.support.{name}" for name in ("collecting", "examples", "script_logs", "skips", "tiers", "watchdog")
+]
 
 MAX_WORKERS = 8
 SYSTEM_DIRECTORIES = {ROOT / "tests" / "contract", ROOT / "tests" / "system"}

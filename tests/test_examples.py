@@ -16,6 +16,7 @@ import pytest
 from dida.testing import every_crash
 from tests.support.engines import DaskCluster
 from tests.test_docs import Place, alike, blocks, commands_of
+from tests.support.script_logs import check_logs
 from tools.harness.nodes import ROOT, TWISTD, environment, free_port
 from tools.harness.secured import SECURED
 
@@ -51,6 +52,7 @@ class Played:
         status = self.process.wait(120)
         text = self._place.there(self._output.read_text())
         assert status == 0, text
+        check_logs(self._output.parent)
         return text
 
     def end(self) -> None:

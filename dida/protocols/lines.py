@@ -499,10 +499,7 @@ class LineServer(Protocol):
         def done(result: Reply | Failure) -> None:
             if deadline is not None:
                 self.factory.deadlines.cancel(deadline)
-            if isinstance(result, Failure) and result.check(CancelledError) and (late or self._given_up):
-                reply: Reply = Error(errors.UNKNOWN_OUTCOME, ("no reply within the deadline",))
-            else:
-                reply = reply_to(result) if isinstance(result, Failure) else result
+            reply = self._reply_to_failure(request, result, late) if isinstance(result, Failure) else result
             self._waiting.pop(answer, None)
             self.factory.count(type(request), reply, began)
             if tag is None:
@@ -527,6 +524,15 @@ class LineServer(Protocol):
             answer.then = done
         if len(self._waiting) >= MAX_IN_FLIGHT:
             self._stop("in-flight")
+
+    def _reply_to_failure(self, request: Request, failure: Failure, is_late: bool) -> Reply:
+        """Return the reply to a request that has failed. A cancellation is a bug unless this connection caused it."""
+        if failure.check(CancelledError):
+            if is_late or self._given_up:
+                return Error(errors.UNKNOWN_OUTCOME, ("no reply within the deadline",))
+            if request.held and self._read_closed:
+                return Error(errors.UNAVAILABLE, ("cancelled, because your input has ended: keep the connection open",))
+        return reply_to(failure)
 
     def _answer(self, line: bytes) -> None:
         self._output.append(line)

@@ -141,3 +141,14 @@ def test_a_late_error_reaches_both_the_monitor_and_the_client(group):
     group.network.run(1)
     assert problems == [problem]
     assert monitor.take() == ["client -> s1  read a", "s1 -> client  error unavailable: later"]
+
+
+@pytest.mark.parametrize("line", ["#1 monitor", "#1 crash-at gossip.send", "crash-at gossip.send"])
+def test_a_held_request_whose_client_closes_is_cancelled_without_a_bug(group, line, logged_errors):
+    session = group.connect("s1")
+    assert session.ask(line) == []
+    session.server.readConnectionLost()
+    group.network.run()
+    [reply] = session.take()
+    assert 'error unavailable "cancelled, because your input has ended' in reply
+    assert not (logged_errors or session.is_open or group.nodes["s1"].recorder.is_on)
