@@ -56,3 +56,18 @@ def has_ended(transport: Any) -> bool:
     poll = select.poll()
     poll.register(handle, select.POLLRDHUP)
     return bool(poll.poll(0))
+
+
+def is_broken(transport: Any) -> bool:
+    """Return True if the kernel has given the connection up, after a reset or unanswered probes.
+
+    The reactor does not notice that on a connection that it neither reads nor writes.
+    """
+    handle = _socket_of(transport)
+    if handle is None:
+        return False
+    try:
+        handle.getpeername()
+    except OSError:
+        return True
+    return False

@@ -12,6 +12,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from dida.protocols.lines import Answer, LineServer
 from dida.protocols.monitor.text import line_of
+from dida.protocols.tuning import is_broken
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Ok, Reply
 from dida.protocols.wire.monitor import Event, Monitor
@@ -62,9 +63,11 @@ class Reader(ABC):
         cast(Any, self.connection.transport).abortConnection()
 
     def check(self) -> None:
-        """Stop if the reader has lost its permission, or has taken nothing for too long."""
+        """Stop if the reader is gone, has lost its permission, or has taken nothing for too long."""
         visit, now = self.connection.visit, self._clock.seconds()
-        if visit is not None and (refusal := visit.refusal(Monitor())):
+        if self.connection.is_half_closed and is_broken(self.connection.transport):
+            self.disconnect()
+        elif visit is not None and (refusal := visit.refusal(Monitor())):
             self._refuse(refusal)
         elif self.is_ready:
             self._ready_at = now

@@ -1,6 +1,9 @@
 """How monitoring begins and ends, and what happens to a reader that is slow."""
 
 import json
+import select
+import socket
+import struct
 from unittest.mock import Mock
 
 import pytest
@@ -152,3 +155,26 @@ def test_a_held_request_whose_client_closes_is_cancelled_without_a_bug(group, li
     [reply] = session.take()
     assert 'error unavailable "cancelled, because your input has ended' in reply
     assert not (logged_errors or session.is_open or group.nodes["s1"].recorder.is_on)
+
+
+def test_a_half_closed_reader_of_a_quiet_topic_is_dropped_once_the_kernel_gives_up(group):
+    monitor = group.monitor("s1", "commit")
+    with (
+        socket.create_server(("127.0.0.1", 0)) as port,
+        socket.create_connection(port.getsockname()) as client,
+        port.accept()[0] as accepted,
+    ):
+        monitor.server.transport.getHandle = lambda: accepted
+        client.shutdown(socket.SHUT_WR)
+        assert accepted.recv(1) == b""
+        monitor.server.readConnectionLost()
+        group.network.run(2 * CHECK_INTERVAL)
+        assert monitor.is_open
+
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.close()  # sends the reset that a keepalive probe would get
+        reset = select.poll()
+        reset.register(accepted, select.POLLHUP)
+        assert reset.poll(10_000)
+        group.network.run(2 * CHECK_INTERVAL)
+    assert not (monitor.is_open or group.nodes["s1"].recorder.is_on)
