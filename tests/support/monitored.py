@@ -47,13 +47,13 @@ class Session(Protocol):
 class Group:
     """The storage nodes s1, s2 and so on."""
 
-    def __init__(self, monkeypatch, size=3):
+    def __init__(self, monkeypatch, size=3, failpoints=None):
         self.network = network = MemoryNetwork(monkeypatch)
         self.named = [StorageAddress(n, f"s{n}", Address("a", 5000 + n)) for n in range(1, size + 1)]
         self.nodes = {}
         for each in self.named:
             me = Member(f"{each.replica}:a", each.replica, each.id, str(each.address))
-            self.nodes[each.id] = node = StorageNode(network, me, Config(), self.named)
+            self.nodes[each.id] = node = StorageNode(network, me, Config(), self.named, failpoints=failpoints)
             network.listen(each.address, node)
             node.start()
         network.run(2)

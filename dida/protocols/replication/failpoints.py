@@ -4,6 +4,8 @@
 `VERB.answered`: the reply is about to be processed. A turn of a replica is one step, so nothing between them could be
 interrupted. At each place a node can be killed or paused, the message dropped (its connection breaks, or its reply
 never comes) or duplicated.
+
+A reply may have to wait, as for the disk. `crash-at` reaches `VERB.reply` after that wait, and `--failpoint` before it.
 """
 
 from __future__ import annotations
@@ -21,9 +23,13 @@ from dida.protocols.wire.messages import Request, Seconds, verb_of
 STEPS = ("send", "receive", "reply", "answered")
 ACTIONS = ("kill", "pause", "drop", "duplicate")
 
-FAILPOINTS = tuple(f"{verb_of(kind)}.{step}" for kind in PEER for step in STEPS)
+
+def name_of(kind: type[Request], step: str) -> str:
+    """Return the name of the failpoint at one step of a verb."""
+    return f"{verb_of(kind)}.{step}"
 
 
+FAILPOINTS = tuple(name_of(kind, step) for kind in PEER for step in STEPS)
 MAX_COUNT = 10**9
 
 
@@ -31,7 +37,9 @@ def check_name(name: str) -> str:
     """Return the name of a failpoint. Raises UserError if there is no such place."""
     if name not in FAILPOINTS:
         raise UserError(
-            f"unknown failpoint {shown(name)}: expected VERB.STEP, as prepare.send, with {', '.join(STEPS)}"
+            f"unknown failpoint {shown(name)}: expected VERB.STEP, such as prepare.send; "
+            f"the verbs are {', '.join(verb_of(kind) for kind in PEER)} (commit and lock travel in prepare); "
+            f"the steps are {', '.join(STEPS)}"
         )
     return name
 

@@ -13,8 +13,8 @@ from dida.errors import BadRequest, Unavailable, UserError
 from dida.protocols.lines import LineServer
 from dida.protocols.monitor.last_events import send_last_events
 from dida.protocols.monitor.recorder import Recorder
-from dida.protocols.replication.failpoints import CrashAt, Failpoints, check_name
-from dida.protocols.wire.messages import Ok, Reply, Request, verb_of
+from dida.protocols.replication.failpoints import CrashAt, Failpoints, check_name, name_of
+from dida.protocols.wire.messages import Ok, Reply, Request
 
 MAX_CRASHES = 100
 """The most crashes that may be armed at once."""
@@ -63,20 +63,38 @@ class Faults:
 
     def at(self, message: Request, step: str) -> str | None:
         """Return the action that is armed for this step of a message. A kill or a pause happens at once."""
-        name = f"{verb_of(type(message))}.{step}"
+        name = name_of(type(message), step)
+        self._crash_if_due(name)
+        return self._hit_failpoint(name)
+
+    def on_processed(self, message: Request) -> str | None:
+        """Return the action of `--failpoint` for the step `reply`, which does not wait until the reply is ready."""
+        return self._hit_failpoint(name_of(type(message), "reply"))
+
+    def before_reply(self, reply: Reply, message: Request) -> Reply:
+        """Return a reply that is ready to be sent, unless a crash is due at the step `reply`."""
+        self._crash_if_due(name_of(type(message), "reply"))
+        return reply
+
+    def _crash_if_due(self, name: str) -> None:
         due = []
         for crash in self._crashes:
             if crash.request.failpoint == name:
                 crash.reached += 1
                 if crash.reached == crash.request.count:
                     due.append(crash)
-        action = "kill" if due else self._failpoints.hit(name)
+        if due:
+            _log.info("failpoint {name}: kill", name=name)
+            self._die(name, due)
+
+    def _hit_failpoint(self, name: str) -> str | None:
+        action = self._failpoints.hit(name)
         if action is None:
             return None
 
         _log.info("failpoint {name}: {action}", name=name, action=action)
         if action == "kill":
-            self._die(name, due)
+            self._die(name, [])
         elif action == "pause":
             os.kill(os.getpid(), signal.SIGSTOP)
         return action

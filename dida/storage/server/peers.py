@@ -207,9 +207,17 @@ class Peers:
 
         token = Token(None)
         self._turn(lambda: self._replica.on_peer(token, message, self._reactor.seconds()))
-        if self._faults.is_armed and self._faults.at(message, "reply") == "drop":
-            return Deferred()
+        if self._faults.is_armed:
+            return self._reply_with_faults(message, token)
         return token.reply if token.reply is not None else token
+
+    def _reply_with_faults(self, message: PeerMessage, token: Token) -> Answer:
+        """Pass the step `reply`. The reply itself may still wait for the disk, a lock or other nodes."""
+        if self._faults.on_processed(message) == "drop":
+            return Deferred()
+        if token.reply is not None:
+            return self._faults.before_reply(token.reply, message)
+        return token.as_deferred().addCallback(self._faults.before_reply, message)
 
     def _forgery(self, message: PeerMessage, id: str) -> str:
         """Return why a message cannot be from the node with this id, or "" if it can."""

@@ -3,6 +3,7 @@
 import pytest
 
 from dida.http import relay
+from dida.protocols.replication.failpoints import Failpoints
 from tests.support.monitored import Group
 
 
@@ -57,3 +58,39 @@ def test_a_node_that_has_reported_its_crash_executes_nothing_more(group):
     group.nodes["s1"].recorder.note_crash("crashes at gossip.send")
     assert group.connect("s1").ask("write a 1") == []
     assert group.ask("s2", "read a") == "error no-such-record a"
+
+
+def test_a_wrong_name_lists_the_right_ones(group):
+    refusal = group.ask("s1", "crash-at commit.send")
+    assert "gossip, fetch, prepare, release, forward" in refusal
+    assert "commit and lock travel in prepare" in refusal
+    assert "send, receive, reply, answered" in refusal
+
+
+def test_it_crashes_at_a_reply_that_is_ready_at_once(group, deaths):
+    group.connect("s2").ask("crash-at gossip.reply")
+    group.ask("s1", "write a 1")
+    assert deaths == ["gossip.reply"]
+
+
+def has_committed_at_each_crash(group, monkeypatch):
+    """Update the key 13 through s1. Its home is s2, whose reply to `forward` waits for the vote of s1."""
+    found = []
+
+    def die(faults, name, due):
+        found.append(any(group.nodes["s2"].replica.commit.durations.counts))
+
+    monkeypatch.setattr("dida.storage.server.faults.Faults._die", die)
+    group.ask("s1", "write 13 old")
+    assert group.ask("s1", "updateif 13 old new").startswith("ok")
+    return found
+
+
+def test_it_waits_until_a_late_reply_is_ready(group, monkeypatch):
+    group.connect("s2").ask("crash-at forward.reply")
+    assert has_committed_at_each_crash(group, monkeypatch) == [True]
+
+
+def test_the_option_failpoint_does_not_wait_for_a_late_reply(monkeypatch):
+    group = Group(monkeypatch, 2, Failpoints([("forward.reply", "kill", 1)]))
+    assert has_committed_at_each_crash(group, monkeypatch) == [False]
