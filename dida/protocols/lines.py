@@ -547,6 +547,11 @@ class LineServer(Protocol):
             self._patience.reset(PATIENCE)
         self._writer.write(b"\r\n".join(output))
 
+    def flush(self) -> None:
+        """Write the replies that have been collected. This is safe in the middle of a request."""
+        if self._output and not self._hung_up:
+            self._write_output()
+
     def send_now(self, *lines: bytes) -> None:
         """Write the replies that have been collected, and then these lines, which answer no request."""
         self._output += lines

@@ -120,6 +120,13 @@ def close(transport: Any) -> None:
         transport.transport.loseConnection()
 
 
+def flush(transport: Any) -> None:
+    """Pass on to TCP the small writes that Twisted collects for one turn on the client side of TLS."""
+    aggregator = getattr(transport, "_aggregator", None)  # the only public way is to close the connection
+    if aggregator is not None:
+        aggregator.flush()
+
+
 def peer_of(transport: Any) -> tuple[Identity | None, str]:
     """Return the identity in the other side's certificate and the hash of its key; nothing if it has shown none."""
     if (found := transport.getPeerCertificate() if is_secured(transport) else None) is None:

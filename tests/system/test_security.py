@@ -235,6 +235,23 @@ def test_a_node_that_crashes_at_a_failpoint_sends_its_last_events_over_tls(tmp_p
         assert monitor.line() == ""
 
 
+@pytest.mark.parametrize("step", ["prepare.send 2", "prepare.send 1"])
+def test_the_replies_before_a_failpoint_leave_the_node_over_tls(tmp_path: Path, step: str) -> None:
+    with ExitStack() as cleanup:
+        doomed = Protected(tmp_path)
+        cleanup.callback(doomed.end)
+        home = doomed.nodes["s2"]  # of the key 13
+        client, console = doomed.connect("admin", port=home.port), doomed.connect("admin", port=home.port)
+        cleanup.enter_context(client.socket)
+        cleanup.enter_context(console.socket)
+        assert client.ask("write 13 old").startswith("ok")
+        assert console.ask(f"#1 crash-at {step}\r\nping") == "ok"
+
+        assert client.ask("ping\r\nupdateif 13 old new") == "ok"
+        assert client.line().startswith("ok 2.2") == (step == "prepare.send 2")
+        assert console.line() == "#1 ok"
+
+
 def test_strangers_are_refused_in_the_handshake(protected: Protected, tmp_path: Path) -> None:
     """A foreign authority, an expired certificate, an older TLS."""
     create(tmp_path, "dida", utc())

@@ -1,6 +1,6 @@
 """Lets a node that is about to kill itself send its last events, without another turn of the reactor.
 
-Such a turn would also send what the node has queued for its peers and clients, and write to its disk.
+Such a turn would also serve the node's peers and clients, and write to its disk.
 """
 
 from __future__ import annotations

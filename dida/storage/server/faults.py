@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Callable
 
 from attrs import define
 from twisted.internet.defer import Deferred
@@ -39,6 +40,8 @@ class Faults:
     def __init__(self, failpoints: Failpoints, recorder: Recorder) -> None:
         self.is_armed = bool(failpoints)
         """False if `at` has nothing to do."""
+        self.before_halt: Callable[[], None] = lambda: None
+        """Called before a kill or a pause, so that what the node has sent until then leaves it."""
         self._failpoints = failpoints
         self._recorder = recorder
         self._crashes: list[_Crash] = []
@@ -96,12 +99,14 @@ class Faults:
         if action == "kill":
             self._die(name, [])
         elif action == "pause":
+            self.before_halt()
             os.kill(os.getpid(), signal.SIGSTOP)
         return action
 
     def _die(self, name: str, due: list[_Crash]) -> None:
         try:
             self._recorder.note_crash(f"crashes at {name}")
+            self.before_halt()
             for crash in due:
                 crash.reply.callback(Ok())
             send_last_events(self._recorder, [crash.connection for crash in due])

@@ -24,6 +24,7 @@ from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.replication.peers import PROTOCOL, Peer, PeerMessage, Vouch
 from dida.protocols.replication.pings import Heartbeat
 from dida.protocols.replication.views import Join
+from dida.protocols.unsent import send_unsent
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Error, No, Ok, Reply, verb_of
 from dida.storage.replication.base.outputs import Output, Send
@@ -64,6 +65,9 @@ class Peers:
         self._accepted: dict[str, LineClient | None] = {}
         """The connection on which each peer has last taken a request."""
         self._vouchers = ConnectionPool(reactor, barrier=recorder.barrier)
+        self._incoming: Collection[LineServer] = ()
+        """All connections to this node's port, including those of clients, once a peer has connected to it."""
+        faults.before_halt = self._send_unsent
 
     def stop(self) -> None:
         """Close all connections."""
@@ -76,6 +80,10 @@ class Peers:
         for url in [url for url in self._links if Address.parse(url).host in hosts]:
             self._links.pop(url).stop()
             self._accepted.pop(url, None)
+
+    def _send_unsent(self) -> None:
+        outgoing = [link.client for link in self._links.values() if link.client is not None]
+        send_unsent(self._reactor, [*self._incoming, *outgoing])
 
     # --- this node's requests -------------------------------------------------------------------
 
@@ -175,6 +183,7 @@ class Peers:
         return peer.proof().addCallback(partial(self._take_if_proved, request, peer))
 
     def _on_introduction(self, request: Peer, connection: LineServer, is_certified: bool) -> Reply:
+        self._incoming = connection.factory.connections
         address = Address.parse(request.url)
         refusal = self._incompatibility(address, request.protocol)
         peer = PeerIdentity(str(address), partial(self._ask_to_vouch, address, request.word), refusal)
