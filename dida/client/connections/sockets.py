@@ -143,6 +143,10 @@ class Connection:
         """Send a line as it is, and yield those of its reply: `help` has many, the last one is `ok`."""
         self._socket.settimeout(timeout)
         self._socket.sendall(line.encode("utf-8", "surrogateescape") + b"\r\n")
+        yield from self.next_reply()
+
+    def next_reply(self) -> Iterator[str]:
+        """Yield the lines that arrive, up to the end of the next reply. Raises OSError."""
         text = ""
         while text.partition(" ")[0] not in ("ok", "no", "error") and not text.startswith("#"):
             if not self._lines:
@@ -150,6 +154,15 @@ class Connection:
                 continue
             text = self._lines.pop(0).decode(errors="replace")
             yield text
+
+    def take_lines(self, timeout: float) -> list[str]:
+        """Return the lines that have arrived, waiting up to `timeout` seconds if there are none. Raises OSError."""
+        lines, self._lines = self._lines, []
+        if not lines:
+            self._socket.settimeout(timeout)
+            with suppress(TimeoutError):
+                lines = self._buffer.take(self._received())
+        return [line.decode(errors="replace") for line in lines]
 
     def _received(self) -> bytes:
         data = self._socket.recv(2**16)
