@@ -403,7 +403,11 @@ _SHOWN_ELSEWHERE = (
     *("ephemeral", "needs_workers", "worker_tokens", "defaults", "leader_term", "replication_factor"),
     *("format_in_use", "format_held_by", "loading", "worker_waits", "unreachable"),
 )
-_HIDDEN = {"storage": ("executed", "ledger_rows"), "pcs": ("failed", "activity"), "worker": ("runners",)}
+_HIDDEN = {
+    "storage": ("executed", "ledger_rows", "replica_timestamp", "value_timestamp"),
+    "pcs": ("failed", "activity"),
+    "worker": ("runners",),
+}
 """By role, what says nothing to a person."""
 _NOTEWORTHY = (
     *("insecure_network", "auth_problems", "debug", "nearly_full", "waits_for", "discarded", "leaving", "awaited"),

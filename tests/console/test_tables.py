@@ -165,6 +165,12 @@ def test_status_of_a_slow_restart_leaves_out_the_raw_activity() -> None:
     )
 
 
+def test_status_leaves_out_the_timestamps() -> None:
+    members = {"ready": True, "held": 1, "replica_timestamp": {"1:a": 2}, "value_timestamp": {"1:a": 1}}
+    node = NodeState("s1", "storage", "localhost:5001", "ready", members)
+    assert status_lines([node], None)[1].endswith("  1 held")
+
+
 def test_status_of_a_disk() -> None:
     disk = {"folder": "data", "bytes": 2**26, "free": 2**32, "unsynced": 0, "orphans": 2, "checkpoint": None}
     node = NodeState("s1", "storage", "localhost:5001", "ready", {"ready": True, "disk": disk})

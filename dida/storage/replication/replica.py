@@ -637,6 +637,8 @@ class Replica:
             "records": len(state.store),
             "ledger_rows": state.store.ledger_rows,
             **self.requests.counts,
+            "replica_timestamp": state.log.have,
+            "value_timestamp": state.value_ts,
             "lag": state.table.lag(),
             "log": state.log.size,
             "held": len(state.held.records),
