@@ -6,7 +6,8 @@ or field cannot reveal a token or the payload of a run.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 from dida.errors import FORBIDDEN
@@ -18,6 +19,8 @@ MAX_WORD = 40
 """The most characters that are shown of a key or a value."""
 MAX_LISTED = 5
 """The most items that are shown of a list."""
+MAX_ABRIDGED = 3
+"""The most items that are shown of a list that is only a detail of its line."""
 MAX_TEXT = 300
 
 
@@ -69,6 +72,12 @@ def listed(items: Sequence[str], separator: str = ", ") -> str:
     if len(items) <= MAX_LISTED:
         return separator.join(items)
     return f"{separator.join(items[:MAX_LISTED])} and {len(items) - MAX_LISTED} more"
+
+
+def abridged(items: Iterable[str], count: int, separator: str = ", ") -> str:
+    """Join the first few of `count` items, and count the others without reading them."""
+    shown = separator.join(islice(items, MAX_ABRIDGED))
+    return shown if count <= MAX_ABRIDGED else f"{shown} and {count - MAX_ABRIDGED} more"
 
 
 def counted(count: int, noun: str) -> str:

@@ -45,3 +45,10 @@ class Names:
         """Return the id of a storage node, given the name of one of its incarnations."""
         replica = incarnation.partition(":")[0]
         return self._by_replica.get(replica, f"replica {replica}")
+
+    def of_stream(self, stream: str) -> str:
+        """Return the id of the storage node that owns a stream. A stream of commits keeps its `!`."""
+        if stream.partition(":")[0] not in self._by_replica:
+            self.refresh()  # a worker learns of the storage nodes with its first step
+        owner = self.of_incarnation(stream)
+        return f"{owner}!" if stream.endswith("!") else owner

@@ -13,7 +13,8 @@ from typing import Any
 
 import msgspec
 
-from dida.protocols.monitor.meaning import MAX_LISTED, Meaning, Meanings, counted, listed, outcome, word
+from dida.protocols.monitor.dependencies import after
+from dida.protocols.monitor.meaning import MAX_LISTED, Meaning, Meanings, abridged, counted, listed, outcome, word
 from dida.protocols.monitor.names import Names
 from dida.protocols.monitor.records import assignment, with_words
 from dida.protocols.replication.commit import FenceRun, Forward, Prepare, Release, Wanted
@@ -22,6 +23,7 @@ from dida.protocols.replication.keys import ESCAPED, HEARTBEAT_ROWS, RESERVED, c
 from dida.protocols.replication.pings import Suspect
 from dida.protocols.replication.records import Range, Record
 from dida.protocols.replication.views import Flush, Install, Join, Level, Load, Member, Stop
+from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import No, Ok
 from dida.protocols.wire.monitor import COMMIT, GOSSIP, PINGS, VIEWS
 
@@ -54,11 +56,16 @@ def _update(record: Record) -> str:
     return listed(parts, "; ") or "a part of a run's journal"
 
 
-def _updates(ranges: Iterable[Range]) -> str:
-    """Describe the first few updates that a message carries. The result is empty if all are heartbeats."""
-    records = [record for each in ranges for record in each.records if not record.is_heartbeat]
-    shown = "; ".join(map(_update, records[:MAX_LISTED]))
-    return shown if len(records) <= MAX_LISTED else f"{shown} and {len(records) - MAX_LISTED} more"
+def changes(records: Iterable[Record]) -> str:
+    """Describe briefly what some records write, without their versions."""
+    writes = [each for record in records for each in record.writes]
+    users = [each for each in writes if _is_users(each.key)]
+    parts = []
+    if users:
+        parts.append(abridged((assignment(client_key(each.key), each.value) for each in users), len(users)))
+    if len(users) < len(writes):
+        parts.append(counted(len(writes) - len(users), "ledger row"))
+    return ", ".join(parts) or "a part of a run's journal"
 
 
 def _member(reply: Ok | No, name: str) -> Any:
@@ -74,24 +81,6 @@ def _numbers(txns: Iterable[int]) -> str:
     return listed([f"#{txn}" for txn in txns], " ")
 
 
-def _gossip(message: Gossip) -> Meaning:
-    if updates := _updates(message.ranges):
-        return Meaning(GOSSIP, [f"gossip {updates}"])
-    return Meaning(PINGS, ["gossip without news"])
-
-
-def _fetched(reply: Ok | No) -> str:
-    count = sum(len(records) for _, _, records in _member(reply, "ranges"))
-    return f"ok, {counted(count, 'update')}"
-
-
-def _forward(message: Forward) -> Meaning:
-    keys = message.transaction.keys if message.transaction is not None else (message.key,)
-    topic = PINGS if HEARTBEAT_ROWS.issuperset(keys) else COMMIT
-    answer = with_words if all(map(_is_users, keys)) else outcome
-    return Meaning(topic, [f"forward {word(message.verb)} {_keys(keys)}"], answer)
-
-
 def _join(message: Join) -> Meaning:
     line = "join: I have the snapshot" if message.loaded else "join"
     return Meaning(VIEWS, [line], sender=message.member.id)
@@ -100,10 +89,6 @@ def _join(message: Join) -> Meaning:
 def _load(message: Load) -> Meaning:
     part = "the last part" if message.last else f"part {message.part}"
     return Meaning(VIEWS, [f"load {part} of a snapshot"])
-
-
-def _level(message: Level) -> Meaning:
-    return Meaning(VIEWS, [f"level: catch up on {_updates(message.ranges) or 'routine updates'}"])
 
 
 class Replication:
@@ -117,26 +102,56 @@ class Replication:
     @property
     def meanings(self) -> Meanings:
         return {
-            Gossip: _gossip,
-            Fetch: lambda message: Meaning(GOSSIP, ["fetch the updates that I lack"], _fetched),
+            Gossip: self._gossip,
+            Fetch: lambda message: Meaning(GOSSIP, ["fetch the updates that I lack"], self._fetched),
             Prepare: self._prepare,
             Release: self._release,
-            Forward: _forward,
+            Forward: self._forward,
             FenceRun: lambda message: Meaning(COMMIT, [f"fence {word(message.run)} at epoch {message.epoch.number}"]),
             Suspect: self._suspect,
             Join: _join,
             Load: _load,
             Stop: lambda message: Meaning(VIEWS, ["stop: I am shutting down"]),
             Flush: self._flush,
-            Level: _level,
+            Level: self._level,
             Install: self._install,
         }
 
+    # --- gossip ---------------------------------------------------------------------------------
+
+    def _updates(self, ranges: Iterable[Range]) -> str:
+        """Describe the first few updates that a message carries. The result is empty if all are heartbeats."""
+        records = [record for each in ranges for record in each.records if not record.is_heartbeat]
+        shown = "; ".join(map(self._dependent_update, records[:MAX_LISTED]))
+        return shown if len(records) <= MAX_LISTED else f"{shown} and {len(records) - MAX_LISTED} more"
+
+    def _dependent_update(self, record: Record) -> str:
+        if any(_is_users(each.key) for each in record.writes):
+            return _update(record) + after(record.prev, self._names)
+        return _update(record)
+
+    def _gossip(self, message: Gossip) -> Meaning:
+        if updates := self._updates(message.ranges):
+            return Meaning(GOSSIP, [f"gossip {updates}"])
+        return Meaning(PINGS, ["gossip without news"])
+
+    def _fetched(self, reply: Ok | No) -> str:
+        ranges = grammar.structure(_member(reply, "ranges"), list[Range])
+        return f"ok, {self._updates(ranges) or 'no news'}"
+
     # --- two-phase commit -----------------------------------------------------------------------
+
+    def _forward(self, message: Forward) -> Meaning:
+        keys = message.transaction.keys if message.transaction is not None else (message.key,)
+        topic = PINGS if HEARTBEAT_ROWS.issuperset(keys) else COMMIT
+        line = f"forward {word(message.verb)} {_keys(keys)}"
+        if all(map(_is_users, keys)):
+            return Meaning(topic, [line + after(message.after, self._names)], with_words)
+        return Meaning(topic, [line])
 
     def _prepare(self, message: Prepare) -> Meaning:
         lines = []
-        if updates := _updates(message.ranges):
+        if updates := self._updates(message.ranges):
             lines.append(f"catch up on {updates}")
         if commits := [txn for txn in message.commits if (message.sender, txn) in self._shown]:
             lines.append(f"commit {_numbers(commits)}")
@@ -182,6 +197,9 @@ class Replication:
     def _prepared(self, reply: Ok | No) -> str:
         prepared = [f"{self._names.of_incarnation(home)}'s #{txn}" for home, txn, _ in _member(reply, "prepared")]
         return f"I have prepared {listed(prepared) or 'nothing'}"
+
+    def _level(self, message: Level) -> Meaning:
+        return Meaning(VIEWS, [f"level: catch up on {self._updates(message.ranges) or 'routine updates'}"])
 
     def _install(self, message: Install) -> Meaning:
         view = message.installs

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dida.protocols.monitor import records
-from dida.protocols.monitor.meaning import Meaning, Meanings, counted, listed, outcome, word
+from dida.protocols.monitor.meaning import Meaning, Meanings, abridged, counted, listed, outcome, word
 from dida.protocols.wire.batches import StartRuns
 from dida.protocols.wire.chains import (
     Adopt,
@@ -49,6 +49,9 @@ def _execute(request: Execute) -> Meaning:
     step = request.chain[index]
     parent = f", for {word(request.parent.run)}" if request.parent else ""
     line = f"execute {word(request.meta.run)} position {request.next}: {step.operator}{parent}"
+    if versions := request.meta.versions:
+        passed_on = (f"{word(key)} at {version}" for key, version in versions.items())
+        line += f", with {abridged(passed_on, len(versions))}"
     previous = request.chain[index - 1].worker if index else ""
     return Meaning(RUNS, [line], sender=previous, receiver=step.worker)
 

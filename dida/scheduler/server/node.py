@@ -25,6 +25,7 @@ from dida.protocols.cuts import Cuts
 from dida.protocols.deadlines import Deadlines
 from dida.protocols.lines import Answer, LineServer, ok
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.monitor.dependencies import with_dependencies
 from dida.protocols.monitor.names import Names
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.monitor.runs import MEANINGS
@@ -130,7 +131,8 @@ class SchedulerNode(ClientVerbs):
         self.me = me
         self.runs = runs
         self.max_line = max_line
-        self.recorder = Recorder(reactor, me.id, Names(lambda: self.cmd_system(System())), MEANINGS, RUNS)
+        names = Names(lambda: self.cmd_system(System()))
+        self.recorder = Recorder(reactor, me.id, names, with_dependencies(MEANINGS, names), RUNS)
         self._cuts = Cuts(reactor, me.id, self.recorder.barrier)
         self.storage_client = StorageClient(reactor, storage, on_change=self._storage_changed, recorder=self.recorder)
         report = ReportTo(str(me.address), life=runs.incarnation)

@@ -22,6 +22,7 @@ from dida.protocols.cuts import Cuts
 from dida.protocols.lines import Answer as LineAnswer
 from dida.protocols.lines import LateReply, LineServer, NodeCommands
 from dida.protocols.monitor import records
+from dida.protocols.monitor.dependencies import with_dependencies
 from dida.protocols.monitor.names import Names
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.monitor.replication import Replication
@@ -66,6 +67,7 @@ from dida.storage.server.discarded import DiscardedStates
 from dida.storage.server.fast_path import FastPath, Token
 from dida.storage.server.faults import Faults
 from dida.storage.server.free_memory import FreeMemory
+from dida.storage.server.holds import Holds
 from dida.storage.server.peers import Peers
 from dida.storage.server.rescue import rescue
 from dida.storage.server.served import ServedMark
@@ -116,8 +118,9 @@ class StorageNode(NodeCommands):
         recovered = disk[1] if disk is not None else None
         self.replica = Replica(config, me, named, now, f"~{token_hex(8)}", recovered)
         names = Names(lambda: self.cmd_system(System()))
-        meanings = {**records.MEANINGS, **Replication(names).meanings}
+        meanings = {**with_dependencies(records.MEANINGS, names), **Replication(names).meanings}
         self.recorder: Recorder = Recorder(reactor, me.id, names, meanings, RECORDS)
+        self._holds = Holds(self.replica, self.recorder, names)
         self._faults = Faults(failpoints or Failpoints(()), self.recorder)
         self._cuts = Cuts(reactor, me.id, self.recorder.barrier)
         self._witness = Witness(reactor, self.recorder.barrier)
@@ -278,7 +281,7 @@ class StorageNode(NodeCommands):
         """
         self._tick_soon()
         try:
-            outputs = turn()
+            outputs = self._holds.observe(turn) if self.recorder.is_on else turn()
         except AssertionError:
             _log.failure("an invariant does not hold; this node ends")
             self._die(70)

@@ -3,7 +3,10 @@
 import pytest
 import pytest_twisted
 
+from dida.base.versions import Version
+from dida.protocols.monitor.runs import MEANINGS
 from dida.protocols.wire import grammar
+from dida.protocols.wire.chains import Assignment, Execute, KnownValue, Meta
 from dida.protocols.wire.messages import expect_ok
 from dida.protocols.wire.monitor import TOPICS, Events, Monitor
 from tests.support.schedulers import System
@@ -56,3 +59,12 @@ async def test_a_chain_is_followed_through_the_workers_without_its_payloads_or_e
         ("sc1", "client", "ok done"),
     } <= shown
     assert any(text.startswith("failed ") and text.endswith("position 0: Broken") for _, _, text in shown)
+
+
+@pytest.mark.parametrize(("keys", "shown"), [("a", "a at 2.1"), ("abcde", "a at 2.1, b at 2.1, c at 2.1 and 2 more")])
+def test_a_step_names_the_first_few_versions_that_its_chain_passes_on(keys, shown):
+    meta = Meta("r1", "a:2000", versions=dict.fromkeys(keys, Version(2, 1)))
+    chain = (Assignment("Echo", 0, "w1", "a", 4001),)
+    known = (KnownValue("a", Version(2, 1), "SECRET"),)
+    request = Execute(meta=meta, input="SECRET", next=0, size=1, chain=chain, left=1, known=known)
+    assert MEANINGS[Execute](request).lines == [f"execute r1 position 0: Echo, with {shown}"]

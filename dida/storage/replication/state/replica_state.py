@@ -88,6 +88,8 @@ class ReplicaState:
 
     committed: list[Record] = field(factory=list)
     """The commits that were applied since the owner last looked. They end the locks of their transactions."""
+    applied: list[Record] | None = None
+    """While the owner has put a list here, each record that is applied is added to it. No rule reads it."""
     changed: bool = False
     """True if something has happened that a waiting request may need. The owner resets it."""
     _truncated: int = 0
@@ -211,6 +213,8 @@ class ReplicaState:
         if is_commit(record.stream):
             self.committed.append(record)
             self.stream_ends.on_commit(record, is_heartbeat)
+        if self.applied is not None:
+            self.applied.append(record)
 
     def _apply_rows(self, record: Record) -> bool:
         """Store the rows of a multi-key commit. Return its `is_heartbeat`, which this loop finds at no extra cost."""
