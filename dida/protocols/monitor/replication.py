@@ -68,6 +68,15 @@ def changes(records: Iterable[Record]) -> str:
     return ", ".join(parts) or "a part of a run's journal"
 
 
+def decisions(committed: Iterable[Record], dropped: Iterable[Record]) -> str:
+    """Return the end of a view's note, which says what becomes of the prepared records, except for heartbeats."""
+    text = ""
+    for verb, records in (("commits", committed), ("drops", dropped)):
+        if shown := [record for record in records if not record.is_heartbeat]:
+            text += f"; {verb} {changes(shown)}"
+    return text
+
+
 def _member(reply: Ok | No, name: str) -> Any:
     """Return a list in a reply as its receiver decodes it. The node that sends it still has structs."""
     return msgspec.to_builtins(reply.object.get(name, []), enc_hook=str)

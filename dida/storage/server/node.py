@@ -25,7 +25,7 @@ from dida.protocols.monitor import records
 from dida.protocols.monitor.dependencies import with_dependencies
 from dida.protocols.monitor.names import Names
 from dida.protocols.monitor.recorder import Recorder
-from dida.protocols.monitor.replication import Replication
+from dida.protocols.monitor.replication import Replication, decisions
 from dida.protocols.replication.failpoints import CrashAt, Failpoints
 from dida.protocols.replication.messages import PEER
 from dida.protocols.replication.peers import INTRODUCTIONS, Vouch
@@ -320,7 +320,9 @@ class StorageNode(NodeCommands):
 
     def _say(self, note: LogMessage) -> None:
         _log.info("{text}", text=note.text)
-        self.recorder.note(NEW_VIEW if note.is_new_view else NOTE, note.text)
+        if self.recorder.is_on:
+            text = note.text + decisions(note.committed, note.dropped)
+            self.recorder.note(NEW_VIEW if note.is_new_view else NOTE, text)
 
     # --- verbs of every node --------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from attrs import Factory, define
 from dida.base.placement import Ring
 from dida.base.timestamps import Timestamp
 from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.records import Record
 from dida.protocols.replication.views import Flush, Install, Load, Member, View
 from dida.protocols.wire.messages import Concern, Error, Reply, Request
 from dida.protocols.wire.servers import ServerList
@@ -252,9 +253,11 @@ class ReplicaContext:
         """Return True if what was persisted up to `mark` is on disk, or there is none."""
         return self.disk is None or mark <= self.disk.synced
 
-    def note(self, text: str, is_new_view: bool = False) -> None:
+    def note(
+        self, text: str, is_new_view: bool = False, committed: tuple[Record, ...] = (), dropped: tuple[Record, ...] = ()
+    ) -> None:
         """Write a line to the log, and keep the newest ones for `status`."""
-        self.out.append(LogMessage(text, is_new_view))
+        self.out.append(LogMessage(text, is_new_view, committed, dropped))
         self.notes.append(text)
         del self.notes[:-20]
 

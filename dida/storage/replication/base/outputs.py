@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from dida.protocols.replication.records import Record
 from dida.protocols.wire.messages import Reply, Request
 from dida.storage.replication.base.entries import Entry
 
@@ -40,6 +41,10 @@ class LogMessage(Struct, frozen=True):
 
     text: str
     is_new_view: bool = False
+    committed: tuple[Record, ...] = ()
+    """The prepared records that a new view commits. They have users' data, so they are for monitors and not the log."""
+    dropped: tuple[Record, ...] = ()
+    """The prepared records that a new view drops, which are also only for monitors."""
 
 
 class Discarded(Struct, frozen=True):

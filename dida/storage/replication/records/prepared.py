@@ -29,6 +29,12 @@ class PreparedTable:
         """Return the ids of all prepared records, oldest first."""
         return [each.name for each in self._by_first_key.values()]
 
+    def split(self, ids: Iterable[PreparedId]) -> tuple[tuple[Record, ...], tuple[Record, ...]]:
+        """Return the records with these ids, and all the others."""
+        others = {each.name: each.record for each in self._by_first_key.values()}
+        named = tuple(others.pop(id) for id in ids if id in others)
+        return named, tuple(others.values())
+
     def for_key(self, key: str) -> Prepared | None:
         """Return the prepared record that writes or checks a key."""
         found = self._by_row.get(key)

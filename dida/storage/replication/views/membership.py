@@ -550,6 +550,8 @@ class Membership:
             context.disk.put(Entered(me, view, dict(base), tuple(found), self.joining.loaded, follows_another))
         live = {m.component for m in view.members}
         stayed = [m.component for m in old.members] if old is not None else []
+        committed, uncommitted = self.state.prepared.split(found)
+        dropped = () if follows_another else uncommitted
         self.state.install_view(base, found, live, stayed, now, keep=follows_another)
         self._kept = follows_another
         agreed = self.promise.ballot == view.ballot
@@ -563,7 +565,7 @@ class Membership:
         self.promise.learn(view.ballot)
         context.serving = not follows_another
         self.changing_since = now if follows_another else None
-        context.note(f"view {view.number}: {description}", is_new_view=True)
+        context.note(f"view {view.number}: {description}", is_new_view=True, committed=committed, dropped=dropped)
         if context.config.majority and 0 < 2 * view.disks <= len(view.members):
             context.note_once("the group does not survive a restart of all until more than half have --data")
         if view.transactions and not self.state.transactions:
