@@ -87,5 +87,6 @@ class Barrier:
                 connection.release()
 
         for attempt, address in list(self._attempts.items()):
-            if not self.blocks(address) and self._attempts.pop(attempt, None):
+            if attempt in self._attempts and not self.blocks(address):
+                del self._attempts[attempt]
                 attempt.callback(None)

@@ -83,8 +83,17 @@ class StorageNode(NodeCommands):
     """One replica and its connections."""
 
     vocabulary: Mapping[str, type[Request]] = vocabulary(
-        *(*NODE, *MONITORING, Cut, TryReach, CrashAt, Slow),
-        *(*Replica.VERBS, SchedulerAt, BackupRecords, *INTRODUCTIONS, *PEER),
+        *NODE,
+        *MONITORING,
+        Cut,
+        TryReach,
+        CrashAt,
+        Slow,
+        *Replica.VERBS,
+        SchedulerAt,
+        BackupRecords,
+        *INTRODUCTIONS,
+        *PEER,
     )
 
     def __init__(
