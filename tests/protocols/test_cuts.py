@@ -2,10 +2,13 @@
 
 import pytest
 
+from dida.base.addresses import Address, NodeAddress
 from dida.http import relay
 from dida.machine.pcs.node import RELAYED
 from dida.protocols import barrier
+from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire.cuts import LIFETIME
+from dida.protocols.wire.messages import Write
 from tests.support.monitored import Group
 
 
@@ -95,3 +98,53 @@ def test_a_bad_request_cuts_nothing(group, words):
 
 def test_no_gateway_or_pcs_relays_it():
     assert "cut" not in {*relay.VERBS, *RELAYED}
+
+
+def test_it_covers_every_name_of_this_machine():
+    blocked = barrier.Barrier()
+    blocked.block([NodeAddress.parse("s2=localhost:5002")])
+    assert blocked.blocks(Address("127.0.0.1", 5002))
+    assert not blocked.blocks(Address("127.0.0.1", 5003))
+
+
+def test_the_cuts_of_two_consoles_add_up(group):
+    cut(group)
+    group.ask("s1", "cut s3=a:5003")
+    assert "a console has cut s1 from s2, s3" in group.ask("s1", "status")
+
+
+def link_to_s2(group):
+    """Return a link that has begun to connect, and its own barrier."""
+    blocked = barrier.Barrier()
+    link = ReconnectingClient(group.network, "a", 5002, barrier=blocked)
+    link.start()
+    return link, blocked
+
+
+def test_a_connection_that_was_begun_before_the_cut_is_held(group):
+    link, blocked = link_to_s2(group)
+    assert link.client is None
+    blocked.block([NodeAddress.parse("s2=a:5002")])
+    link.ask(Write("a", "1"), 5)
+    group.network.run(0.25)
+    assert group.ask("s2", "read a").startswith("error no-such-record")
+
+
+def test_a_renewal_keeps_what_is_held_in_order(group):
+    link, blocked = link_to_s2(group)
+    group.network.run(0.25)
+    for value in ("first", "second"):
+        blocked.block([NodeAddress.parse("s2=a:5002")])
+        link.ask(Write("a", value), 5)
+        group.network.run(0.25)
+    blocked.block([])
+    group.network.run(0.25)
+    assert group.ask("s2", "read a").startswith("ok second 2.2")
+
+
+def test_a_barrier_keeps_no_connection_that_has_ended(group):
+    link, blocked = link_to_s2(group)
+    group.network.run(0.25)
+    assert blocked.connections
+    group.network.result(link.stop())
+    assert not blocked.connections

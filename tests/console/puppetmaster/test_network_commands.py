@@ -14,6 +14,7 @@ from dida.console.puppetmaster.script import parse_command, parse_script
 from dida.console.puppetmaster.script_runner import ScriptRunner
 from dida.console.style import Page
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.wire.messages import Error, Ok
 from tests.support.linked_nodes import FaultyEndpoint, LinkedNodes, address_of
 
 ROLES = {"s": "storage", "sc": "scheduler", "w": "worker"}
@@ -244,3 +245,38 @@ def test_tab_completes_their_words(scene):
     assert complete("expect-error x on s1 w", known).words == ("write",)
     assert complete("cut s1 s2 f", known).words == ("from",)
     assert complete("help hea", known).words == ("heal",)
+
+
+def test_a_cut_that_one_end_fails_after_the_checks_is_taken_back(scene, monkeypatch):
+    cuts = scene.network.nodes["sc2"]._cuts
+    serve = cuts.serve
+
+    def serve_only_checks(request, connection):
+        return Error("unavailable", ("busy",)) if request.node else serve(request, connection)
+
+    monkeypatch.setattr(cuts, "serve", serve_only_checks)
+    assert "nothing was cut" in scene.play("cut w1 from w2", "cut w1 from sc2", failures=1)
+    assert scene.cuts() == {"w1": {"w2"}, "w2": {"w1"}}
+
+
+def test_the_same_members_in_different_views_do_not_serve_together(scene, monkeypatch):
+    async def status(node, request):
+        return Ok((), {"ready": True, "view": int(node.id[-1]), "alive": ["s1", "s2"]})
+
+    monkeypatch.setattr(scene.runner.cluster.calls, "tell", status)
+    scene.runner.cluster.deadline = 0.5
+    assert "s2 serves in view 2: s1 s2" in scene.play("expect-view s1 s2", failures=1)
+
+
+def test_on_stops_waiting_for_a_record_at_the_deadline(scene):
+    scene.runner.cluster.deadline = 0.5
+    outcome = Deferred.fromCoroutine(parse_command("on s1 expect a 1").outcome(scene.runner.context))
+    assert scene.network.result(outcome.addTimeout(2, scene.network)).code == "no-such-record"
+
+
+def test_a_read_of_the_script_is_drawn_after_a_probe(scene):
+    diagram = scene.runner.monitors.diagram = Diagram("unused.svg")
+    scene.wait_for(scene.runner.monitors.begin_drawing())
+    scene.play("write a 1", "updateif a 0 2", "read a", "unmonitor")
+    asked = [event.text.split()[0] for event in diagram.events if event.sender == "client"]
+    assert asked == ["write", "updateif", "read"]
