@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from typing import Any
@@ -71,6 +72,11 @@ class Options(CommonOptions):
         self["files"] = []
         self["first"] = []
         self["node-option"] = []
+
+    def parseOptions(self, options: Any = None) -> None:
+        """Keep `--a` short for `--attach`, although `--allow-cuts` begins with it too."""
+        words = sys.argv[1:] if options is None else options
+        super().parseOptions([re.sub("^--a(?==|$)", "--attach", word) for word in words])
 
     def opt_pcs(self, url: str) -> None:
         """URL of a PCS, http://HOST:PORT; repeatable, one per machine. [default: http://localhost:10000]"""

@@ -181,3 +181,10 @@ async def test_debug_port_for_other_machines() -> None:
         assert link.local_host
         await link.stop()
     await session.stop()
+
+
+@pytest.mark.parametrize("words", [["--a", "localhost:5001"], ["--a=localhost:5001"]])
+def test_the_shortest_form_of_attach_still_works(words):
+    options = Options()
+    options.parseOptions(words)
+    assert [str(each) for each in options["attach"]] == ["localhost:5001"]

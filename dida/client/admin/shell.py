@@ -14,7 +14,7 @@ from threading import Thread
 from dida.base.addresses import Address
 from dida.client.connections.membership import renewing
 from dida.client.connections.sockets import Connection
-from dida.errors import DidaError, Unavailable
+from dida.errors import DidaError, Unavailable, plain
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, vocabulary
@@ -76,8 +76,14 @@ class _Shell:
         """Print events until the next line of input, and return that line. The end of a pipe does not end them."""
         next_line = _in_background(_read_typed_line if self._is_typed else sys.stdin.readline)
         while not (next_line.done() and (next_line.result() or self._is_typed)):
-            with self._connection_errors():
-                events = self._connection.take_lines(POLL_INTERVAL)
+            try:
+                with self._connection_errors():
+                    events = self._connection.take_lines(POLL_INTERVAL)
+            except Unavailable as problem:
+                if not next_line.done() or next_line.result():
+                    raise
+                print(plain(problem), file=sys.stderr)  # noqa: T201 - all lines were answered, so nothing has failed
+                return ""
             if not _show_events(events):
                 return ""
             if events and events[-1].startswith("error "):  # the permission has been revoked

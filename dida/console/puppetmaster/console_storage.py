@@ -51,7 +51,7 @@ class ConsoleStorage:
 
     def __init__(self, cluster: Cluster, output: Output, lost_time: float = LOST_TIME) -> None:
         self.probing: Callable[[str], AbstractAsyncContextManager[object]] = nullcontext
-        """Keeps the requests with a verb out of the diagram."""
+        """Keeps a request out of the diagram."""
         self._cluster = cluster
         self._output = output
         self._lost_time = lost_time

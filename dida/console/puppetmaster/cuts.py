@@ -147,7 +147,9 @@ class NetworkCuts:
             for end, others in before.items():
                 end.others = others
                 end.renew()
-            self._monitors.on_failed_cut()
+            self._monitors.on_failed_cut(
+                (node.id, other.id) for node, end in self._ends.items() for other in end.others
+            )
             raise
 
     async def _close(self, nodes: Iterable[Node]) -> None:

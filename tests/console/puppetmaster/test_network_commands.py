@@ -256,6 +256,7 @@ def test_a_cut_that_one_end_fails_after_the_checks_is_taken_back(scene, monkeypa
 
     monkeypatch.setattr(cuts, "serve", serve_only_checks)
     assert "nothing was cut" in scene.play("cut w1 from w2", "cut w1 from sc2", failures=1)
+    assert scene.runner.monitors._separated == {("w1", "w2"), ("w2", "w1")}
     assert scene.cuts() == {"w1": {"w2"}, "w2": {"w1"}}
 
 

@@ -17,6 +17,7 @@ from dida.console.syntax import Line
 from dida.console.tables import counted, printable
 from dida.console.words import Word, end_of_json, words_of
 from dida.errors import NoSuchRecord
+from dida.protocols.monitor.meaning import word
 from dida.protocols.wire import messages
 
 ACCESS_TIME = 10.0
@@ -64,7 +65,7 @@ class UpdateCommand(Command):
             context.say(printable(f"{self.done:8} {key} {version}{value}"))
             return
         try:
-            async with context.monitors.probing("read"):
+            async with context.monitors.probing(f"read {word(key)}"):
                 record = await _call(context, messages.Read(key))
             found = f"{key} {record.version} is {record.value}"
         except NoSuchRecord:

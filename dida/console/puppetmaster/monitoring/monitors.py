@@ -59,7 +59,7 @@ class Monitors:
         self._separated: set[tuple[str, str]] = set()
         """The senders and receivers between which the network is cut."""
         self._probe = ""
-        """The verb that the console is sending for its own purposes."""
+        """The request that the console is sending for its own purposes."""
         self._probed: set[str] = set()
         """The nodes that have yet to reply to it."""
         cluster.on_ready = self._on_ready
@@ -115,8 +115,9 @@ class Monitors:
         await self._round()
         self._mark(CUT, description)
 
-    def on_failed_cut(self) -> None:
-        """Mark that the last cut has been taken back."""
+    def on_failed_cut(self, remaining: Iterable[tuple[str, str]]) -> None:
+        """Mark that the last cut has been taken back, so that only the `remaining` pairs are separated."""
+        self._separated = set(remaining)
         self._mark(HEALED, "is as before, since the cut has failed")
 
     async def on_heal(self) -> None:
@@ -135,13 +136,13 @@ class Monitors:
         return is_sent and (event.sender, event.receiver) in self._separated
 
     @asynccontextmanager
-    async def probing(self, verb: str) -> AsyncIterator[None]:
-        """Keep the console's requests with that verb out of the diagram, since the script has not asked for them."""
+    async def probing(self, request: str) -> AsyncIterator[None]:
+        """Keep a request such as `read 13` out of the diagram, since the script has not asked for it."""
         if self.diagram is None:
             yield
             return
         await self._round()
-        self._probe = verb
+        self._probe = request
         try:
             yield
         finally:
@@ -150,7 +151,7 @@ class Monitors:
             self._probed.clear()
 
     def _skip_probe(self, event: Event) -> bool:
-        if self._probe and event.sender == CLIENT and event.text.startswith(self._probe):
+        if self._probe and event.sender == CLIENT and event.text.partition(", after ")[0] == self._probe:
             self._probed.add(event.receiver)
             return True
         if event.receiver == CLIENT and event.sender in self._probed:
