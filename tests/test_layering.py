@@ -56,6 +56,7 @@ TIME_OF_DAY = {
     "dida.worker.server.node",
     "dida.worker.server.turn_driver",
     "dida.protocols.monitor.recorder",  # a monitor shows when each message was sent
+    "dida.storage.server.holds",  # when an update was held
     "dida.console.puppetmaster.cluster",  # and when a node was killed
     "dida.console.puppetmaster.monitoring.feed",
     "dida.console.puppetmaster.monitoring.monitors",

@@ -55,11 +55,20 @@ def test_a_script_has_its_outcome_and_draws_it(console, name, drawn):
 def test_the_loser_of_a_split_brain_is_saved(console):
     play(console, "split_brain")
     [saved] = console.folder.rglob("*.discarded")
+    assert saved.name in "\n".join(console.output)
     folder, port = console.folder / "saved", free_port()
     assert CliRunner().invoke(main, ["restore", str(saved), str(folder)]).exit_code == 0
     with ExitStack() as cleanup:
         storage(cleanup, console.folder, 1, port, f"--data={folder}").wait_ready()
         assert ask(port, "read lock").startswith("ok left ")
+
+
+def test_a_script_that_ends_during_a_cut_saves_and_names_the_loser(console):
+    script = (SCRIPTS / "split_brain").read_text().partition("\nheal\n")[0]
+    status, lines = console.play(script, "--data", "data")
+    [saved] = console.folder.rglob("*.discarded")
+    assert status == 0, lines
+    assert saved.name in "\n".join(lines)
 
 
 def test_a_majority_grants_the_lock_once(console):

@@ -53,7 +53,7 @@ def test_a_pipe_shows_events_until_something_ends_it(node, start_shell, has_inpu
         assert (shell.wait(30), shell.stderr.read()) == (0, b"")
     else:
         node.kill()
-        assert shell.wait(30) == 0
+        assert shell.wait(30) == (0 if has_input_ended else 3)
         [complaint] = shell.stderr.readlines()
         assert b"lost the connection" in complaint
 

@@ -64,11 +64,12 @@ class ConsoleStorage:
     def client(self) -> StorageClient:
         """Return the client; UserError when there is no storage node."""
         nodes = [node for node in self._cluster.nodes.ready("storage") if node.replica]
+        members = tuple(StorageAddress(node.replica, node.id, node.address) for node in nodes)
         if self._client is None:
-            members = [StorageAddress(node.replica, node.id, node.address) for node in nodes]
             reactor, deadline = self._cluster.reactor, self._cluster.deadline
             self._client = StorageClient(reactor, members, deadline, on_gone=self._say_lost)
             self._client.start()
+        self._client.replicas.hearsay = members  # the side of a partition that it follows may end
         return self._client
 
     def _conversation(self) -> Conversation:

@@ -85,6 +85,8 @@ class NetworkCuts:
 
     def __init__(self, cluster: Cluster, work: LineWork, monitors: Monitors) -> None:
         self.are_allowed = True
+        self.has_split_storage = False
+        """True once storage nodes have been cut from each other."""
         self._cluster = cluster
         self._work = work
         self._monitors = monitors
@@ -99,6 +101,10 @@ class NetworkCuts:
         """Raise UserError if a new process would take the place of one that is cut."""
         check_not_cut(command, [node.command for node in self._ends])
 
+    def descriptions(self) -> list[str]:
+        """Return a line for each node that is cut."""
+        return [f"{node.id} is cut from {_ids(end.others)}" for node, end in self._ends.items() if end.others]
+
     async def cut(self, line: Line, left: Sequence[Node], right: Sequence[Node]) -> None:
         """Separate two sets of nodes, in addition to earlier cuts. Raises UserError, and then changes nothing."""
         opposite = dict.fromkeys(left, right) | dict.fromkeys(right, left)
@@ -108,6 +114,7 @@ class NetworkCuts:
                 await self._check(opposite)
                 self._lines.update(dict.fromkeys(opposite, line))
                 await self._separate(opposite, f"is cut between {_ids(left)} and {_ids(right)}")
+                self.has_split_storage |= all(any(node.replica for node in side) for side in (left, right))
             except UserError as problem:
                 raise UserError(f"nothing was cut, because {plain(problem)}") from None
             finally:
@@ -174,4 +181,4 @@ class NetworkCuts:
 
 
 def _ids(nodes: Iterable[Node]) -> str:
-    return " ".join(node.id for node in nodes)
+    return " ".join(sorted(node.id for node in nodes))

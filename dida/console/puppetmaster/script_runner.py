@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, succeed
 
 from dida.console.puppetmaster.armed_crashes import ArmedCrashes
 from dida.console.puppetmaster.client_runs import ClientRuns
@@ -25,6 +25,7 @@ from dida.console.puppetmaster.cuts import NetworkCuts
 from dida.console.puppetmaster.line_work import LineWork, Output, copied
 from dida.console.puppetmaster.monitoring.monitors import Monitors
 from dida.console.puppetmaster.nodes import Node
+from dida.console.puppetmaster.reunion import await_reunion
 from dida.console.puppetmaster.script import first_members
 from dida.console.style import GOOD, ODD
 from dida.console.syntax import Line
@@ -70,14 +71,27 @@ class ScriptRunner:
         elif command.holds:
             await copied(self._queued)
             await execute()
+        elif command.holds_starts:
+            await copied(self._queued)
+            await self._await(self._queue(line, execute, partial(command.needs_nodes, self.context)))
         else:
             self._queue(line, execute, partial(command.needs_nodes, self.context))
+
+    async def _await(self, work: Deferred[None]) -> None:
+        """Wait for a command. Raises CancelledError after Ctrl-C, or if the session is ending."""
+        try:
+            if not self._closed:
+                await copied(work)
+        finally:
+            work.cancel()
+        if self._closed:
+            raise CancelledError
 
     def begin_drawing(self, line: Line) -> None:
         """Let the diagram begin before a line, once the nodes that have been named are ready."""
         self._queue(line, self.monitors.begin_drawing, lambda: True)
 
-    def _queue(self, line: Line, execute: Execution, needs_nodes: Callable[[], bool]) -> None:
+    def _queue(self, line: Line, execute: Execution, needs_nodes: Callable[[], bool]) -> Deferred[None]:
         before = self._queued
         ids = [node.id for node in self.cluster.nodes.named()]
 
@@ -88,7 +102,9 @@ class ScriptRunner:
                     await self.cluster.nodes[id].settled.wait()
             await execute()
 
-        self._queued = copied(self.work.begin(line, in_turn()))
+        work = self.work.begin(line, in_turn())
+        self._queued = copied(work)
+        return work
 
     async def finish(self) -> None:
         """Wait for the commands, then for the runs; runs that go on at the deadline have failed."""
@@ -113,6 +129,9 @@ class ScriptRunner:
         await self.context.crashes.close()
         await self.monitors.hide()
         await self.context.cuts.heal()
+        if self.context.cuts.has_split_storage:
+            for text in await await_reunion(self.cluster):
+                self.output.say(self.output.page.paint(ODD, printable(f"note: {text}")))
 
     # --- what happens to nodes --------------------------------------------------------------------
 

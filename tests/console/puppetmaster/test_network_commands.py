@@ -1,7 +1,7 @@
 """`cut`, `heal`, `on`, `expect-error` and `expect-view`, on real nodes in memory and in virtual time."""
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 
 from dida.base.addresses import Address
 from dida.console.completion import USAGE, complete
@@ -281,3 +281,32 @@ def test_a_read_of_the_script_is_drawn_after_a_probe(scene):
     scene.play("write a 1", "updateif a 0 2", "read a", "unmonitor")
     asked = [event.text.split()[0] for event in diagram.events if event.sender == "client"]
     assert asked == ["write", "updateif", "read"]
+
+
+def test_the_status_table_names_the_cuts(scene):
+    assert "w1 is cut from s1 w2" in scene.play("cut w1 from w2 s1", "status")
+
+
+@pytest.mark.parametrize("end", ["interrupt", "close"])
+def test_later_lines_wait_for_a_view_until_the_wait_is_dropped(scene, end):
+    [line] = parse_script(b"expect-view s1")
+    playing = Deferred.fromCoroutine(scene.runner.play(line))
+    scene.network.run(0.5)
+    assert not playing.called
+    if end == "close":
+        scene.wait_for(scene.runner.close())
+    else:
+        playing.cancel()
+    with pytest.raises(CancelledError):
+        scene.network.result(playing)
+    assert scene.runner.queued_commands().called
+
+
+def test_the_console_finds_the_other_side_when_its_own_has_ended(scene):
+    scene.play("create a 1")
+    client = scene.runner.context.storage.client()
+    alone = client.replicas.living[:1]
+    scene.network.stop("s1")
+    scene.nodes["s1"].become("ended")
+    client._changed(lambda: client.replicas.on_view("9@1:a", 9, alone, ["s2", "s3"]))
+    assert "-> 1" in scene.play("read a")

@@ -25,6 +25,8 @@ class Command(Syntax):
     """The roles of the nodes that it needs."""
     holds: ClassVar[bool] = False
     """Whether all later commands, even those that start nodes, wait until it has been executed."""
+    holds_starts: ClassVar[bool] = False
+    """Whether they also wait for it, although it takes its turn like any other command."""
     starts_runs: ClassVar[bool] = False
     may_lead: ClassVar[bool] = False
     """Whether it may stand in a script's leading block, whose nodes know each other from their start."""

@@ -39,6 +39,7 @@ class CutCommand(Command):
     )
     examples = ("cut s1 from s2 s3", "cut w1 from sc1")
     suggested_for = ("partition", "isolate")
+    holds_starts = True
     left: tuple[str, ...]
     right: tuple[str, ...]
 
@@ -76,6 +77,7 @@ class HealCommand(Command):
     about = "end all cuts"
     details = "It does not wait until the storage nodes serve together again; expect-view does."
     examples = ("heal",)
+    holds_starts = True
 
     def needs_nodes(self, context: Context) -> bool:
         """Return False, since a cut may be what keeps a new node from becoming ready."""
@@ -120,6 +122,7 @@ class ExpectViewCommand(Command):
     about = "wait until exactly these storage nodes serve together"
     details = "It fails after --deadline, and then shows what each storage node sees."
     examples = ("expect-view s2 s3",)
+    holds_starts = True
     ids: tuple[str, ...]
 
     @classmethod

@@ -109,7 +109,7 @@ class ExpectErrorCommand(_Prefix):
     usage = "expect-error CODE on ID COMMAND"
     about = "expect one storage node to reply with that error"
     details = "Any other reply fails the line, and so does a node that gives none."
-    examples = ("expect-error no-such-record on s2 read answer",)
+    examples = ("expect-error unavailable on s1 read a",)
     code: str
     on: OnCommand
 

@@ -64,6 +64,7 @@ class StatusCommand(Command):
         rows = [evolve(state, state="paused") if state.id in paused else state for state in states]
         page = context.output.page
         context.say(*status_lines(rows, page.width, page.paint, groups))
+        context.say(*(f"  {text}" for text in context.cuts.descriptions()))
 
 
 @frozen

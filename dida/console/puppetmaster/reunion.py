@@ -1,0 +1,49 @@
+"""Lets the sides of a healed cut meet before a session ends, so that discarded updates are saved and reported."""
+
+from __future__ import annotations
+
+from attrs import frozen
+from twisted.internet.task import deferLater
+
+from dida.console.puppetmaster.cluster import Cluster
+from dida.console.puppetmaster.line_work import all_of
+from dida.console.puppetmaster.nodes import READY, Node
+from dida.errors import DidaError
+from dida.protocols.wire import grammar
+from dida.protocols.wire.messages import Status
+
+MEETING_TIME = 5.0
+POLL_INTERVAL = 0.1
+
+
+@frozen
+class _Report:
+    """The part of a storage node's status that matters here."""
+
+    id: str
+    alive: tuple[str, ...] = ()
+    group: int = 1
+    discarded: int = 0
+    problems: tuple[str, ...] = ()
+
+
+async def await_reunion(cluster: Cluster) -> list[str]:
+    """Wait briefly until the running storage nodes of each group share a view, and return what users should know."""
+    nodes = [node for node in cluster.nodes.named("storage") if node.state == READY]
+    until = cluster.reactor.seconds() + MEETING_TIME
+    while True:
+        reports = [each for each in await all_of(_report_of(cluster, node) for node in nodes) if each is not None]
+        notes = [f"{each.id}: {text}" for each in reports if each.discarded for text in each.problems]
+        if all(one.id in other.alive for one in reports for other in reports if one.group == other.group):
+            return notes
+        if cluster.reactor.seconds() >= until:
+            return [*notes, "the storage nodes do not serve together yet, and may discard updates when they do"]
+        await deferLater(cluster.reactor, POLL_INTERVAL)
+
+
+async def _report_of(cluster: Cluster, node: Node) -> _Report | None:
+    try:
+        reply = await cluster.calls.tell(node, Status(deadline=MEETING_TIME))
+        return grammar.structure(reply.object, _Report)
+    except DidaError:
+        return None
