@@ -35,3 +35,13 @@ def test_a_seed_fails_if_a_pause_is_taken_for_a_broken_link(monkeypatch):
 @pytest.mark.slow
 def test_a_leader_goes_on_without_members_that_stepped_down_for_a_node_that_it_cannot_hear():
     assert Simulation(2701437).run() == []
+
+
+@pytest.mark.slow
+def test_a_voter_with_a_broken_link_is_not_taken_in_again_and_again():
+    assert Simulation(2700249).run() == []
+
+
+@pytest.mark.slow
+def test_a_member_takes_over_from_a_leader_whose_stop_cannot_reach_it():
+    assert Simulation(2700610).run() == []

@@ -181,17 +181,6 @@ def test_the_next_leader_applies_the_rule_if_the_lowest_member_ends_as_a_link_br
     assert settles(trial)
 
 
-@pytest.mark.parametrize("kind", ["drop>", "refuse>"])
-@pytest.mark.parametrize("store", ["memory", "disk"])
-def test_a_node_that_starts_with_a_broken_link_does_not_keep_the_others_from_serving(store, kind):
-    trial, cluster, (s1, _, _) = group(f"3 majority {store} {kind} 1-3")
-    cluster.crash(s1)
-    trial.wait(2)
-    trial.break_links()
-    cluster.start(s1)
-    assert settles(trial)
-
-
 @pytest.mark.slow
 def test_a_new_hub_leaves_if_the_members_that_it_reaches_are_no_quorum():
     trial, cluster, (s1, *_) = group("6 majority memory refuse> 1-4,1-5,1-6")
@@ -200,11 +189,3 @@ def test_a_new_hub_leaves_if_the_members_that_it_reaches_are_no_quorum():
     trial.break_links()
     cluster.start(s1)
     assert settles(trial)
-
-
-def test_a_member_takes_over_from_a_leader_whose_stop_cannot_reach_it():
-    trial, cluster, (s1, _, _) = group("3 available memory drop> 1-2,1-3")
-    trial.break_links()
-    cluster.stop(s1, 100.0)
-    assert settles(trial)
-    assert s1.replica is None
