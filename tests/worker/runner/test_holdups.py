@@ -76,6 +76,11 @@ async def test_an_import_that_never_ends(released, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "released", released, raising=False)
     attempts = in_threads(lambda: __import__("never_imported"), "r1", "r2")
     await until(lambda: "import of never_imported" in lasting(attempts))
+    # The import's lock is taken before the module's code runs, which needs the patches.
+    released.set()
+    threads = {each.thread for each in attempts}
+    await until(lambda: threads.isdisjoint(sys._current_frames()))
+    del sys.modules["never_imported"]
 
 
 @pytest.fixture
