@@ -180,6 +180,16 @@ def warn_of_missing(d: Client, operators: set[str]) -> None:
         warn(warning)
 
 
+@schedule.command("run")
+@click.argument("name")
+@asks
+def run_schedule(name: str, url: str | None, form: str) -> None:
+    """Start one run of a schedule now, even if it is paused, and print its id."""
+    with system(url) as d:
+        run = d.run_schedule(name).id
+    emit(form, {"name": name, "run": run}, lambda page: [run], [run])
+
+
 @schedule.command("list")
 @asks
 def list_schedules(url: str | None, form: str) -> None:

@@ -16,6 +16,7 @@ from dida.client.blobs import AwaitedBlobs
 from dida.client.calls import BaseClient, BaseRun, P, R
 from dida.client.connections.driver import Awaited
 from dida.client.outcomes import Outcome, Started
+from dida.client.queues import start_schedule
 from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.client.requests.live import StreamItem, StreamReader
 from dida.client.requests.logs import LogReader
@@ -159,6 +160,13 @@ class Client(BaseClient, Awaited):
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Start a run of a function, or of the operator of that name, without waiting for it."""
         return self._drive(self._run(calls.submit(self._talk, fn, args, kwargs)))
+
+    def run_schedule(self, name: str) -> Awaitable[Run]:
+        """Start one run of a schedule now, even if it is paused, and return it. This needs the admin role.
+
+        Raises `BadRequest` if its `overlap` is `skip` and one of its runs is unfinished.
+        """
+        return self._drive(self._run(start_schedule(self._talk, name)))
 
     def run(
         self,

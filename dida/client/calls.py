@@ -79,7 +79,12 @@ def start_encoded(
 ) -> Call[Started]:
     """Start a run with what `encode_call` has returned."""
     stored = yield from talk.stored_input(input)
-    run = yield from talk.start(talk.request(stored, [target], None, "", wait))
+    request = talk.request(stored, [target], None, "", wait)
+    if request.retry:
+        from dida.client.requests.sole_argument import with_earlier_encoding  # slow to import, and the CLI does without
+
+        request = with_earlier_encoding(request, target, input)
+    run = yield from talk.start(request)
     run.result = result
     return run
 

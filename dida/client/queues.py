@@ -7,12 +7,21 @@ from inspect import Parameter, signature
 from typing import Any, Literal, Unpack
 
 from dida.client.connections.driver import driven
+from dida.client.outcomes import Started
 from dida.client.requests.blob_calls import input_of
-from dida.client.requests.conversation import Call, Conversation, Operator, check_options_known
+from dida.client.requests.conversation import Call, Conversation, Operator, check_options_known, check_outside_sql_step
 from dida.client.requests.leader_calls import check_limits_known
 from dida.client.results import QueueInfo, ScheduleInfo
-from dida.errors import BadRequest
-from dida.protocols.wire.durable import LABEL_IGNORED, ChangeQueue, ChangeSchedule, ListQueues, ListSchedules
+from dida.errors import BadRequest, LostUpdate, UnknownVerb
+from dida.protocols.wire.durable import (
+    LABEL_IGNORED,
+    NO_RUNS_ON_DEMAND,
+    ChangeQueue,
+    ChangeSchedule,
+    ListQueues,
+    ListSchedules,
+    RunSchedule,
+)
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.options import F, ScheduleOptions, documented, to_members
 from dida.protocols.wire.settings import Duration, build
@@ -24,6 +33,24 @@ def _with_schedule_keywords(method: F) -> F:
     options = (Parameter(name, Parameter.KEYWORD_ONLY, default=None) for name in ScheduleOptions.__annotations__)
     vars(method)["__signature__"] = whole.replace(parameters=[*named, *options, declared])
     return method
+
+
+def start_schedule(talk: Conversation, name: str) -> Call[Started]:
+    """Start one run of a schedule, which sees what this client has written. Raises DidaError."""
+    check_outside_sql_step()
+    for option, value in talk.options.items():
+        if value and option not in ("key", "durable", "wait_parked"):
+            raise BadRequest(f"a schedule runs with its own options: leave out {option}, or change the schedule")
+
+    request = build(RunSchedule, name=name, id=talk.options.get("key"), after=dict(talk.seen.after))
+    try:
+        reply = yield from talk.ask_leader(request)
+    except UnknownVerb:
+        raise BadRequest(NO_RUNS_ON_DEMAND) from None
+    except LostUpdate as problem:
+        talk.seen.on_lost(problem.object)
+        raise
+    return Started(reply.words[0], warning=reply.object.get("warning", ""), is_stored=True)
 
 
 class QueuesAndSchedules:
@@ -148,7 +175,7 @@ class QueuesAndSchedules:
 
     @driven
     def resume_schedule(self, name: str) -> Call[None]:
-        """Resume a schedule at its next time."""
+        """Resume a schedule at the first of its original times that lies ahead."""
         yield from self._change(ChangeSchedule, "resume", name)
 
     @driven

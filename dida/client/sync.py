@@ -30,6 +30,7 @@ from dida.client.connections.membership import renewing
 from dida.client.connections.project_system import required_urls
 from dida.client.connections.sync_driver import Driver as Driver
 from dida.client.outcomes import Outcome, Started
+from dida.client.queues import start_schedule
 from dida.client.requests import figures
 from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.client.requests.live import StreamItem, StreamReader
@@ -160,6 +161,13 @@ class Client(BaseClient, driver.Blocking):
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Start a run of a function, or of the operator of that name, without waiting for it."""
         return Run(self._talk, self._drive, self._drive(calls.submit(self._talk, fn, args, kwargs)))
+
+    def run_schedule(self, name: str) -> Run:
+        """Start one run of a schedule now, even if it is paused, and return it. This needs the admin role.
+
+        Raises `BadRequest` if its `overlap` is `skip` and one of its runs is unfinished.
+        """
+        return Run(self._talk, self._drive, self._drive(start_schedule(self._talk, name)))
 
     def run(
         self,

@@ -74,6 +74,13 @@ class Bound(NamedTuple):
     """The arguments as their sender wrote them, if that applies and makes a difference."""
 
 
+class SoleArgument(NamedTuple):
+    """The texts that an argument may have as a whole input, and the forms under which those mean the same call."""
+
+    texts: list[str]
+    forms: tuple[str, ...]
+
+
 class _Argument(NamedTuple):
     text: str
     form: str
@@ -255,6 +262,33 @@ class Signature:
                 raise
             return Input("", "named")  # a default need not fit its annotation
         return Input(text, f"{'text' if text is value or self._codecs[name].is_text else 'json'}:{name}")
+
+    def sole_argument(self, input: Input) -> SoleArgument | None:
+        """Return how a result of `encode` would look without the further parameters, if it gives only the first."""
+        opening, shape = f'{{"{self._first}":', read_shape(input.shape)
+        if not input.text.startswith(opening) or shape.positional + len(shape.keywords) != 1:
+            return None
+
+        member, first = input.text[len(opening) : -1], self._codecs[self._first]
+        texts = [member]
+        if member.startswith('"'):
+            bare = msgspec.json.decode(member)
+            if first.is_text or contents_of(input.text):
+                texts = [packed(bare, contents_of(input.text))]
+            elif first.is_untyped:  # a str may lose its quotes, but a Path or a date keeps them
+                texts.append(first.encode(bare, self._what(self._first)))
+
+        forms = (f"text:{self._first}", f"json:{self._first}")
+        if any(map(self._could_be_spread, texts)):
+            return SoleArgument(texts, forms)
+        return SoleArgument(texts, (*forms, "text", "json", ""))
+
+    def _could_be_spread(self, text: str) -> bool:
+        """Return True if an input that names no parameter in its form might be read as a list of arguments."""
+        if text.lstrip().startswith(("[", "{")):
+            with suppress(InvalidValue):
+                return self._spread(text).keys() <= self._parameters.keys()
+        return False
 
     def as_received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         """Return the arguments of a valid call, with their items in the order that Pydantic's validation gives them."""

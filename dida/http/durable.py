@@ -11,9 +11,10 @@ from msgspec import Meta, Struct, field, to_builtins
 from msgspec.structs import asdict, replace
 
 from dida.client import calls
+from dida.client.queues import start_schedule
 from dida.client.requests.conversation import Call, check_options_known
 from dida.client.requests.leader_calls import check_limits_known
-from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, Forbidden, UnknownVerb
+from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, BadRequest, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
 from dida.http import conditions
 from dida.http.exchange import Exchange, Response, Route, problem_response
@@ -21,6 +22,7 @@ from dida.http.idempotency import KEY_HEADER, key_of
 from dida.http.relay import NEEDS_TOKEN
 from dida.protocols.wire.durable import (
     LABEL_IGNORED,
+    NO_RUNS_ON_DEMAND,
     UNMET,
     ChangeQueue,
     ChangeQueueIf,
@@ -145,6 +147,19 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
     return evolve(_response(reply, name=name), headers=_etag(reply.object))
 
 
+def _run_schedule(request: Exchange) -> Call[Response]:
+    talk = calls.with_options(request.talk, {"key": key_of(request)})
+    try:
+        run = yield from start_schedule(talk, request.words[0])
+    except Forbidden:
+        return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
+    except BadRequest as problem:
+        if problem.words != (NO_RUNS_ON_DEMAND,):
+            raise
+        return problem_response(501, UNKNOWN_VERB, NO_RUNS_ON_DEMAND)
+    return Response(200, {"run": run.id})
+
+
 def _retry(request: Exchange) -> Call[Response]:
     verb = build(Retry, run=request.words[0], id=key_of(request), **to_builtins(request.body))
     reply = yield from request.talk.ask_leader(verb)
@@ -220,4 +235,13 @@ ROUTES = (
     _admin("DELETE /v1/schedules/*", ChangeSchedule, "delete", "Delete a schedule."),
     _admin("POST /v1/schedules/*/pause", ChangeSchedule, "pause", "Pause a schedule."),
     _admin("POST /v1/schedules/*/resume", ChangeSchedule, "resume", "Resume a schedule."),
+    Route(
+        "POST",
+        "/v1/schedules/*/run",
+        "Start one run of a schedule now.",
+        _run_schedule,
+        statuses={200: "the run is queued", 501: "the scheduler is too old for that"},
+        headers=KEY_HEADER,
+        admin=True,
+    ),
 )

@@ -463,6 +463,7 @@ RESPONSES: dict[str, Any] = {
     "DELETE /v1/schedules/*": Changed,
     "POST /v1/schedules/*/pause": Changed,
     "POST /v1/schedules/*/resume": Changed,
+    "POST /v1/schedules/*/run": AcceptedRun,
     "GET /v1/deployments": DeploymentList,
     "POST /v1/deployments": CurrentCode,
     "POST /v1/deployments/rollback": CurrentCode,

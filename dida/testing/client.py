@@ -18,14 +18,14 @@ from dida.client.admin.declared import Declared
 from dida.client.outcomes import Outcome, Started
 from dida.client.requests.conversation import Ask, Call, Compute, Conversation
 from dida.client.sync import Client, Driver
-from dida.errors import DidaError, NoSuchRun, TimedOut
+from dida.errors import BadRequest, DidaError, NoSuchRun, TimedOut, UserError
 from dida.functions.warnings import DidaWarning, collector, is_advice, warn_or_log
 from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
 from dida.protocols.wire.batches import AwaitRuns, StartRuns
 from dida.protocols.wire.control import WorkerStats
-from dida.protocols.wire.durable import DURABLE, Retry, Signal, Tree
+from dida.protocols.wire.durable import DURABLE, ChangeSchedule, Retry, RunSchedule, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.protocols.wire.logs import ReadLogs
@@ -43,6 +43,7 @@ from dida.testing.ledger import LocalCatalog, LocalScheduler
 from dida.testing.loops import clean_up_loops
 from dida.testing.memory import ADDRESS, MemoryStorage
 from dida.testing.outbox import LocalOutbox
+from dida.testing.schedules import declared_schedule
 from dida.testing.unseen_failures import UnseenFailures
 from dida.worker.runner.code.loading import OperatorFolder
 from dida.worker.runner.code.standard_classes import restore_standard_classes
@@ -60,7 +61,7 @@ def local_client(folder: str = "operators") -> LocalClient:
     or by default in the project's `[app]`, whose middleware then applies too.
 
     It has the queues of the nearest `dida.toml` and of its Celery application. It has no schedules, since they would
-    fire whenever a test skips time.
+    fire whenever a test skips time, but `run_schedule` finds them.
     """
     client = LocalClient(LocalSystem(folder))
     code = app_for(folder)
@@ -217,6 +218,9 @@ class LocalSystem(Driver):
                 return scheduler.answer(lambda: machine.results.put(request))
             case GetResults():
                 return self._await_results(request)
+            case RunSchedule():
+                scheduler.ledger.schedules.find_uncreated = self._declared_schedule
+                return scheduler.answer(lambda: machine.requests.change(request))
             case _ if isinstance(request, DURABLE):
                 return scheduler.answer(lambda: machine.requests.change(request))
             case DeleteRuns():
@@ -244,6 +248,17 @@ class LocalSystem(Driver):
         if scheduler.ledger.jobs.waiters.keys:
             scheduler.settle()
         return reply
+
+    def _declared_schedule(self, name: str) -> ChangeSchedule | None:
+        try:
+            spec = declared_schedule(self._folder, name)
+        except UserError as problem:
+            raise BadRequest(str(problem)) from None
+        if spec is not None:
+            for operator in spec.operators:
+                self.catalog.target(operator)
+            self._vary_ids()
+        return spec
 
     def _is_ready(self, request: Run) -> bool:
         for name in request.operator:

@@ -189,6 +189,13 @@ def test_schedule_list_shows_the_last_outcome(url, d):
     d.delete_schedule("failing")
 
 
+def test_schedule_run_prints_the_run(url, d):
+    d.set_schedule("rare", "", "broken", every="1d")
+    run = cli(url, "schedule", "run", "rare").stdout.strip()
+    assert d.find(run).outcome(30).members["schedule"] == "rare"
+    d.delete_schedule("rare")
+
+
 def test_a_sixth_cron_field_gets_one_warning_everywhere(url, d, tmp_path, caplog):
     d.set_schedule("six", "", "fine", cron="0 3 * * * *")
     assert caplog.text.count("runs hourly") == 1

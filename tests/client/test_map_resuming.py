@@ -49,7 +49,8 @@ def test_named_inputs_may_be_added_removed_and_reordered(caplog):
     assert caplog.messages == []
     assert list(march.map([3, 4, 1], item_key=str)) == [9, 16, 1]
     assert executed == [1, 2, 3, 4]
-    [message] = caplog.messages
+    message, summary = caplog.messages
+    assert summary.endswith("2 reused, 0 retried, 1 run anew")
     assert "reuses earlier results, which may come from older code: a new key computes them anew" in message
 
 
@@ -182,7 +183,8 @@ def test_a_result_that_this_start_has_retried_is_not_called_an_earlier_one(caplo
     broken.clear()
     caplog.clear()
     assert list(march.map([2, 2], item_key=str, retry_failed=True, concurrency=1)) == [4, 4]
-    assert (executed, caplog.messages) == ([2, 2], [])
+    assert executed == [2, 2]
+    assert caplog.messages == ["dida: warning: square.map has resumed 'march': 0 reused, 2 retried, 0 run anew"]
 
 
 def test_a_retry_that_meets_an_outage_is_repeated_while_other_items_are_open(monkeypatch):
@@ -197,3 +199,12 @@ def test_a_retry_that_meets_an_outage_is_repeated_while_other_items_are_open(mon
 
     monkeypatch.setattr(Resumption, "retry", fail_once)
     assert list(march.map([3, 2], item_key=str, retry_failed=True)) == [9, 4]
+
+
+def test_it_says_once_at_its_end_what_became_of_the_items(caplog):
+    broken.update({3, 4})
+    list(march.map([-1, 1, 2, 3, 4], return_exceptions=True))
+    results = march.map([-1, 1, 2, 3, 4, 5], retry_failed=True, return_exceptions=True)
+    list(results)
+    results.close()
+    assert caplog.messages[1:] == ["dida: warning: square.map has resumed 'march': 3 reused, 2 retried, 1 run anew"]

@@ -111,7 +111,7 @@ def test_responses_have_only_the_declared_members(url):
         if line.startswith("GET") and "*" not in line:
             ask(line)
     ask(f"POST /v1/runs/{flow}/signals/approve", {"value": True})
-    for path in ("deployments/rollback", "deployments/clear", "queues/q/purge"):
+    for path in ("deployments/rollback", "deployments/clear", "queues/q/purge", "schedules/s/run"):
         ask(f"POST /v1/{path}")
     for path in ("queues/q", "schedules/s"):
         ask(f"GET /v1/{path}")

@@ -237,6 +237,17 @@ def test_queues_and_schedules_are_paused(system, visit):
     check_accessibility(page)
 
 
+def test_a_schedule_is_run_on_demand(system, visit):
+    system.client.set_schedule("rare", "tea", ["reserve"], every="1d")
+    try:
+        page = visit("/schedules", "admin")
+        button(page, "Run now: rare").click()
+        expect(page.get_by_role("row", name="rare")).to_contain_text("done")
+        assert len(system.client.runs(application="rare").runs) == 1
+    finally:
+        system.client.delete_schedule("rare")
+
+
 def test_a_failing_schedule_is_shown(system, visit):
     system.client.set_schedule("doomed", "", ["absent"], every=0.1, deadline=0.1)
     try:

@@ -232,6 +232,7 @@ def test_http_roles(system):
         ("PUT /v1/queues/web", {"rate": "5/s"}),
         ("POST /v1/queues/web/pause", None),
         ("PUT /v1/schedules/web", {"every": "1h", "operators": ["echo"]}),
+        ("POST /v1/schedules/web/run", None),
         ("DELETE /v1/schedules/web", None),
     ):
         assert ask(line, body) == [401, 403, 403, 200]

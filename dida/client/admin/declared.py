@@ -76,7 +76,7 @@ class Declared:
         """What `dida worker` reports to the schedulers. Raises UserError if it is too large."""
         declaration = Declaration(
             tuple(build(ChangeQueue, action="set", name=name, **settings) for name, settings in self.queues.items()),
-            tuple(_checked_schedule(name, **settings) for name, settings in self.schedules.items()),
+            tuple(map(self.schedule, self.schedules)),
         )
         if len(msgspec.json.encode(declaration)) > MAX_DECLARATION:
             raise UserError(
@@ -84,6 +84,10 @@ class Declared:
                 " can report: create a schedule with a large input with dida schedule set"
             )
         return declaration
+
+    def schedule(self, name: str) -> ChangeSchedule:
+        """Return the request that sets one of the schedules."""
+        return _checked_schedule(name, **self.schedules[name])
 
     def check(self, client: Client) -> None:
         """Raise UserError before a deployment if they could not be applied after it."""

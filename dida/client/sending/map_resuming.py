@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from secrets import token_urlsafe
@@ -13,6 +14,7 @@ from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun
 from dida.functions.encoding import encode
 from dida.functions.warnings import log_warning
 from dida.protocols.wire.durable import Retry
+from dida.protocols.wire.runs import KEY_ORDER
 
 MAX_KEY = 190
 MAX_PREFIX = 160
@@ -26,11 +28,11 @@ REUSING = (
 )
 SHIFTED = (
     "the inputs of the map have changed or moved since an earlier start with this key:"
-    " name them with item_key, or use a new key"
+    f" name them with item_key, or use a new key {KEY_ORDER}"
 )
 RENAMED = (
     "this key has an item of that name whose arguments are encoded differently, or which belongs to another task:"
-    " make the names unique, or use a new key"
+    f" make the names unique, or use a new key {KEY_ORDER}"
 )
 TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida retry --failed"
 
@@ -58,6 +60,9 @@ class Resumption:
         self._item_key = item_key
         self._retries_failed = retry_failed
         self._logged: set[str] = set()
+        self._counts: Counter[str] = Counter()
+        self._retried: set[str] = set()
+        """For the items that share a run. The scheduler's limit on kept failures bounds it."""
 
     def key_of(self, number: int, args: Sequence[Any]) -> str | None:
         """Return an item's idempotency key. Raises what `item_key` raises."""
@@ -72,24 +77,34 @@ class Resumption:
         digest = blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()
         return f"{self.key[:MAX_PREFIX]}/{digest}"  # a positional key ends with a colon and digits
 
-    def should_retry(self, earlier: str | None) -> bool:
-        """Take what the scheduler has said about an item's run, as in `Started.earlier`. Raises BadRequest."""
+    def should_retry(self, run: Started) -> bool:
+        """Take what the scheduler has said about an item's run. Raises BadRequest."""
+        earlier = run.earlier
         if earlier is None and self._retries_failed:
             raise BadRequest(TOO_OLD)
         if self._retries_failed and earlier in UNSUCCESSFUL:
             return True
         if earlier:
             self._log_once(REUSING.format(name=self._name, key=self.key))
+            self._counts["gone" if earlier == "dropped" else "reused"] += 1
+        else:
+            self._counts["retried" if run.id in self._retried else "new"] += 1
         return False
 
     def retry(self, talk: Conversation, run: Started) -> Call[str]:
         """Retry the run of an earlier start. Return why it stays as it is, or an empty string. Raises DidaError."""
+        refusal = yield from self._retry(talk, run)
+        self._counts["reused" if refusal else "retried"] += 1
+        return refusal
+
+    def _retry(self, talk: Conversation, run: Started) -> Call[str]:
         try:
             if (yield from talk.progress(run.id, 0.0, fetch=False)).get("expected"):
                 return "its error is expected"
             yield from talk.ask_leader(Retry(run.id, id=self.start))
         except (BadRequest, NoSuchRun) as refusal:
             return refusal.words[-1]
+        self._retried.add(run.id)
         return ""
 
     def advice(self, refusal: str, is_expected: bool) -> str:
@@ -104,6 +119,16 @@ class Resumption:
         problem.words = (*problem.words[:-1], f"{problem.words[-1].partition(': ')[0]}: {advice}")
         if is_returned:
             self._log_once(f"{self._name} yields IdInUse, because {advice}")
+
+    def log_summary(self) -> None:
+        """Say what has become of the items that were sent, if an earlier start had any of them."""
+        counts = self._counts
+        if counts.total() == counts["new"]:
+            return
+        text = f"{counts['reused']:,} reused, {counts['retried']:,} retried, {counts['new']:,} run anew"
+        if counts["gone"]:
+            text += f", {counts['gone']:,} no longer kept"
+        log_warning(f"{self._name} has resumed {self.key!r}: {text}")
 
     def _log_once(self, text: str) -> None:
         if text not in self._logged:

@@ -20,6 +20,7 @@ from dida.client import calls
 from dida.client.outcomes import Outcome, RunFailed, Started
 from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Call, Conversation
+from dida.client.requests.sole_argument import with_earlier_encoding
 from dida.client.sending import enqueuing
 from dida.client.sending.batching import BatchSender, Send
 from dida.client.sending.map_failures import FetchedFailures
@@ -252,7 +253,7 @@ class MapWindow:
 
     def _on_stored(self, item: _Item) -> None:
         try:
-            should_retry = self._resumption.should_retry(item.run.earlier)
+            should_retry = self._resumption.should_retry(item.run)
         except BadRequest as problem:
             self._fail(item, problem, False)
             should_retry = False
@@ -295,6 +296,8 @@ class MapWindow:
         request = self.talk.request(input, [self._function], item.key, "")
         call = replace(request.call or CallInfo(), map=self._id, map_start=self._resumption.start)
         request = replace(request, call=call)
+        if request.retry:
+            request = with_earlier_encoding(request, self._function, item.input)
         check_send(request, has_key=request.retry)
         return Send(self.client, request, partial(enqueuing.connected_for, self._function), partial(_start_alone, item))
 
@@ -431,7 +434,8 @@ class MapWindow:
         self._items.clear()
 
     def on_left(self) -> None:
-        """Say which runs go on although nobody reads their results any more."""
+        """Say what was resumed, and which runs go on although nobody reads their results any more."""
+        self._resumption.log_summary()
         runs = {run.id: run for run in list(self._open) if run.earlier not in ENDED_EARLIER}
         if not runs:
             return

@@ -1,6 +1,6 @@
 // Schedules: when each runs next, and how its last run went.
-import { roleHint } from "./actions.js";
-import { get } from "./api.js";
+import { action, roleHint } from "./actions.js";
+import { get, path, post } from "./api.js";
 import { callOf } from "./calls.js";
 import { h } from "./dom.js";
 import { count, relative, time, took } from "./format.js";
@@ -12,7 +12,7 @@ export default function schedules(main, { signal }) {
   main.append(polled(signal, 1000, async () => [
     table(["schedule:text", "state", "when", "next run", "last run", "skipped:number", "actions:actions"],
       (await get("v1/schedules", signal)).schedules.map(row), ["No schedules yet. Create one with ", code("dida schedule set"), "."]),
-    roleHint("admin", "Changing a schedule"),
+    roleHint("admin", "Changing or running a schedule"),
   ]));
 }
 
@@ -23,8 +23,15 @@ function row(it) {
     it.problem ? [state("failed"), note(it.problem)] : state(it.paused ? "paused" : "active"),
     [it.cron ? [code(it.cron), ` ${it.timezone}`] : `every ${took(1000 * it.every)}`, note(`overlap: ${it.overlap}, catch-up: ${it.catch_up}`)],
     next.length ? [h("span", { title: next.map(time).join("\n") }, time(next[0])), note(relative(next[0]))] : "–",
-    lastRun(it), count(it.skipped), pauseButton("schedule", it),
+    lastRun(it), count(it.skipped), [runButton(it), pauseButton("schedule", it)],
   ];
+}
+
+function runButton({ name }) {
+  return action("Run now", "admin", async () => {
+    const { run } = await post(path`v1/schedules/${name}/run`);
+    return ["Started run ", runLink(run), ` of schedule ${name}.`];
+  }, { "aria-label": `Run now: ${name}` });
 }
 
 function lastRun(it) {

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from dida.base.permissions import Permission
 from dida.base.records import label_problem
+from dida.base.timestamps import Timestamp
 from dida.protocols.wire.messages import Name, Request
 from dida.protocols.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
 from dida.protocols.wire.results import GetResults, PutResult
@@ -27,6 +28,7 @@ MISSING_QUEUE = "missing_queue"
 UNDECLARED_QUEUE = "undeclared_queue"
 """The member of the reply to `run` which says that the run has created its queue, and waits until that is declared."""
 LABEL_IGNORED = "the scheduler is too old for a queue's label, and has set only its limits: upgrade it"
+NO_RUNS_ON_DEMAND = "the scheduler is too old to run a schedule on demand: upgrade it, or use dida run"
 Stage = Literal["active", "reserved", "scheduled"]
 """Whether a task is executing, waits for its turn, or waits for its time."""
 MAX_REVOKED_AT_ONCE = 1000
@@ -130,6 +132,16 @@ class ChangeScheduleIf(ChangeSchedule, frozen=True):
     id: ClientId = ""
 
 
+class RunSchedule(Request, frozen=True):
+    usage: ClassVar[str] = "run-schedule NAME"
+    about: ClassVar[str] = "start one run of a schedule now, even if it is paused: ok RUN; {id, after}"
+    permission: ClassVar[Permission] = Permission.ADMIN
+    name: Label
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+    after: Timestamp = {}
+
+
 class Retry(Request, frozen=True):
     usage: ClassVar[str] = "retry RUN"
     about: ClassVar[str] = "continue a failed run at its failed step: ok RUN; {fresh, continue}"
@@ -215,6 +227,7 @@ DURABLE = (
     ListSchedules,
     ChangeSchedule,
     ChangeScheduleIf,
+    RunSchedule,
     Retry,
     Retryable,
     Revoke,

@@ -66,6 +66,7 @@ OUTCOME_DROPPED = (
 TASK_ID = "task_id"
 """The tag with the id that a framework has given to a run. Several runs may share one."""
 MAP_TAG = "map"
+KEY_ORDER = "(the order of a dictionary's keys counts too)"
 EARLIER = "earlier"
 """The member of a reply with the phase of a run that an earlier start of its map has left. It is empty for others."""
 
@@ -145,6 +146,18 @@ def final_phase(state: str, reason: str) -> str:
     return "cancelled" if reason.partition(",")[0] == "cancelled" else state
 
 
+class EarlierEncoding(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How a call would have been stored while its task had only its first parameter."""
+
+    ids: Annotated[tuple[Name, ...], msgspec.Meta(max_length=4)]
+    forms: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)]
+    """The forms under which such an input is the argument of that parameter."""
+
+    def matches(self, run: str, call: CallInfo | None) -> bool:
+        """Return True if a stored run is that call."""
+        return run.startswith(self.ids) and (call.form if call else "") in self.forms
+
+
 class Run(Request, frozen=True):
     usage: ClassVar[str] = "run INPUT OPERATOR…"
     about: ClassVar[str] = (
@@ -173,6 +186,8 @@ class Run(Request, frozen=True):
     """True: it is acknowledged once it is in the replicated store."""
     add_fields(vars(), RunOptions)
     call: CallInfo | None = None
+    earlier: EarlierEncoding | None = None
+    """It counts only if `id` is in use. Releases up to 0.10 ignore it."""
 
     def __post_init__(self) -> None:
         force_setattr(self, "deadline", max(self.deadline, self.wait))

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dida.errors import ID_IN_USE, DidaError
 from dida.protocols.wire.records import short_id
 from dida.protocols.wire.run_ids import computed
+from dida.protocols.wire.runs import KEY_ORDER
 from dida.scheduler.runs.run_record import RunRecord
 
 MAX_FORGOTTEN = 100_000
@@ -47,7 +48,7 @@ class RunIds:
             name = computed(id, input, operators, application) + self.suffix
             return name if self.forgotten(name) else None
         if not run.matches(input, operators, application):
-            text = f"run {run.id} has that id, with a different input, chain or application: use another id"
+            text = f"run {run.id} has that id, with a different input, chain or application: use another id {KEY_ORDER}"
             raise DidaError(ID_IN_USE, id, text)
         return run.id
 

@@ -126,7 +126,7 @@ def pause(state: ReplicaState) -> int:
         queue.paused = True
         table.put(queue)
     for schedule in table[Schedule].values():
-        schedule.next = None
+        schedule.pause()
         table.put(schedule)
     write_rows(state, table.flush()[0])
     return sum(job.phase == RUNNING for job in table[Job].values())

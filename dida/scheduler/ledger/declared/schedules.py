@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from dida.base import decoding
 from dida.base.records import is_operator_name
 from dida.errors import BadRequest, Unavailable
 from dida.protocols.wire import calendar
-from dida.protocols.wire.durable import ChangeSchedule
+from dida.protocols.wire.durable import ChangeSchedule, RunSchedule
 from dida.protocols.wire.live import NEEDS_UPGRADE
 from dida.protocols.wire.options import ScheduleOptions, options_of, sent
 from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_of
@@ -37,6 +38,9 @@ MISSED_AFTER = 10.0
 """Seconds after which a time counts as missed; a failover takes less."""
 MAX_SETBACK = 2 * 3600.0
 """Seconds by which the clock may go back before a schedule that waits for it counts as blocked."""
+REQUEST_KEY = "schedule/"
+"""How the idempotency key of a run on demand begins."""
+_MISSING = "there is no schedule {}: see dida schedule list"
 _OPTIONS = [option.member for option in sent(ScheduleOptions).values()]
 
 
@@ -44,6 +48,8 @@ class Schedules:
     """The schedules of a ledger."""
 
     def __init__(self, jobs: Jobs) -> None:
+        self.find_uncreated: Callable[[str], ChangeSchedule | None] = lambda name: None
+        """Returns the settings of a schedule that only runs on demand. The host of tests has those."""
         self._jobs = jobs
         self._table = jobs.table
         self._all = jobs.table[Schedule]
@@ -100,11 +106,12 @@ class Schedules:
             if request.declared and (by_workers := self._table[DeclaredSchedule].get(request.name)):
                 self._table.remove(by_workers)
         elif schedule is None:
-            raise BadRequest(f"there is no schedule {request.name}: see dida schedule list")
+            raise BadRequest(_MISSING.format(request.name))
         elif request.action == "resume":
-            schedule.next = schedule.next or calendar.following(schedule.spec, now)
+            schedule.next = schedule.next or _first_after_pause(schedule, now)
+            schedule.paused_next = None
         else:
-            schedule.next = None
+            schedule.pause()
         self._problems.pop(schedule.id, None)
         (self._table.remove if request.action == "delete" else self._table.put)(schedule)
 
@@ -125,16 +132,21 @@ class Schedules:
         if old is None:
             starts_paused = request.declared and self._jobs.environment.is_local
             return Schedule(spec.name, spec, None if starts_paused else first, manual=not request.declared)
-        if old.next and (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
-            is_periodic = request.declared and application_of(request.declared_by)
-            old.next = max(now, self._last_time(old, now) + spec.every) if is_periodic and spec.every else first
+        if (old.spec.cron, old.spec.timezone, old.spec.every) != (spec.cron, spec.timezone, spec.every):
+            if spec.every and request.declared and application_of(request.declared_by):
+                first = max(now, self._last_time(old, now) + spec.every)
+            if old.next:
+                old.next = first
+            else:
+                old.paused_next = first
         old.spec, old.manual = spec, old.manual and not request.declared
         return old
 
     def _last_time(self, schedule: Schedule, now: float) -> float:
         """Return the time from which a periodic task's new interval counts. As in Celery, that is its last run."""
-        if schedule.next and schedule.spec.every:
-            return schedule.next - schedule.spec.every
+        cursor = schedule.next or schedule.paused_next
+        if cursor and schedule.spec.every:
+            return cursor - schedule.spec.every
         last = self._jobs.get(schedule.last_run) or schedule.outcome
         return last.start if last else now
 
@@ -166,11 +178,39 @@ class Schedules:
             self._table.put(schedule)
         return schedule.next or NEVER
 
-    def _start(self, spec: ChangeSchedule, time: float) -> str:
-        id = _run_id(spec.name, time) + self._jobs.environment.id_suffix
+    def run_now(self, request: RunSchedule) -> str:
+        """Start a run beside the schedule's own times, once for each request. Raises BadRequest and Unavailable."""
+        digest = computed(request.id or f"?{self._jobs.number}", request.name, (), "").partition("-")[2]
+        key = REQUEST_KEY + digest if request.id else ""
+        if known := self._jobs.retention.run_of(key):
+            return known
+
+        schedule = self._all.get(request.name)
+        spec = schedule.spec if schedule else self.find_uncreated(request.name)
+        if spec is None:
+            raise BadRequest(_MISSING.format(request.name))
+        if spec.overlap == "skip" and self._jobs.scheduled[spec.name]:
+            other = next(
+                job.id for job in self._jobs.all.values() if job.schedule == spec.name and job.phase not in ENDED
+            )
+            text = (
+                f"run {other} of schedule {spec.name} is unfinished, and its overlap is skip: await or cancel that run"
+            )
+            raise BadRequest(text, object={"run": other})
+
+        run = self._start(spec, self._jobs.environment.wall(), digest[:8], key)
+        if schedule is not None:
+            schedule.last_run = run
+            self._table.put(schedule)
+        return run
+
+    def _start(self, spec: ChangeSchedule, time: float, suffix: str = "", key: str = "") -> str:
+        """Add the run for a time. Its id always begins with that of the time, which `_replaces_outcome` relies on."""
+        id = _run_id(spec.name, time) + suffix + self._jobs.environment.id_suffix
         if self._jobs.get(id) is None:
             self._jobs.check_room()
             job = Job(id, spec.input, spec.operators, application=spec.name, schedule=spec.name, not_before=time)
+            job.client_id, job.keyed = key, bool(key)
             job.call = CallInfo(shape=spec.shape) if spec.shape else None
             job.set_options(spec)
             job.serial = spec.overlap == "queue"
@@ -228,6 +268,17 @@ class Schedules:
             "skipped": schedule.skipped,
             "problem": problem,
         }
+
+
+def _first_after_pause(schedule: Schedule, now: float) -> float:
+    """Return the first of a paused schedule's original times that lies ahead."""
+    spec, cursor = schedule.spec, schedule.paused_next
+    anew = calendar.following(spec, now)
+    if not spec.every or cursor is None:
+        return anew
+    if cursor > now:
+        return min(cursor, anew)  # the cursor is further ahead only if the clock was set back
+    return calendar.following(spec, calendar.latest(spec, cursor, now))
 
 
 def _run_id(schedule: str, time: float) -> str:

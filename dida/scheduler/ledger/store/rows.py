@@ -474,6 +474,13 @@ class Schedule(Row, eq=False):
     """The file that has set it last, if one has. A leader of release 0.5 drops this, which only keeps the schedule."""
     change_id: str = ""
     """Identifies the last conditional change and its result, so that it can be repeated."""
+    paused_next: float | None = None
+    """While it is paused, what `next` was. A leader of release 0.10 drops this, and the interval then starts anew."""
+
+    def pause(self) -> None:
+        """Stop it, and remember its times."""
+        if self.next is not None:
+            self.next, self.paused_next = None, self.next
 
 
 class DeclaredSchedule(Row, eq=False):

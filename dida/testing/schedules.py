@@ -1,0 +1,23 @@
+"""The schedules of the project under test. They are run on demand, but never created."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dida.client.admin.declared import Declared
+from dida.machine.project.config import Project, project_around
+from dida.protocols.wire.durable import ChangeSchedule
+from dida.testing.app import app_for
+
+
+def declared_schedule(folder: str, name: str) -> ChangeSchedule | None:
+    """Return the settings of a table in `dida.toml`, or of a beat entry. Raises UserError."""
+    tables = project_around(Path(folder)).schedules
+    if name in tables:
+        return Declared(Project(schedules={name: tables[name]})).schedule(name)
+
+    app = app_for(folder)
+    periodic = app.manifest().periodic if app else None
+    if periodic is None:
+        return None
+    return next((each for each in periodic.schedules if each.name == name), None)
