@@ -12,6 +12,8 @@ RUN twistd --help > /dev/null
 RUN useradd --uid 1000 --create-home --home-dir /var/lib/dida dida \
     && install --directory --owner dida --mode 700 /run/invitation \
     && install --directory --owner dida /opt/python
+# A volume for backups that is mounted here gets this owner. Anywhere else it would belong to root.
+RUN install --directory --owner dida --mode 700 /var/backups/dida
 # Without root, pip installs here. Its usual place is in the volume, which would outlive a rebuilt image.
 ENV PYTHONUSERBASE=/opt/python PATH=$PATH:/opt/python/bin
 USER 1000

@@ -16,8 +16,11 @@ services:
     environment:
       DIDA_SERVERS: host1
       DIDA_SERVER_SECRET: ${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
+      # Add this to dida.env, so that backups include the cluster's keys and tokens.
+      DIDA_BACKUP_PASSPHRASE: ${DIDA_BACKUP_PASSPHRASE:-}
     configs:
       - {source: settings, target: /var/lib/dida/dida.toml}
+    # Mount a second volume, for backups, at /var/backups/dida.
     volumes: ["host1:/var/lib/dida"]
     ports: ["127.0.0.1:8080:8080"]
     healthcheck:

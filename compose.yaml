@@ -10,6 +10,8 @@ x-server: &server
   environment:
     DIDA_SERVERS: host1,host2,host3
     DIDA_SERVER_SECRET: ${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
+    # Add this to dida.env, so that backups include the cluster's keys and tokens.
+    DIDA_BACKUP_PASSPHRASE: ${DIDA_BACKUP_PASSPHRASE:-}
   configs:
     - {source: settings, target: /var/lib/dida/dida.toml}
   healthcheck:

@@ -6,6 +6,7 @@ from pathlib import Path
 import yaml
 
 from tests.support.containers.kubernetes import read_manifests
+from tests.support.containers.runtime import Image
 from tools.harness.nodes import ROOT
 
 
@@ -108,3 +109,18 @@ def test_each_documented_replacement_of_a_container_builds_its_image():
     commands = re.findall(r"^ *docker compose .*--force-recreate.*", pages, re.MULTILINE)
     assert commands
     assert all("--build" in command for command in commands)
+
+
+def test_the_guide_mounts_its_backups_where_the_image_lets_a_server_write():
+    """A new volume gets the owner of the image's directory, or root if there is none."""
+    guide = (ROOT / "docs/guide/clusters.md").read_text()
+    (destination,) = re.findall(r'to = "(/.+)"', guide)
+    assert f'"backups:{destination}"' in guide
+    assert destination in Image.read().own_directories
+
+
+def test_only_servers_get_the_passphrase_and_it_is_optional():
+    services = services_of("compose.yaml")
+    assert "PASSPHRASE" not in str(services.pop("worker"))
+    for server in services.values():
+        assert server["environment"]["DIDA_BACKUP_PASSPHRASE"] == "${DIDA_BACKUP_PASSPHRASE:-}"

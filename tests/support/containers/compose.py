@@ -25,8 +25,11 @@ class Compose:
             self._await_health(self._file["services"][name], container)
         return containers
 
-    def start(self, name):
+    def start(self, name, *arguments):
+        """Start a container. Any arguments replace its command, as with `docker compose run`."""
         service = self._file["services"][name]
+        if arguments:
+            service = service | {"command": list(arguments)}
         build = service["build"]
         image = Image.read(ROOT / (build if isinstance(build, str) else build["context"]))
         image = evolve(image, source=self._source)
@@ -37,7 +40,8 @@ class Compose:
         for mount in service.get("volumes", []):
             volume, target = mount.split(":")
             assert volume in self._file["volumes"]
-            volumes[target] = self._runtime.volume(volume, image.user, image.user, 0o700)
+            owner = image.user if target in image.own_directories else 0
+            volumes[target] = self._runtime.volume(volume, owner, owner, 0o700)
         command = [self._interpolate(word) for word in service.get("entrypoint", image.entrypoint) + service["command"]]
         variables = {key: self._interpolate(value) for key, value in service.get("environment", {}).items()}
         container = self._runtime.run(service.get("hostname", "3f2a9c81d7e4"), image, command, variables, volumes)
@@ -45,6 +49,7 @@ class Compose:
         return container
 
     def _interpolate(self, text):
+        text = re.sub(r"\$\{(\w+):-\}", lambda match: self.variables.get(match[1], ""), text)
         return re.sub(r"\$\$|\$\{(\w+):\?[^}]*\}", lambda match: self.variables[match[1]] if match[1] else "$", text)
 
     def _await_health(self, service, container):

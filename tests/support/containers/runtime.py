@@ -33,6 +33,8 @@ class Image:
     entrypoint: list[str]
     files: dict[str, Path] = field(factory=dict)
     source: Path = ROOT
+    own_directories: tuple[str, ...] = ()
+    """The directories that belong to the user. A new volume that is mounted anywhere else belongs to root."""
 
     @classmethod
     def read(cls, context=ROOT):
@@ -43,7 +45,8 @@ class Image:
             f"{last['WORKDIR']}/{source if target == '.' else target}": context / source
             for source, target in re.findall(r"^COPY (\S+) (\S+)$", text, re.MULTILINE)
         }
-        return cls(int(last["USER"]), last["WORKDIR"], json.loads(last["ENTRYPOINT"]), files)
+        own = tuple(re.findall(r"(?:--home-dir|--directory --owner dida(?: --mode \d+)?) (/\S+)", text))
+        return cls(int(last["USER"]), last["WORKDIR"], json.loads(last["ENTRYPOINT"]), files, own_directories=own)
 
     def with_files(self, files):
         return evolve(self, files={**self.files, **files})
