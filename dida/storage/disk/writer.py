@@ -35,11 +35,17 @@ FAILED = 74
 """Exit status when the disk has failed: nothing that was not synced may be believed."""
 
 
+def ignored_signals() -> tuple[int, ...]:
+    """Return the signals that are meant for the node, which starts this process with them blocked."""
+    return signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1
+
+
 def main(words: Sequence[str]) -> int:
     """Write until the node ends."""
     folder, mark, end = Path(words[0]), int(words[1]), int(words[2])
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
+    for number in ignored_signals():
         signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, ignored_signals())
     try:
         _write(folder, mark, end)
     except OSError as problem:

@@ -24,6 +24,7 @@ from twisted.python.failure import Failure
 
 import dida
 from dida.base.placement import Shards
+from dida.base.signal_masks import blocked_signals
 from dida.errors import UserError
 from dida.protocols.replication.views import Member
 from dida.protocols.wire import grammar
@@ -43,7 +44,7 @@ from dida.storage.disk.folder import (
 )
 from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
 from dida.storage.disk.needed_room import check_room, require_room
-from dida.storage.disk.writer import FAILED, HEADER
+from dida.storage.disk.writer import FAILED, HEADER, ignored_signals
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
 from dida.storage.replication.base.outputs import Persist
@@ -411,7 +412,7 @@ class _Writer(Protocol):
         mine, theirs = socket.socketpair()
         command = [sys.executable, "-m", "dida.storage.disk.writer", *arguments]
         paths = os.pathsep.join([str(Path(dida.__file__).parent.parent), *sys.path])
-        with mine, theirs:
+        with mine, theirs, blocked_signals(*ignored_signals()):
             self._process = subprocess.Popen(  # noqa: S603
                 command,
                 stdin=theirs.fileno(),

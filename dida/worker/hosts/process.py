@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import select
+import signal
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -16,6 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from dida.base.platforms import EMPTY_THREAD_CONTEXTS
+from dida.base.signal_masks import blocked_signals
 from dida.functions.resources import CLOSE_TIMEOUT
 from dida.protocols.progress import STRETCH, Activity, ProgressDeadline, activity
 from dida.protocols.wire import grammar
@@ -118,7 +120,8 @@ class RunnerProcess(ChildProcess):
         command = python_command(source.python, self.module, source.deployment or "app")
         ends = {0: "w", 1: "r", 2: "r", m.FROM_WORKER: "w", m.TO_WORKER: "r", m.CRASH_DUMP: "r", **descriptors}
         environment = {**variables, **os.environ, **EMPTY_THREAD_CONTEXTS}
-        self._reactor.spawnProcess(self, command[0], command, env=environment, childFDs=ends)
+        with blocked_signals(signal.SIGHUP):  # until the runner calls `ignore_requests_to_stop`
+            self._reactor.spawnProcess(self, command[0], command, env=environment, childFDs=ends)
 
     @property
     def usable(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
@@ -45,3 +46,22 @@ async def test_entries_that_nobody_waits_for(tmp_path: Path) -> None:
     found = read(path)
     lines = (found.content + found.beyond).splitlines()
     assert [line.split(b"session-")[1][:1] for line in lines] == [b"%d" % n for n in range(1, 8)]
+
+
+@pytest_twisted.ensureDeferred
+async def test_the_writer_outlives_signals_that_come_while_it_starts(tmp_path: Path) -> None:
+    """A terminal that closes signals the node's whole process group."""
+    from twisted.internet import reactor
+
+    outcome: Deferred[str] = Deferred()
+    folder = DataFolder(str(tmp_path / "data"), "storage", "s1", replica=1, cluster="dida")
+    log = DiskLog(reactor, folder, die=lambda status: outcome.callback("died"))
+    log.recover(Config(), Member("1:a", 1, "s1", "http://localhost:1", log.name), 0.0)
+    log.on_synced = lambda mark, for_certain: outcome.callback("synced")
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    log.start()
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+        log._writer._process.send_signal(number)
+    assert await outcome == "synced"
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == mask
+    await log.stop()

@@ -46,6 +46,7 @@ def ignore_requests_to_stop() -> None:
     """A terminal and systemd signal all processes at once, but the worker lets its steps finish first."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, frame: None)  # unlike SIG_IGN, programs that it starts do not inherit it
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # the worker has blocked it for the start
 
 
 def heed_requests_to_stop() -> None:
