@@ -250,6 +250,7 @@ class ChildList(_Paged):
     run: str
     total: int
     counts: dict[str, int]
+    timed_out: int | None
     owed: int
     step: FlowStep | None
     unread: list[str] | None

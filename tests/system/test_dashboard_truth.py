@@ -62,6 +62,16 @@ async def order(flow) -> None:
     await flow.call(boom)
 
 @dida.flow
+async def remind(flow, times: int, fails: bool) -> None:
+    for _ in range(times):
+        try:
+            await flow.signal("approval", bool, timeout=0.01)
+        except TimeoutError:
+            pass
+    if fails:
+        await flow.call(boom)
+
+@dida.flow
 async def till(flow) -> None:
     request = await flow.request("add", int)
     request.reply(request.value + 1)
@@ -94,6 +104,28 @@ def test_lists_of_failures_begin_with_the_exception(system):
         expect(page.get_by_text("ConnectionError: mail server down (boom, on w1)", exact=True)).to_be_visible(**SLOW)
     reorder = "async (reasons) => reasons.map((await import('/page/format.js')).exceptionFirst)"
     assert page.evaluate(reorder, [reason for reason, _ in REASONS]) == [shown for _, shown in REASONS]
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("key", [None, "order:7"])
+def test_a_run_shows_its_key_but_not_the_id_of_its_request(system, key, durable):
+    key = key and f"{durable}-{key}"
+    run = system.d.options(key=key, durable=durable).submit("refund")
+    system.page.goto(f"/runs/{run.id}")
+    expect(system.page.locator("[data-key=summary]")).to_be_visible(**SLOW)
+    assert system.page.locator("[data-key=key] dd").all_inner_texts() == ([key] if key else [])
+
+
+@pytest.mark.parametrize(("times", "fails"), [(1, False), (51, False), (2, True)])
+def test_the_timeout_of_a_signal_is_not_shown_as_a_failure(system, times, fails):
+    run = system.d.submit("remind", times=times, fails=fails)
+    run.outcome()
+    system.page.goto(f"/runs/{run.id}")
+    flow = system.page.locator("[data-key=Flow]")
+    expect(flow).to_be_visible(**SLOW)
+    assert "timed out" in flow.locator("td .state").first.inner_text()
+    assert f"timed out {times}" in flow.locator(".chips").text_content()
+    assert flow.locator(".failed").count() == (4 if fails else 0), "a share, a filter, a state and a bar"
 
 
 def test_retry_now_ends_a_backoff(system):

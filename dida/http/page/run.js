@@ -17,6 +17,9 @@ import { tracebackView } from "./traceback.js";
 import flowTree from "./tree.js";
 import { code, facts, link, runLink, runsLink, section, state, tag, value } from "./ui.js";
 
+/** The id that a client or a gateway gives to a request without an idempotency key: its session and a number. */
+const REQUEST_ID = /^(gateway-)?[0-9a-f]{16}(-\d+)?:\d+$/;
+
 export default function runPage(main, { name, query, signal }) {
   const tree = flowTree(name, query, signal);
   const views = [stackView(name, signal), streamView(name, signal), logView(name, signal)];
@@ -64,6 +67,11 @@ function explanation(run) {
   ];
 }
 
+function hasKey({ id, tags }) {
+  if (!id) return false;
+  return !REQUEST_ID.test(id) || id.split(":")[0] === tags?.map; // a map's key may look like a session
+}
+
 function summary(run) {
   const open = run.state === "going on";
   const args = run.arguments ?? messageArguments(run.input);
@@ -75,6 +83,7 @@ function summary(run) {
     elapsed: open && run.start > 0 && elapsed(run),
     duration: !open && took(run.ms || null),
     "code version": run.code ? link("operators", code(run.code)) : run.phase === "queued" ? "chosen at start" : "worker's folder",
+    key: hasKey(run) && code(run.id),
     queue: run.queue && link("queues", run.queue),
     "queue key": run.queue_key,
     "unique key": run.unique,

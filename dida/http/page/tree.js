@@ -6,13 +6,23 @@ import { awaited, count, exceptionFirst, plural, relative, time, took } from "./
 import { masked } from "./masking.js";
 import { refresh } from "./poll.js";
 import { stalled } from "./stream.js";
-import { code, link, note, problem, remember, section, state, table, tag, timeline } from "./ui.js";
+import { code, link, note, problem, remember, section, state, stateClass, table, tag, timeline } from "./ui.js";
 
 const PAGE = 50;
 const COLUMNS = ["call:text", "state", "timeline:bars", "duration:number", "result:text"];
 const PHASES = ["failed", "parked", "compensating", "running", "waiting", "queued", "cancelled", "done"];
+const TIMED_OUT = "timed out";
+const hasTimedOut = (item) => item.kind === "signal" && item.phase === "failed";
 const isOpen = (item) => !["done", "failed", "cancelled"].includes(item.phase);
 const endOf = (item) => item.end ?? (isOpen(item) ? now() : item.start);
+
+/** The states that a phase is shown as, with their counts. The API counts a wait that has timed out as failed. */
+function statesOf(level, phase) {
+  const total = level.counts[phase] ?? 0;
+  const timedOut = level.timed_out ?? level.children.filter(hasTimedOut).length; // older schedulers do not count them
+  if (phase !== "failed" || !timedOut) return [[phase, total]];
+  return [[phase, total - timedOut], [TIMED_OUT, timedOut]].filter(([, size]) => size > 0);
+}
 
 /** Return a function that loads and draws the tree of a flow. */
 export default function flowTree(root, query, signal) {
@@ -35,12 +45,14 @@ export default function flowTree(root, query, signal) {
     return { ...level, run, view };
   }
 
-  function controls({ run, view: { phase, from, earlier }, total, counts, cursor }) {
+  function controls(level) {
+    const { run, view: { phase, from, earlier }, total, counts, cursor } = level;
+    const label = (each) => statesOf(level, each).map(([name, size], at) => [at > 0 && ", ", state(name), ` ${count(size)}`]);
     const chip = (wanted, ...text) => button(text, () => show(run, { phase: wanted }), { "aria-pressed": wanted === phase, "data-key": wanted });
     const jump = (event) => { event.preventDefault(); show(run, { phase, from: event.target.elements.number.value - 1 }); };
     return h("div", { className: "spread", "data-key": "controls" },
       h("div", { className: "chips" }, chip(undefined, `all ${count(total)}`),
-        PHASES.filter((each) => counts[each] || each === phase).map((each) => chip(each, state(each), ` ${count(counts[each] ?? 0)}`))),
+        PHASES.filter((each) => counts[each] || each === phase).map((each) => chip(each, label(each)))),
       Boolean(from || cursor) && h("form", { onsubmit: jump },
         h("input", { type: "number", name: "number", min: 1, max: total, required: true, placeholder: "Go to #", "aria-label": "Go to call number" }),
         button("Previous", () => show(run, { phase, from: earlier.at(-1) ?? (phase ? 0 : Math.max(0, from - PAGE)), earlier: earlier.slice(0, -1) }), { disabled: !from }),
@@ -64,7 +76,7 @@ export default function flowTree(root, query, signal) {
     const axis = [Math.min(...timed.map((item) => item.start)), Math.max(...timed.map(endOf))];
     return section("Flow",
       // While the flow goes on, the number of its calls is not known, and the bar would pass for its progress.
-      run.state !== "going on" && h("div", { className: "shares", "aria-hidden": "true" }, PHASES.toReversed().map((phase) => level.counts[phase] && h("span", { className: phase, style: `flex-grow: ${level.counts[phase]}` }))),
+      run.state !== "going on" && h("div", { className: "shares", "aria-hidden": "true" }, PHASES.toReversed().flatMap((phase) => statesOf(level, phase)).map(([name, size]) => size > 0 && h("span", { className: stateClass(name), style: `flex-grow: ${size}` }))),
       controls(level), table(COLUMNS, rows(level, axis), level.total ? "No calls match." : "No calls are recorded."),
       h("p", { className: "quiet small" }, timed.length > 0 && `The timeline spans ${took(1000 * (axis[1] - axis[0]))} from ${time(axis[0])}. Dashes are time spent queued. `,
         run.state === "going on" && level.owed > 0 && `${plural(level.owed, "compensation")} will run if the flow fails or is cancelled.`));
@@ -77,7 +89,8 @@ function cells(item, axis) {
   const duration = took(item.start && item.phase !== "queued" && (item.end || isOpen(item)) ? 1000 * (end - start) : null);
   const deadline = isOpen(item) && item.until && note(`${item.kind === "sleep" ? "ends" : "times out"} ${relative(item.until)}`);
   const stall = item.phase === "running" && stalled(item.worker, item.waiting_for);
-  const phase = stall ? "waiting" : item.phase;
+  let phase = stall ? "waiting" : item.phase;
+  if (hasTimedOut(item)) phase = TIMED_OUT;
   return [[state(phase), stall && note(stall)], item.start && timeline(axis, { queued: item.start, start, end, phase }, `${time(item.start)}, ${duration}`), duration,
-    exceptionFirst(item.reason, item.reason_parts) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
+    (phase !== TIMED_OUT && exceptionFirst(item.reason, item.reason_parts)) || deadline || (item.phase === "waiting" && item.waiting_for && note(`for ${awaited(item)}`)) || (item.output && code(masked(item.output)))];
 }

@@ -2,10 +2,11 @@
 import { ROOT, path, search } from "./api.js";
 import { h } from "./dom.js";
 
-const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖" };
+const SHAPES = { done: "✓", ready: "✓", active: "✓", failed: "✕", silent: "✕", dead: "✕", running: "●", starting: "●", waiting: "◆", parked: "▲", compensating: "↺", cancelled: "⊘", paused: "‖", "timed out": "◷" };
 
+export const stateClass = (name) => (name === "timed out" ? "timed-out" : name);
 /** A state, told apart by shape and word as well as by colour. */
-export const state = (name) => h("span", { className: `state ${name}` }, h("span", { "aria-hidden": "true" }, `${SHAPES[name] ?? "○"} `), name);
+export const state = (name) => h("span", { className: `state ${stateClass(name)}` }, h("span", { "aria-hidden": "true" }, `${SHAPES[name] ?? "○"} `), name);
 export const tag = (text) => [" ", h("span", { className: "tag" }, text)];
 export const nodeName = (node, name = node.id) => [name, node.leader && tag(node.leading ? "leader" : "standby")];
 export const code = (text) => h("span", { className: "code" }, text);
@@ -55,5 +56,5 @@ export const facts = (className, members) => h("dl", { className },
 export function timeline([from, to], { queued, start, end, phase }, label) {
   const percent = (time) => Math.min(100, Math.max(0, (100 * (time - from)) / Math.max(to - from, 0.001)));
   const bar = (left, right, className) => h("span", { className, style: `left: ${Math.min(99, percent(left))}%; width: ${percent(right) - percent(left)}%` });
-  return h("div", { className: "line", role: "img", "aria-label": label, title: label }, start - queued > 0.001 && bar(queued, start, "wait"), bar(start, end, phase));
+  return h("div", { className: "line", role: "img", "aria-label": label, title: label }, start - queued > 0.001 && bar(queued, start, "wait"), bar(start, end, stateClass(phase)));
 }

@@ -114,11 +114,18 @@ def tree(jobs: Jobs, job: Job, request: Tree) -> dict[str, Any]:
         "run": job.id,
         "total": len(items),
         "counts": dict(Counter(phase for _, _, phase in items)),
+        **_timed_out(items),
         "owed": sum(map(len, jobs.compensations.pending.get(job.id, {}).values())),
         "children": [{"number": number, **_shown(jobs, job, *items[number])} for number in numbers[: request.limit]],
         **({"next": numbers[-1]} if len(numbers) > request.limit else {}),
         **(_unread(history) | _step(job, history) if history else {}),
     }
+
+
+def _timed_out(items: list[_Item]) -> dict[str, int]:
+    """Return how many of the failed items are waits, which fail only by their timeout."""
+    count = sum(it.kind == "wait" and phase == FAILED for it, _, phase in items)
+    return {"timed_out": count} if count else {}
 
 
 def _unread(history: History) -> dict[str, Any]:
