@@ -11,6 +11,7 @@ import click
 
 from dida.base.text import escape_controls
 from dida.cli.connection import asks, system, with_url
+from dida.cli.filters import filter_option
 from dida.cli.output import as_table, emit, page, warn
 from dida.client.requests.disagreements import located
 from dida.client.requests.health import Health, health_of
@@ -215,7 +216,7 @@ def _emit_figures(since: str, url: str | None, form: str) -> None:
 
 
 @click.command()
-@click.option("--since", help="show their runs, failures and times since this age (1h, 7d) or date (2026-12-01)")
+@filter_option("--since", help="show their runs, failures and times since this age (1h, 7d) or date (2026-12-01)")
 @asks
 def tasks(since: str | None, url: str | None, form: str) -> None:
     """List the tasks that the workers have (verb: operators)."""

@@ -9,6 +9,7 @@ import click
 
 from dida.base.text import escape_controls
 from dida.cli.connection import asks, system
+from dida.cli.filters import filter_option
 from dida.cli.output import as_table, emit, warn
 from dida.errors import BadRequest, Unavailable, UnknownVerb
 from dida.protocols.wire.messages import Request
@@ -108,7 +109,7 @@ def drop(id: str, url: str | None, form: str) -> None:
 
 
 @outbox.command()
-@click.option("--since", required=True, metavar="TIME", help="an age such as 2h, or a date such as 2026-12-01T09:30")
+@filter_option("--since", required=True, metavar="TIME", help="an age such as 2h, or a date such as 2026-12-01T09:30")
 @asks
 def resend(since: str, url: str | None, form: str) -> None:
     """Send rows again, to bring back the runs that a recovery has lost."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial, reduce
@@ -14,6 +15,7 @@ from msgspec.inspect import BoolType, DictType, FloatType, IntType, UnionType, t
 
 from dida.base.platforms import WINDOWS
 from dida.cli.connection import F, asks, system
+from dida.cli.filters import filter_option
 from dida.cli.inputs import MAX_INPUT, Seconds, TakesNumbers, argument_text, input_name, read_input
 from dida.cli.output import displayed, emit, warn
 from dida.errors import (
@@ -28,7 +30,7 @@ from dida.errors import (
     Unconfirmed,
 )
 from dida.protocols.slowdown import stretched
-from dida.protocols.wire.options import Option, RunOptions, sent
+from dida.protocols.wire.options import Option, RunOptions, sent, to_members
 
 if TYPE_CHECKING:
     from dida.client.outcomes import Outcome
@@ -62,6 +64,10 @@ def _pairs(context: click.Context, flag: click.Parameter, words: Sequence[str]) 
     return pairs
 
 
+def _flag_name(name: str, option: Option) -> str:
+    return option.flag or f"--{name.replace('_', '-')}"
+
+
 def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
     kind = type_info(option.type)
     settings: dict[str, Any] = {}
@@ -74,7 +80,7 @@ def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
             settings = {"type": Seconds(least)}
         case DictType():
             settings = {"multiple": True, "callback": _pairs}
-    flag = option.flag or f"--{name.replace('_', '-')}"
+    flag = _flag_name(name, option)
     return click.option(flag, name, metavar=option.metavar, help=option.help, hidden=hidden, **settings)
 
 
@@ -90,31 +96,31 @@ with_waiting = _options(
     click.option("--timeout", type=Seconds(0), help="stop waiting after this many seconds; the run continues"),
 )
 with_history_filters = _options(
-    click.option("--queue", help="filter by queue"),
-    click.option("--app", help="filter by application or schedule"),
-    click.option("--task", "--operator", "operator", help="filter by task"),
-    click.option("--cause", metavar="ID", help="filter by a cause from dida failures; four digits are enough"),
-    click.option(
+    filter_option("--queue", help="filter by queue"),
+    filter_option("--app", help="filter by application or schedule"),
+    filter_option("--task", "--operator", "operator", help="filter by task"),
+    filter_option("--cause", metavar="ID", help="filter by a cause from dida failures; four digits are enough"),
+    filter_option(
         "--expected/--no-expected",
         default=None,
         help="include expected errors; by default failures, retry and --cause leave them out",
     ),
-    click.option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
-    click.option("--until", help="minimum age, or a date"),
+    filter_option("--since", help="maximum age (90s, 10m, 1h, 2d), or a date (2026-12-01)"),
+    filter_option("--until", help="minimum age, or a date"),
     click.option(
         "--tag", "tags", metavar="KEY=VALUE", multiple=True, callback=_pairs, help="filter by tag; repeatable"
     ),
 )
 with_filters = _options(
-    click.option(
+    filter_option(
         "--state",
         type=click.Choice(["running", "going on", "done", "failed"]),
         help="filter by state; running and going on both mean not ended",
     ),
-    click.option("--phase", type=click.Choice(PHASES), help="filter by phase"),
+    filter_option("--phase", type=click.Choice(PHASES), help="filter by phase"),
     with_history_filters,
 )
-with_key = click.option("--key", "--idempotency-key", "key", help="filter by idempotency key")
+with_key = filter_option("--key", "--idempotency-key", "key", help="filter by idempotency key")
 
 
 def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], str]:
@@ -129,6 +135,17 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
     from dida.console.puppetmaster.files import find_file
 
     return Application.parse(read_input(find_file(app, ()), MAX_INPUT), app).operators, Path(app).name
+
+
+def _warn_of_plain_run(options: Mapping[str, Any]) -> None:
+    """Name the options of a plain run that would have made it durable, had they not been zero or empty."""
+    for name, option in sent(RunOptions).items():
+        value = options.get(name)
+        if name == "durable" or not option.durable or value is None:
+            continue
+        if not to_members({name: value}, RunOptions)[option.member]:
+            given = f"{_flag_name(name, option)} {shlex.quote(str(value))}"
+            warn(f"warning: {given} makes a plain run, which starts even if its queue is paused: add --durable")
 
 
 def _is_old(run: Mapping[str, Any]) -> bool:
@@ -197,7 +214,7 @@ def run(
     INPUT can be `-` for standard input, or `@FILE`. For a task that needs no input, give only its name.
     """
     from dida.base.records import is_operator_name
-    from dida.client.lowlevel import run_without_arguments
+    from dida.client.lowlevel import is_durable, run_without_arguments
 
     has_only_name = not operators and app is None and is_operator_name(input)
     chain, application = chain_of([input] if has_only_name else operators, app)
@@ -213,6 +230,8 @@ def run(
             if operators and _is_swapped(d, input, operators[-1]):
                 raise DidaError(problem.code, *problem.words[:-1], f"{problem.words[-1]}; {INPUT_FIRST}") from None
             raise
+        if not is_durable(started):
+            _warn_of_plain_run(options)
         try:
             follow(started, detach, timeout, form)
         except DidaError as problem:
@@ -326,6 +345,8 @@ def map_(
             else:
                 outcomes = d.map([input for _, input in lines], chain, at_once, application)
             for (number, input), outcome in zip(lines, _with_progress(outcomes, len(lines)), strict=True):
+                if number == lines[0][0] and outcome.members and not outcome.members.get("durable"):
+                    _warn_of_plain_run(options)
                 if outcome.reason:
                     failed.append((number, input, exception_first(outcome.reason, outcome.members.get("reason_parts"))))
                 text = displayed(outcome.output) if not outcome.reason else f"failed: {printable(outcome.reason)}"
@@ -458,7 +479,10 @@ def runs(url: str | None, form: str, **filters: Any) -> None:
 @click.option("--all", "all_", is_flag=True, help="delete every ended run; needed if there is no filter")
 @asks
 def delete_runs(ids: tuple[str, ...], all_: bool, url: str | None, form: str, **filters: Any) -> None:
-    """Erase ended runs, by their ids or by filters (verb: delete-runs)."""
+    """Erase ended runs, by their ids or by filters.
+
+    Verb: delete-runs.
+    """
     from dida.console.tables import counted
 
     if not (ids or all_ or any(filters.values())):

@@ -80,6 +80,11 @@ def run_without_arguments(client: Client, operator: str, key: str | None) -> syn
     return sync.Run(client._talk, client._drive, client._drive(client._talk.start(request)))
 
 
+def is_durable(run: sync.Run) -> bool:
+    """Return True if the scheduler stored a run when this client started it."""
+    return run._started.is_stored
+
+
 def store_input(client: Client, input: str) -> str:
     """Return a run's input as it is sent. A large one goes to the blob store, and is replaced by a reference."""
     stored: str = client._drive(client._talk.stored(input))

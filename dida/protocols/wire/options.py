@@ -96,7 +96,12 @@ class SingleRunOptions(ScheduleOptions, total=False):
 class RunOptions(SingleRunOptions, total=False):
     """The options of a client's runs."""
 
-    durable: Annotated[bool, Option("store the run before acknowledging it; queue options imply this", bool, False)]
+    durable: Annotated[
+        bool,
+        Option(
+            "store the run before acknowledging it; queue options imply this, unless they are 0 or empty", bool, False
+        ),
+    ]
     unique: Annotated[str | None, Option("return the open run with this key, or start one", ClientId, "", "KEY")]
     debounce: Annotated[Duration | None, Option(_DEBOUNCE, Delay, 0.0, "DURATION")]
     max_wait: Annotated[Duration | None, Option("the longest that debounce may delay a run", Delay, 0.0, "DURATION")]
