@@ -7,6 +7,7 @@ Exit status: 0 done, 1 the run failed or there is no such thing, 2 a mistake in 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import warnings
 from importlib import import_module
@@ -67,6 +68,11 @@ SECTIONS = {
 """The headings of `--help`, and the modules whose commands they list."""
 
 
+def _summary(command: click.Command) -> str:
+    """Return the first sentence of a command's help without the protocol's verb, which only its own help shows."""
+    return re.sub(r" \(verb: [\w-]+\)", "", command.get_short_help_str(sys.maxsize))
+
+
 class _Main(click.Group):
     """The command, whose mistakes are one line each."""
 
@@ -107,7 +113,7 @@ class _Main(click.Group):
         width = max(map(len, self.list_commands(context)))
         for title, modules in SECTIONS.items():
             rows = [
-                (name.ljust(width), command.get_short_help_str(sys.maxsize))
+                (name.ljust(width), _summary(command))
                 for module in modules
                 for name in COMMANDS[module]
                 if name not in FORMER_NAMES and (command := self.get_command(context, name))
