@@ -25,6 +25,7 @@ from dida.client.connections.driver import Driver
 from dida.client.connections.membership import renewing
 from dida.client.connections.project_system import required_urls
 from dida.client.connections.sockets import after_handshake, connection_errors, refused, slow_handshake
+from dida.client.connections.under_test import redirected_client
 from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.client.requests.restarts import find_system
 from dida.errors import TIMED_OUT, DidaError, SpeaksHttp, Unavailable, Unreachable
@@ -290,6 +291,9 @@ async def connect(
 
     `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
     """
+    if (local := redirected_client(urls)) is not None:
+        return Client(local._talk, local.system.awaited_drive(local._talk), local.system.disconnect)
+
     found = locate(urls, tls, token=token)
     talk = Conversation(required_urls(found), uuid.uuid4().hex[:16], monotonic, deadline)
     connections = _Driver(talk.nodes.urls, renewing(Access.given(found.tls, token), talk.nodes.servers))

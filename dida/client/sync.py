@@ -29,6 +29,7 @@ from dida.client.connections import driver
 from dida.client.connections.membership import renewing
 from dida.client.connections.project_system import required_urls
 from dida.client.connections.sync_driver import Driver as Driver
+from dida.client.connections.under_test import redirected_client
 from dida.client.outcomes import Outcome, Started
 from dida.client.queues import start_schedule
 from dida.client.requests import figures
@@ -271,6 +272,7 @@ def connect(
     """Connect to a system through any of its nodes.
 
     Without a URL it uses `DIDA_URL`, the system of the project in the working directory, or the one in the profile.
+    With the pytest setting `dida_connect = test`, it uses the open test system instead, or raises if there is none.
 
     :param deadline: timeout for each call, in seconds.
     :param tls: directory with the cluster's `ca.pem`, or a certificate in it (default: `DIDA_TLS`).
@@ -278,6 +280,9 @@ def connect(
         needed.
     :raises Unavailable: if no node replies.
     """
+    if (local := redirected_client(urls)) is not None:
+        return Client(local._talk, drive=local.system)  # unlike `local`, it leaves the system open when it is closed
+
     client = unconnected(urls, deadline, tls, token)
     try:
         client._drive(find_system(client._talk))

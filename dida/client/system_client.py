@@ -22,6 +22,7 @@ from twisted.internet.task import deferLater
 from dida.base.addresses import Address
 from dida.client.awaited import Client
 from dida.client.connections.driver import Driver
+from dida.client.connections.under_test import redirected_client
 from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.errors import TIMED_OUT, DidaError, Forbidden, Unreachable
 from dida.protocols import tls
@@ -116,6 +117,9 @@ async def connect_system(reactor: Any, *urls: str, deadline: Duration = DEFAULT_
 
     Without a URL it uses `DIDA_URL`. Raises unavailable if no node replies.
     """
+    if (local := redirected_client(urls)) is not None:
+        return Client(local._talk, lambda call: defer.execute(local.system, call), local.system.disconnect)
+
     given = urls or filter(None, [os.environ.get("DIDA_URL")])
     talk = Conversation(entry_urls(given), uuid.uuid4().hex[:16], steady(reactor).seconds, deadline)
     connections = Connections(reactor, talk.nodes.urls)

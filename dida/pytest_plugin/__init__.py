@@ -16,14 +16,41 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 UNSEEN_FAILURES = "failed DIDA runs that the test never looked at"
+REAL_CONNECTIONS = "connections to a real DIDA system from tests with dida_client"
 MAX_LISTED_TESTS = 5
+_UNDER_TEST = "dida.client.connections.under_test"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("dida_operators", "directory in which dida_client looks up operators by name", default="operators")
+    parser.addini("dida_connect", "the system that dida.connect() reaches without a URL: test or real", default="real")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Apply `dida_connect` before a conftest.py or another plugin imports the application, which may connect."""
+    _apply_connect_setting(early_config)
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    _apply_connect_setting(config)  # a plugin that a conftest.py loads has missed the earlier hook
+    _add_import_roots(config)
+
+
+def _apply_connect_setting(config: pytest.Config) -> None:
+    value = config.getini("dida_connect")
+    if value not in ("test", "real"):
+        raise pytest.UsageError(f"invalid dida_connect {value!r}: write test or real")
+    if value == "real":
+        return
+    from dida.client.connections.under_test import session
+
+    before = session.connects_to_test
+    session.connects_to_test = True
+    config.add_cleanup(lambda: setattr(session, "connects_to_test", before))
+
+
+def _add_import_roots(config: pytest.Config) -> None:
     """Put the import roots of the project's `[app]` on `sys.path`, so that tests import its modules as workers do."""
     start = config.invocation_params.dir
     files = (each / "dida.toml" for each in (config.rootpath, start, *start.parents))
@@ -39,12 +66,31 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Under `--pdb`, keep the exceptions of the test's steps."""
-    uses_dida = "dida.testing" in sys.modules or "dida_client" in getattr(item, "fixturenames", ())
+    """Watch for connections to a real system. Under `--pdb`, keep the exceptions of the test's steps."""
+    uses_fixture = "dida_client" in getattr(item, "fixturenames", ())
+    if uses_fixture:
+        from dida.client.connections.under_test import session
+
+        session.uses_fixture = True
+
+    uses_dida = uses_fixture or "dida.testing" in sys.modules
     if uses_dida and item.config.getoption("usepdb", False):
         from dida.testing.post_mortem import step_errors
 
         step_errors.collect()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Iterator[None]:
+    """Report the connections to a real system, once the test's last fixture has ended."""
+    yield
+    if _UNDER_TEST not in sys.modules:
+        return
+    from dida.client.connections.under_test import session
+
+    item.add_report_section("teardown", REAL_CONNECTIONS, "\n".join(sorted(session.notices)))
+    session.notices.clear()
+    session.uses_fixture = False
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -63,17 +109,22 @@ def pytest_exception_interact(call: pytest.CallInfo[object]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the unseen failures, since pytest hides the log of a test that passes."""
+    """List the unseen failures and the real connections, since pytest hides the log of a test that passes."""
+    _list_tests(terminalreporter, UNSEEN_FAILURES, "runs")
+    _list_tests(terminalreporter, REAL_CONNECTIONS, "connections")
+
+
+def _list_tests(terminalreporter: pytest.TerminalReporter, heading: str, noun: str) -> None:
     tests = []
     for report in terminalreporter.getreports(""):  # the setups and teardowns that have passed
         for title, text in getattr(report, "sections", ()):
-            if UNSEEN_FAILURES in title:
+            if heading in title:
                 tests.append(f"{report.nodeid}\n{indent(text, '  ')}")
     if tests:
-        terminalreporter.section(UNSEEN_FAILURES, yellow=True)
+        terminalreporter.section(heading, yellow=True)
         terminalreporter.line("\n".join(tests[:MAX_LISTED_TESTS]))
     if len(tests) > MAX_LISTED_TESTS:
-        terminalreporter.line(f"{len(tests) - MAX_LISTED_TESTS} more tests have such runs, which pytest -rP shows")
+        terminalreporter.line(f"{len(tests) - MAX_LISTED_TESTS} more tests have such {noun}, which pytest -rP shows")
 
 
 @pytest.fixture

@@ -15,8 +15,10 @@ from msgspec.structs import asdict, replace
 from dida.base.adapters import declared_databases
 from dida.base.addresses import NodeAddress
 from dida.client.admin.declared import Declared
+from dida.client.awaited import Drive
 from dida.client.outcomes import Outcome, Started
 from dida.client.requests.conversation import Ask, Call, Compute, Conversation
+from dida.client.sending.enqueuing import awaited_drive
 from dida.client.sync import Client, Driver
 from dida.errors import BadRequest, DidaError, NoSuchRun, TimedOut, UserError
 from dida.functions.warnings import DidaWarning, collector, is_advice, warn_or_log
@@ -153,6 +155,13 @@ class LocalSystem(Driver):
     def unseen_failures(self) -> list[str]:
         """Describe the failed runs whose end no reply has shown."""
         return self._unseen.descriptions()
+
+    def awaited_drive(self, talk: Conversation) -> Drive:
+        """Return what carries out the calls of an asyncio client, in the threads that `aenqueue` would use."""
+        return awaited_drive(talk, self)
+
+    async def disconnect(self) -> None:
+        """Stay open when an async client is closed, or the test's later tasks would go to a real system."""
 
     def wait(self, run: str) -> None:
         """Skip time until a run has ended, or time cannot end it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -19,6 +18,7 @@ from dida.base.addresses import Address, is_loopback
 from dida.client.connections.project_system import StopWatcher, following, locate_running
 from dida.client.connections.sockets import SILENT_NODE
 from dida.client.connections.sync_driver import Driver
+from dida.client.connections.under_test import open_test_client
 from dida.client.effects import Ask, Call, UseBlobs
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
@@ -208,7 +208,8 @@ def close_all() -> None:
 
 def test_client() -> Client | None:
     """Return the client of the `dida_client` fixture while a test uses it."""
-    return next(reversed(getattr(sys.modules.get("dida.testing.client"), "entered", ())), None)
+    client: Client | None = open_test_client()
+    return client
 
 
 @contextmanager

@@ -1,0 +1,70 @@
+"""Decides whether `connect()` reaches the system of a test, and announces it when a test reaches a real one.
+
+The pytest plugin fills in `session`. Nothing here imports pytest or `dida.testing`, since every client asks.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from dida.errors import UserError
+
+
+class Session:
+    """What the clients of this process know about pytest's session."""
+
+    def __init__(self) -> None:
+        self.connects_to_test = False
+        """True with the setting `dida_connect = test`."""
+        self.uses_fixture = False
+        """True throughout a test that has `dida_client`, whose other fixtures may connect before that one is open."""
+        self.notices: set[str] = set()
+        """What was logged since the last test ended. There is at most a pair of texts for each line that connects."""
+
+
+session = Session()
+
+
+def open_test_client() -> Any:
+    """Return the innermost `LocalClient` whose `with` block is running, or None."""
+    return next(reversed(getattr(sys.modules.get("dida.testing.client"), "entered", ())), None)
+
+
+def redirected_client(urls: Sequence[str]) -> Any:
+    """Return the `LocalClient` whose system the calling `connect` must use, or None if it may use a real one.
+
+    Raises UserError if it must use a test system, and none is open.
+    """
+    from dida.client.connections.driver import is_debugging  # the pytest plugin does without
+
+    if is_debugging():  # `dida debug` answers every client itself
+        return None
+
+    client = open_test_client()
+    if session.connects_to_test and not urls:
+        if client is None:
+            raise UserError(
+                "connect() finds no open test system, which dida_connect = test requires:"
+                " add the dida_client fixture to the test or fixture that connects, or pass the URL of a real system"
+            )
+        return client
+
+    if client is not None or session.uses_fixture:
+        caller = sys._getframe(1)
+        caller = caller.f_back or caller
+        _announce(f"{caller.f_code.co_filename} line {caller.f_lineno}", bool(urls))
+    return None
+
+
+def _announce(place: str, has_urls: bool) -> None:
+    advice = "set dida_connect = test in pytest's configuration"
+    if has_urls:
+        advice = f"unless you mean that, pass no URL, and {advice}"
+    text = f"dida.connect() in {place} uses a real system, and not that of dida_client: {advice}"
+
+    # A warning would fail the test under `-W error`.
+    logging.getLogger("dida.testing").warning("%s", text)
+    session.notices.add(text)

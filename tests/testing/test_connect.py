@@ -1,0 +1,190 @@
+"""`connect()` in a test reaches the test's system, or says that it does not."""
+
+import asyncio
+import sys
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+
+import dida
+from dida.client.connections.driver import Driver
+from dida.client.system_client import connect_system
+from dida.errors import UserError
+from dida.testing import local_client
+from tests.support.apps import write
+
+URL = "localhost:1"
+
+
+class RealSystemReached(Exception):
+    """Raised in place of opening a socket."""
+
+
+@pytest.fixture(autouse=True)
+def real_system(monkeypatch):
+    def refuse(*args):
+        raise RealSystemReached
+
+    monkeypatch.setenv("DIDA_URL", URL)
+    for module in ("sync", "aio", "system_client"):
+        monkeypatch.setattr(f"dida.client.{module}.Conversation", refuse)
+    monkeypatch.setattr("dida.client.connections.under_test.session.notices", set())
+
+
+@pytest.fixture
+def setting(monkeypatch):
+    monkeypatch.setattr("dida.client.connections.under_test.session.connects_to_test", True)
+
+
+@dida.task
+def stock(ctx: dida.Context) -> int:
+    return ctx.state.get("book", int)
+
+
+def blocking(*urls):
+    with dida.connect(*urls) as d:
+        d.state.set("book", 3)
+        assert d.submit(stock).value() == 3
+    d.options(priority=1).close()
+
+
+async def restock(connecting):
+    async with await connecting as d:
+        await d.state.set("book", 3)
+        assert await (await d.submit(stock)).value() == 3
+
+
+def on_asyncio(*urls):
+    asyncio.run(restock(dida.aio.connect(*urls)))
+
+
+def on_twisted(*urls):
+    ends = []
+    Deferred.fromCoroutine(restock(connect_system(Clock(), *urls))).addBoth(ends.append)
+    if ends[0] is not None:
+        ends[0].raiseException()
+
+
+every_client = pytest.mark.parametrize("use", [blocking, on_asyncio, on_twisted])
+
+
+@every_client
+def test_the_setting_leads_to_the_test_system_which_outlasts_the_client(setting, dida_client, use, caplog):
+    use()
+    assert dida_client.state.get("book", int) == 3
+    assert stock.enqueue().value() == 3
+    assert not caplog.records
+
+
+@every_client
+def test_the_setting_refuses_to_connect_without_a_test_system(setting, use):
+    with pytest.raises(UserError, match=r"dida_connect.*dida_client"):
+        use()
+
+
+@every_client
+def test_a_url_still_leads_to_a_real_system(setting, dida_client, use, caplog):
+    with pytest.raises(RealSystemReached):
+        use(URL)
+    assert "real system" in caplog.text
+
+
+@every_client
+def test_without_the_setting_the_real_system_is_announced(dida_client, use, caplog):
+    with pytest.raises(RealSystemReached):
+        use()
+    [text] = caplog.messages
+    assert "dida_connect = test" in text
+    assert "test_connect.py line" in text
+
+
+def test_a_test_without_a_test_system_connects_in_silence(caplog):
+    with pytest.raises(RealSystemReached):
+        blocking()
+    assert not caplog.records
+
+
+def test_dida_debug_is_not_taken_for_a_test(dida_client, monkeypatch, caplog):
+    monkeypatch.setattr(Driver, "stand_in", dida_client.system)
+    with pytest.raises(RealSystemReached):
+        blocking()
+    assert not caplog.records
+
+
+def test_the_innermost_test_system_is_reached(setting, dida_client):
+    with local_client() as inner:
+        blocking()
+        assert inner.state.get("book", int) == 3
+    assert dida_client.state.get("book", int, default=0) == 0
+
+
+@dida.task
+def blocking_task() -> None:
+    blocking()
+
+
+@dida.task
+async def async_task() -> None:
+    await restock(dida.aio.connect())
+
+
+@pytest.mark.parametrize("task", [blocking_task, async_task])
+def test_a_task_may_connect(setting, dida_client, task):
+    task.enqueue().value()
+    assert dida_client.state.get("book", int) == 3
+
+
+@pytest.fixture
+def run_pytest(tmp_path, monkeypatch):
+    def run(files):
+        monkeypatch.chdir(write(tmp_path, files))
+        options = ["--disable-plugin-autoload", "--import-mode=importlib", "--assert=plain", "--capture=sys"]
+        plugins = ["-pdida.pytest_plugin", "-pno:faulthandler", "-pno:unraisableexception"]
+        return pytest.main(["-q", "-Werror", *options, *plugins])
+
+    monkeypatch.setenv("PYTEST_CURRENT_TEST", "")  # the inner session deletes it
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    yield run
+    for name in ("conftest", "test_routes"):
+        sys.modules.pop(name, None)
+
+
+ROUTES = """
+import contextlib, dida, pytest
+
+def route():
+    with contextlib.suppress(Exception):
+        dida.connect()
+
+@pytest.fixture
+def web():
+    route()
+
+def test_in_the_body(dida_client): route()
+def test_in_an_earlier_fixture(web, dida_client): pass
+def test_innocent(dida_client): pass
+def test_deliberate(): route()
+"""
+
+
+def test_the_summary_lists_the_tests_which_pass_even_if_warnings_are_errors(run_pytest, capsys):
+    assert run_pytest({"pytest.ini": "", "test_routes.py": ROUTES}) == 0
+    listed = [line for line in capsys.readouterr().out.splitlines() if "::" in line]
+    assert listed == ["test_routes.py::test_in_the_body", "test_routes.py::test_in_an_earlier_fixture"]
+
+
+def test_the_setting_holds_from_the_first_conftest_to_the_end_of_the_session(run_pytest):
+    files = {
+        "pytest.ini": "[pytest]\ndida_connect = test",
+        "conftest.py": "import dida, pytest\nwith pytest.raises(dida.DidaError, match='dida_connect'): dida.connect()",
+        "test_routes.py": "import dida\ndef test_it(dida_client): dida.connect()",
+    }
+    assert run_pytest(files) == 0
+    with pytest.raises(RealSystemReached):
+        blocking()
+
+
+def test_a_misspelled_setting_runs_no_test(run_pytest, capsys):
+    assert run_pytest({"pytest.ini": "[pytest]\ndida_connect = tset"}) == pytest.ExitCode.USAGE_ERROR
+    assert "write test or real" in capsys.readouterr().err
