@@ -129,6 +129,7 @@ def init(folder: Path, celery: str | None = None) -> None:
         sample_app,
         warn_of_foreign_settings,
     )
+    from dida.cli.pytest_config import PYTEST_INI, has_pytest_config
     from dida.cli.settings_file import settings_text, unedited_settings
 
     if celery == "":
@@ -157,7 +158,10 @@ def init(folder: Path, celery: str | None = None) -> None:
     # A system may already have stored something under the earlier settings.
     data = earlier.data if earlier and earlier.data else _data_directory(folder)
     settings = settings_text(app, data, earlier.storage_nodes if earlier else 1)
-    for name, content in {CONFIG: settings, **samples}.items():
+    files = {CONFIG: settings, **samples}
+    if samples and not has_pytest_config(folder):
+        files["pytest.ini"] = PYTEST_INI
+    for name, content in files.items():
         path = folder / name
         make_directory(path.parent, parents=True)
         with open(path, "w", encoding="utf-8", opener=open_file) as file:
