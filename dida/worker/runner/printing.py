@@ -20,6 +20,7 @@ from dida.worker.runner import messages as m
 from dida.worker.runner.log_levels import own_logs
 from dida.worker.runner.log_lines import LineCutter, level_of_write, with_level
 from dida.worker.runner.redirection import Switch, forget_redirections, install_streams
+from dida.worker.runner.replayed_logs import drop_records_while
 
 MAX_PRINTED = 64 * 1024
 """The most bytes that are kept of what a step prints."""
@@ -119,12 +120,13 @@ class FlowPrinted(Printed):
     """What a flow prints while it is not replaying, until the end of its turn."""
 
     def __init__(self, is_replaying: Callable[[], bool]) -> None:
-        self._is_replaying = is_replaying
+        drop_records_while(_is_caller_replaying)
+        self.is_replaying = is_replaying
         self._taken: list[tuple[str, str]] = []
         self._cutter = LineCutter(lambda level, text: self._taken.append((level, text)))
 
     def write(self, data: bytes, level: str = STDOUT) -> None:
-        if not self._is_replaying():
+        if not self.is_replaying():
             self._cutter.write(data, level)
 
     def take_lines(self) -> list[tuple[str, str]]:
@@ -132,6 +134,11 @@ class FlowPrinted(Printed):
         self._cutter.end()
         lines, self._taken = self._taken, []
         return lines
+
+
+def _is_caller_replaying() -> bool:
+    printed = _step.get()
+    return isinstance(printed, FlowPrinted) and printed.is_replaying()
 
 
 class ForwardedPrinted(Printed):
