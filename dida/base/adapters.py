@@ -24,6 +24,8 @@ class Adapter(NamedTuple):
     """An environment variable that gets the setting's value before any of the application's code runs."""
     has_commit_hooks: bool = False
     """True if the framework itself can postpone a task until Django commits."""
+    entry_submodule: str = ""
+    """Set if the framework's own worker imports the named module first. It also tries this submodule of a package."""
 
     def is_task(self, value: object) -> bool:
         """Return True if the value is one of the framework's tasks."""
@@ -43,7 +45,7 @@ def install_outbox_hooks() -> None:
 
 ADAPTERS = (
     Adapter("django", "dida.django", ("aenqueue", "name"), variable="DJANGO_SETTINGS_MODULE"),
-    Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True),
+    Adapter("celery", "dida.celery", ("apply_async", "request_stack"), has_commit_hooks=True, entry_submodule="celery"),
 )
 """They are set up in this order, because a Celery application may read Django's settings."""
 

@@ -32,6 +32,7 @@ from dida.protocols.wire.defaults import defaults_of
 from dida.protocols.wire.deployments import Manifest, PoolDefaults
 from dida.protocols.wire.specs import Specs, TaskSpec, tables_of
 from dida.worker.core.effects import StepFailed
+from dida.worker.runner.code.import_order import ImportOrder
 from dida.worker.runner.code.import_threads import fork_warning, lost_in_forks
 from dida.worker.runner.code.integration import Integration
 from dida.worker.runner.code.labelled import Unimported, label_of_module, scan
@@ -95,6 +96,7 @@ class AppCode:
         self._found: dict[str, Target] = {}
         self._wrapper_warnings: list[str] = []
         self._import_threads: list[threading.Thread] = []
+        self._import_order = ImportOrder(app)
 
     def load(self, imported: Iterable[ModuleType] = ()) -> None:
         """Set the application up and import its modules. Raises LoadingError.
@@ -112,7 +114,10 @@ class AppCode:
                     os.environ[adapter.variable] = value
             if self.app.setup:
                 self._guarded("setup", self._set_up)
-            modules = [each for adapter, value in adapters.items() for each in self._set_up_adapter(adapter, value)]
+            modules: list[ModuleType] = []
+            with self._import_order.watching():
+                for adapter, value in adapters.items():
+                    modules += self._set_up_adapter(adapter, value)
             modules += (each for name in self.app.modules for each in self._import("modules", name))
             modules += (
                 each for names in self.app.labels.values() for it in names for each in self._import("labels", it)
@@ -221,7 +226,7 @@ class AppCode:
             description = self._describe(problem, setting)
             integration = self._integrations.get(setting)
             if integration is None or not integration.can_skip(name, problem):
-                raise BrokenFile(description) from None
+                raise BrokenFile(description + self._import_order.hint(setting, problem)) from None
             self._dead_modules[name] = description
             return
 
@@ -234,7 +239,7 @@ class AppCode:
             with keeping_reactor():
                 return call()
         except BaseException as problem:  # noqa: BLE001 - it is the author's code: SystemExit, too
-            raise BrokenFile(self._describe(problem, setting)) from None
+            raise BrokenFile(self._describe(problem, setting) + self._import_order.hint(setting, problem)) from None
 
     def _describe(self, problem: BaseException, setting: str) -> str:
         """Return an exception with the innermost line of the application that led to it, or else with its setting."""
@@ -442,7 +447,9 @@ class AppCode:
 
     def warnings(self) -> list[str]:
         """Return what the framework's settings ask for in vain, and what steps would share. Raises LoadingError."""
-        found = [text for setting, each in self._integrations.items() for text in self._guarded(setting, each.warnings)]
+        found = self._import_order.warnings()  # it comes first, since a worker reports only the first few
+        for setting, integration in self._integrations.items():
+            found += self._guarded(setting, integration.warnings)
         found += self._wrapper_warnings
         found += self._hook_warnings()
         found += [spec.problem for spec in self.specs().values() if spec.problem]
