@@ -258,15 +258,14 @@ class LocalSystem(Driver):
             scheduler.settle()
         return reply
 
-    def _declared_schedule(self, name: str) -> ChangeSchedule | None:
+    def _declared_schedule(self, name: str) -> ChangeSchedule:
         try:
             spec = declared_schedule(self._folder, name)
         except UserError as problem:
             raise BadRequest(str(problem)) from None
-        if spec is not None:
-            for operator in spec.operators:
-                self.catalog.target(operator)
-            self._vary_ids()
+        for operator in spec.operators:
+            self.catalog.target(operator)
+        self._vary_ids()
         return spec
 
     def _is_ready(self, request: Run) -> bool:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from dida.client.admin.declared import Declared
+from dida.errors import UserError
 from dida.machine.project.config import Project, project_around
 from dida.protocols.wire.durable import ChangeSchedule
 from dida.testing.app import app_for
 
 
-def declared_schedule(folder: str, name: str) -> ChangeSchedule | None:
+def declared_schedule(folder: str, name: str) -> ChangeSchedule:
     """Return the settings of a table in `dida.toml`, or of a beat entry. Raises UserError."""
     tables = project_around(Path(folder)).schedules
     if name in tables:
@@ -18,6 +19,8 @@ def declared_schedule(folder: str, name: str) -> ChangeSchedule | None:
 
     app = app_for(folder)
     periodic = app.manifest().periodic if app else None
-    if periodic is None:
-        return None
-    return next((each for each in periodic.schedules if each.name == name), None)
+    entries = {each.name: each for each in periodic.schedules} if periodic else {}
+    if name not in entries:
+        known = ", ".join(sorted({*tables, *entries})) or "none"
+        raise UserError(f"there is no schedule {name}: the project declares {known}, and set_schedule creates others")
+    return entries[name]

@@ -67,7 +67,7 @@ def test_a_key_makes_it_safe_to_repeat(d):
 
 
 def test_mistakes_are_named(d):
-    with pytest.raises(BadRequest, match="there is no schedule dayly"):
+    with pytest.raises(BadRequest, match="there is no schedule dayly: the project declares broken, daily"):
         d.run_schedule("dayly")
     with pytest.raises(BadRequest, match=r"\[schedules.broken\]"):
         d.run_schedule("broken")
