@@ -137,10 +137,10 @@ def test_a_task_may_connect(setting, dida_client, task):
 
 @pytest.fixture
 def run_pytest(tmp_path, monkeypatch):
-    def run(files):
+    def run(files, plugins=("-pdida.pytest_plugin",)):
         monkeypatch.chdir(write(tmp_path, files))
         options = ["--disable-plugin-autoload", "--import-mode=importlib", "--assert=plain", "--capture=sys"]
-        plugins = ["-pdida.pytest_plugin", "-pno:faulthandler", "-pno:unraisableexception"]
+        options += ["-pno:faulthandler", "-pno:unraisableexception"]
         return pytest.main(["-q", "-Werror", *options, *plugins])
 
     monkeypatch.setenv("PYTEST_CURRENT_TEST", "")  # the inner session deletes it
@@ -188,3 +188,18 @@ def test_the_setting_holds_from_the_first_conftest_to_the_end_of_the_session(run
 def test_a_misspelled_setting_runs_no_test(run_pytest, capsys):
     assert run_pytest({"pytest.ini": "[pytest]\ndida_connect = tset"}) == pytest.ExitCode.USAGE_ERROR
     assert "write test or real" in capsys.readouterr().err
+
+
+def test_the_setting_holds_if_a_conftest_loads_the_plugin(run_pytest):
+    files = {
+        "pytest.ini": "[pytest]\ndida_connect = test",
+        "conftest.py": "pytest_plugins = ['dida.pytest_plugin']",
+        "test_routes.py": "import dida\ndef test_it(dida_client): dida.connect()",
+    }
+    assert run_pytest(files, plugins=()) == 0
+
+
+def test_the_real_system_is_announced_beside_a_local_client(caplog):
+    with local_client(), pytest.raises(RealSystemReached):
+        blocking()
+    assert "real system" in caplog.text

@@ -1,5 +1,6 @@
 """Django's settings are read before the Celery module runs, and DIDA says so where that matters."""
 
+import ctypes
 import os
 import sys
 from importlib import import_module
@@ -108,3 +109,10 @@ def test_an_import_error_names_the_cure_if_the_celery_module_has_yet_to_run(warn
     with pytest.raises(BrokenFile) as raised:
         warnings_of(modules, **settings)
     assert (CURE in str(raised.value)) == has_cure
+
+
+def test_a_watched_variable_still_reaches_c_libraries(warnings_of):
+    getenv = ctypes.CDLL(None).getenv
+    getenv.restype = ctypes.c_char_p
+    warnings_of({"celery": SETS})
+    assert getenv(b"MAIL_HOST") == b"secret"

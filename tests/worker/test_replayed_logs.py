@@ -67,3 +67,18 @@ def test_a_handler_still_finds_the_author_on_the_stack(monkeypatch):
     FlowPrinted(lambda: True)
     log.error("outside")
     assert [file for file in files if file != logging.__file__][-1] == __file__
+
+
+def test_the_filters_of_the_application_still_apply(monkeypatch, caplog):
+    monkeypatch.setattr(log, "filters", [lambda record: record.msg != "password"])
+    FlowPrinted(lambda: False)
+    log.error("password")
+    log.error("name")
+    assert caplog.messages == ["name"]
+
+
+def test_further_flows_do_not_deepen_the_stack_of_a_log_call():
+    FlowPrinted(lambda: False)
+    installed = logging.Logger.filter
+    FlowPrinted(lambda: False)
+    assert logging.Logger.filter is installed
