@@ -76,13 +76,13 @@ class Simulated:
 
 
 @contextmanager
-def simulated(workers: int = WORKERS) -> Iterator[Simulated]:
+def simulated(workers: int = WORKERS, processes: int = PROCESSES) -> Iterator[Simulated]:
     """Start a system, and warm it up."""
     with tempfile.TemporaryDirectory() as data:
         options = ("--data", data, "--keep-runs", str(KEEP_RUNS))
         with (
             chains(3, *options, workers=0, storage_options=("--membership", "majority"), disks=True) as system,
-            crowd(system.port, workers, PROCESSES) as stand_ins,
+            crowd(system.port, workers, processes) as stand_ins,
         ):
             it = Simulated(system, stand_ins)
             it.change([f"queue set {QUEUE}"])

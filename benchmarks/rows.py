@@ -15,6 +15,7 @@ from benchmarks.backup import backup
 from benchmarks.bench import Bench
 from benchmarks.blobs import blobs
 from benchmarks.browser import pages, streams, watched
+from benchmarks.busy import busy_queues, cancel
 from benchmarks.calls import calls
 from benchmarks.celery_cost import cost
 from benchmarks.celery_rows import celery
@@ -370,6 +371,8 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "native": native,
     "fan-out": fan_out,
     "scale": scale,
+    "busy-queues": busy_queues,
+    "cancel": cancel,
     "flows": ledger.flows,
     "one-node": ledger.one_node,
     "calls": calls,

@@ -39,14 +39,14 @@ TIMEOUT = 120.0
 _encode, _decode = msgspec.json.encode, msgspec.json.decode
 
 
-def submission(key: str, task: str, *args: object, **kwargs: object) -> str:
+def submission(key: str, task: str, *args: object, queue: str = QUEUE, **kwargs: object) -> str:
     """Return the line with which `delay()` sends a task. The key must be unique."""
     id = str(uuid.uuid4())
     headers: dict[str, object] = {"lang": "py", "task": task, "id": id, "root_id": id, "retries": 0}
     headers |= dict.fromkeys(("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers"))
     headers |= {"timelimit": [None, None], "argsrepr": repr(args), "kwargsrepr": repr(kwargs), "origin": "gen1000@host"}
     headers |= {"ignore_result": False, "replaced_task_nesting": 0, "stamps": {}}
-    route = {"exchange": "", "routing_key": QUEUE}
+    route = {"exchange": "", "routing_key": queue}
     properties = {"correlation_id": id, "reply_to": id, "delivery_mode": 2, "delivery_info": route, "priority": 0}
     body = json.dumps([args, kwargs, dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))])
     content = ["application/json", "utf-8"]
@@ -54,7 +54,7 @@ def submission(key: str, task: str, *args: object, **kwargs: object) -> str:
     shown = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())])
     summary = f"{args!r} {kwargs!r}" if kwargs else repr(args)
     call = {"summary": summary, "awaits_operator": True, "epilogue": EPILOGUE, "arguments": f"({shown})"}
-    members = {"id": key, "retry": False, "durable": True, "queue": QUEUE, "tags": {"task_id": id}, "call": call}
+    members = {"id": key, "retry": False, "durable": True, "queue": queue, "tags": {"task_id": id}, "call": call}
     return f"run {_encode(message.decode()).decode()} {task} {_encode(members | {'deadline': 30.0}).decode()}"
 
 
@@ -183,6 +183,9 @@ class Crowd:
     def __init__(self, port: int, loop: asyncio.AbstractEventLoop) -> None:
         self.transports: list[asyncio.Transport] = []
         """Every connection, including those that the scheduler has opened to a worker."""
+        self.queues = [QUEUE]
+        """The tasks go to these in turn."""
+        self._sent = 0
         self._port = port
         self._loop = loop
         self._senders: list[asyncio.Transport] = []
@@ -240,7 +243,9 @@ class Crowd:
         while self._allowed and self._idle_senders and self._open < BACKLOG:
             self._allowed -= 1
             self._open += 1
-            self._idle_senders.pop().write(f"{submission(next(self._keys), TASK, 0)}\r\n".encode())
+            self._sent += 1
+            queue = self.queues[self._sent % len(self.queues)]
+            self._idle_senders.pop().write(f"{submission(next(self._keys), TASK, 0, queue=queue)}\r\n".encode())
 
     def _on_stored(self, sender: int, line: bytes) -> None:
         if not line.startswith(b"ok"):

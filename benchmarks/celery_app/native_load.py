@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import resource
 import statistics
+import subprocess
 import sys
 import time
 from contextlib import ExitStack, nullcontext
@@ -128,6 +129,28 @@ def named_map(count):
     """Return the seconds of a map whose items have names. The second call with the same count resumes the first."""
     began = time.perf_counter()
     assert sum(echo.options(key=f"named-{count}").map(range(count), item_key=str)) == count * (count - 1) // 2
+    return time.perf_counter() - began
+
+
+def queueing(count):
+    """Return the seconds in which a bulk sends tasks to a paused queue."""
+    with dida.connect() as client:
+        client.set_queue("paused")
+        client.pause_queue("paused")
+    send_all(1)
+    tagged = echo.options(queue="paused", tags={"batch": "unwanted"})
+    began = time.perf_counter()
+    with dida.bulk():
+        for number in range(count):
+            tagged.enqueue(number)
+    return time.perf_counter() - began
+
+
+def cancelling(count):
+    """Return the seconds in which the command cancels those tasks."""
+    began = time.perf_counter()
+    ids = subprocess.check_output([sys.executable, "-m", "dida.cli.main", "cancel", "--tag=batch=unwanted", "-ovalue"])
+    assert len(ids.split()) == count
     return time.perf_counter() - began
 
 
