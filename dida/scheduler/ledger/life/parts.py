@@ -23,6 +23,7 @@ from dida.scheduler.ledger.life.packing import Packing
 from dida.scheduler.ledger.life.task_queues import TaskQueues
 from dida.scheduler.ledger.life.tasks import Tasks
 from dida.scheduler.ledger.life.unique import UniqueRuns
+from dida.scheduler.ledger.queueing.active import ActiveQueues
 from dida.scheduler.ledger.queueing.capacity import Capacity
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
 from dida.scheduler.ledger.queueing.queues import NEVER, Backlog
@@ -84,8 +85,7 @@ class JobParts(ABC):
         self.retention = Retention(table, environment, self.packed)
         self.crowding = Crowding(self.retention, environment)
         self.backlogs: dict[str, Backlog] = {}
-        self.active: dict[Backlog, None] = {}
-        """The queues that may not be idle. A tick visits only these."""
+        self.active = ActiveQueues(self.labels)
         for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
             self.add_queue(queue, environment.now())
         self.timers = SortedSet()

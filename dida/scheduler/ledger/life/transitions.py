@@ -115,7 +115,7 @@ class Transitions(JobParts):
         if self.sensitivity.mark(job):
             self.table.put(job)
         if job.phase in (PARKED, COMPENSATING):
-            self.backlogs[job.queue].running.discard(job)
+            self.backlogs[job.queue].give_up_slot(job)
         if job.phase == COMPENSATING:
             return
         if job.awaited:

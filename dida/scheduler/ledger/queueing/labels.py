@@ -83,6 +83,12 @@ class LabelledSteps:
         self._pool_ends: dict[str, deque[float]] = {}
         """For each label, the times at which its latest pool steps have ended."""
 
+    def conditions(self) -> object:
+        """Return a value that changes whenever `first_need` or `threads_for` may change for an unchanged queue."""
+        environment, catalog = self._environment, self._environment.catalog
+        code = self._code(), catalog.revision, catalog.label_changes, environment.expects_images()
+        return code, tuple(environment.workers())
+
     def label_of(self, job: Job) -> str:
         """Return the label that a run's current step needs, if any."""
         need = self.need_of(job)

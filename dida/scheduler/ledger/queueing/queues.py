@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count, islice
 
+from dida.scheduler.ledger.queueing.active import ActiveQueues, Rest
 from dida.scheduler.ledger.queueing.bookings import Bookings
 from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker, sends_periodic_task
 from dida.scheduler.ledger.queueing.key_rates import KeyRates
@@ -33,10 +34,13 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 
 
 class Backlog:
-    """The runs of one queue. It adds itself to `active` whenever it stops being idle."""
+    """The runs of one queue. It adds itself to `active` whenever a tick may have something to do here."""
 
-    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: dict[Backlog, None]) -> None:
+    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues) -> None:
         self.settings = settings
+        """A change must be followed by `on_change` or `reorder`."""
+        self.is_awake = False
+        """True while ticks visit it. Only `active` sets this."""
         self.queued: dict[Job, int] = {}
         """In the order in which they became due, each with the ticket of its entry; 0 while it is delayed."""
         self.delayed: set[Job] = set()
@@ -97,10 +101,16 @@ class Backlog:
         """Return False if all its runs have started, and it has no rates of keys to keep up."""
         return bool(self.queued or self._lines or self.returning or self.resuming or self._key_rates.is_in_use)
 
+    def on_change(self) -> None:
+        """End its rest, if it has one."""
+        if self in self._active.resting:
+            self._active.add(self)
+
     # --- runs come and go -----------------------------------------------------------------------
 
     def delay(self, job: Job) -> None:
         """Queue a run that is not due yet."""
+        self.on_change()
         self._drop_keys(job)  # a debounced run may have got them while it waited for a rate or a worker
         self._bookings.forget(job)
         self._unlist_keys(job)
@@ -126,6 +136,7 @@ class Backlog:
 
     def reorder(self) -> None:
         """Look at all queued runs afresh, after a change of the settings."""
+        self.on_change()
         for waiting in (self._lines, self._open, self._blocked, self._key_rates, self._bookings):
             waiting.clear()
         self._cancelled = 0
@@ -156,7 +167,8 @@ class Backlog:
 
     def _run(self, job: Job) -> None:
         self.running.add(job)
-        self._active[self] = None
+        if not self.is_awake:
+            self._active.add(self)
         if is_for_any_worker(job):
             self.exempt[job] = None
             if sends_periodic_task(job):
@@ -198,15 +210,23 @@ class Backlog:
     def add_returning(self, job: Job) -> None:
         """Let a started run wait for a slot for its next step."""
         self.returning[job] = None
-        self._active[self] = None
+        if not self.is_awake:
+            self._active.add(self)
 
     def add_resuming(self, job: Job) -> None:
         """Let a launched step wait for the slot that it has given up."""
         self.resuming[job] = None
-        self._active[self] = None
+        if not self.is_awake:
+            self._active.add(self)
+
+    def give_up_slot(self, job: Job) -> None:
+        """Note that a started run goes on without its slot."""
+        self.on_change()
+        self.running.discard(job)
 
     def release(self, job: Job) -> None:
         """Note that a run neither holds a slot nor waits for one."""
+        self.on_change()
         if self.queued.pop(job, 0):
             self._cancelled += 1
             self._unlist_keys(job)
@@ -357,7 +377,8 @@ class Backlog:
             line = self._lines[need] = ArrivalLine() if self._turns is None else FairLine(self._turns)
             if need is None:
                 self._open[None] = line
-            self._active[self] = None
+        if not self.is_awake:
+            self._active.add(self)
         line.push(entry)
 
     def _pop(self, need: Need | None) -> Entry:
@@ -527,6 +548,39 @@ class Backlog:
             if need is not None and need.rate is not None and need.rate.opens_at > now:
                 seconds = min(seconds, need.rate.opens_at - now)
         return seconds
+
+    def rest(self, room: int, now: float) -> Rest | None:
+        """Return what the queue waits for if visits can do nothing until then, and otherwise None."""
+        if self.exempt or self.returning or self.resuming or self._bookings.open or self._key_rates.is_in_use:
+            return None
+        if self.is_idle:
+            return None  # the next visit forgets it
+        self._threads = self._labels.threads_for(self.settings.id, room)
+        if not self._lines:
+            return Rest()
+
+        if not self.awaits_labels:
+            seconds = self._wait_for_slot(room, now)
+            if seconds == NEVER:
+                return Rest()
+            return Rest(until=self._rate.opens_at) if seconds else None
+
+        needs = list(filter(None, self._lines))
+        if not all(map(self._lacks_only_place, needs)):
+            return None
+        if self.settings.paused or self.settings.undeclared or self.is_full or not (room and self._threads):
+            return Rest()
+        if self._open or self.settings.rate or len(needs) > 1:
+            return None
+        (need,) = needs
+        return Rest(need=need, turn=(self.last_turn.get(need, 0), self._lines[need].first()[3].number))
+
+    def _lacks_only_place(self, need: Need) -> bool:
+        """Return True if the first run in a line waits for a process or a labelled thread, and for nothing else."""
+        if need.operator or need.rate:
+            return False
+        _, _, ticket, job = self._lines[need].first()
+        return self.queued.get(job) == ticket and job in self.started and self._labels.first_need(job) == need
 
     def obstacle(self, job: Job, room: int, now: float) -> str:
         """Return what a queued run is waiting for."""

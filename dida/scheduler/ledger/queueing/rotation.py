@@ -10,7 +10,9 @@ from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import count
 
+from dida.scheduler.ledger.queueing.active import ActiveQueues
 from dida.scheduler.ledger.queueing.epilogues import sends_periodic_task
+from dida.scheduler.ledger.queueing.labels import Need
 from dida.scheduler.ledger.queueing.queues import Backlog
 from dida.scheduler.ledger.store.rows import Job
 
@@ -29,18 +31,18 @@ class Rotation:
                 backlog.start(now)
                 yield job
 
-    def take(self, backlogs: Iterable[Backlog], room: int, now: float) -> Iterator[Job]:
+    def take(self, active: ActiveQueues, room: int, now: float) -> Iterator[Job]:
         """Yield the runs that start now. The caller must launch each before it asks for the next.
 
         `room` is the threads of all workers.
         """
         ready = []
-        for backlog in backlogs:
+        for backlog in active.awake():
             backlog.wake(room, now)
             if job := backlog.next_to_start(room, now):
                 ready.append((backlog, job))
-        if len(ready) > 1:
-            yield from self._take_in_turns(ready, room, now)
+        if len(ready) > 1 or active.resting:
+            yield from self._take_in_turns(ready, active, room, now)
         elif ready:
             only, job = ready[0]
             if only is not backlog:  # a later queue may have booked one of its rates
@@ -50,8 +52,23 @@ class Rotation:
                 yield job
                 job = only.next_to_start(room, now)
 
-    def _take_in_turns(self, ready: Iterable[tuple[Backlog, Job]], room: int, now: float) -> Iterator[Job]:
+    def _take_in_turns(
+        self, ready: Iterable[tuple[Backlog, Job]], active: ActiveQueues, room: int, now: float
+    ) -> Iterator[Job]:
+        """Of the queues that rest in line for a free place, only the first competes. The next follows its turn."""
         waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
+        woken: dict[Backlog, Need] = {}
+
+        def wake_next(need: Need) -> None:
+            while backlog := active.wake_next_for(need):
+                backlog.wake(room, now)
+                if job := backlog.next_to_start(room, now):
+                    woken[backlog] = need
+                    heappush(waiting, (self._place(backlog, job), backlog, job))
+                    break
+
+        for need in active.needs:
+            wake_next(need)
         while waiting:
             _, backlog, job = heappop(waiting)
             if backlog.next_to_start(room, now) is job:  # another queue may have taken the last place meanwhile
@@ -59,6 +76,8 @@ class Rotation:
                 yield job
             if following := backlog.next_to_start(room, now):
                 heappush(waiting, (self._place(backlog, following), backlog, following))
+            if backlog in woken:
+                wake_next(woken.pop(backlog))
 
     def _start(self, backlog: Backlog, now: float) -> None:
         backlog.last_turn[backlog.next_place] = next(self._turns)

@@ -83,7 +83,7 @@ class Turns:
             if session is None or session.worker not in allowed:
                 able = flows.builds.candidates(job, allowed)
                 if not able:
-                    jobs.backlogs[job.queue].running.discard(job)
+                    jobs.backlogs[job.queue].give_up_slot(job)
                     self.stalled[job] = None
                     continue
                 number = next(self._numbers)

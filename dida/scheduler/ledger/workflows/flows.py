@@ -113,7 +113,7 @@ class Flows:
             if due := history.seen < len(history.events):
                 self.runnable[job] = None
             if history.seen:
-                self._jobs.backlogs[job.queue].running.discard(job)
+                self._jobs.backlogs[job.queue].give_up_slot(job)
             job.phase = RUNNING if due or job.id in self._jobs.families.children else WAITING
 
     def _admit(self, job: Job, history: History) -> None:
@@ -281,7 +281,7 @@ class Flows:
         job.failure = Failure(f"{job.operator} {why}", kind=kind)
         self.runnable.pop(job, None)
         self.sessions.pop(job, None)
-        self._jobs.backlogs[job.queue].running.discard(job)
+        self._jobs.backlogs[job.queue].give_up_slot(job)
         self._jobs.enter(job, PARKED)
 
     def replay(self, job: Job) -> None:

@@ -1,0 +1,136 @@
+"""The queues that are not idle, and those among them that a tick must visit. Nothing here is stored.
+
+A queue *rests* while a visit would neither start nor move any of its runs. It is woken by each change of its own runs
+or settings, by each change of the workers or their code, and by the time or the place that its `Rest` names. So runs
+start in the same order as if every tick visited every queue, and waking a queue too often is harmless.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+from math import inf
+from typing import TYPE_CHECKING, NamedTuple
+
+from sortedcontainers import SortedList
+
+from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
+
+if TYPE_CHECKING:
+    from dida.scheduler.ledger.queueing.queues import Backlog
+
+FEW = 4
+"""Visiting so many queues costs less than letting them rest."""
+
+
+class Rest(NamedTuple):
+    """What a queue waits for, besides a change."""
+
+    until: float = inf
+    need: Need | None = None
+    turn: tuple[int, int] = (0, 0)
+    """Its position among the queues that wait for that need."""
+
+
+class ActiveQueues:
+    """Iterating gives all of them, in the order in which they stopped being idle."""
+
+    def __init__(self, labels: LabelledSteps) -> None:
+        self.numbers: dict[Backlog, int] = {}
+        """Each queue's position in that order."""
+        self.resting: dict[Backlog, tuple[Rest, int]] = {}
+        """Each with the number of its running runs."""
+        self.resting_with_runs: set[Backlog] = set()
+        """The resting queues of which not all runs have started."""
+        self.running_at_rest = 0
+        self._labels = labels
+        self._next_number = count()
+        self._awake: list[Backlog] = []
+        self._timers = SortedList()
+        self._lines: dict[Need, SortedList] = {}
+        self._conditions: object = None
+
+    def __iter__(self) -> Iterator[Backlog]:
+        return iter(self.numbers)
+
+    def awake(self) -> list[Backlog]:
+        """Return the queues that do not rest, in the same order."""
+        return sorted(self._awake, key=self.numbers.__getitem__)
+
+    def add(self, backlog: Backlog) -> None:
+        """Let the next tick visit a queue that was idle or resting."""
+        if backlog in self.resting:
+            self._end_rest(backlog)
+        else:
+            self.numbers[backlog] = next(self._next_number)
+        backlog.is_awake = True
+        self._awake.append(backlog)
+
+    def discard(self, backlog: Backlog) -> None:
+        """Forget a queue that is idle or deleted."""
+        if backlog in self.resting:
+            self._end_rest(backlog)
+        elif backlog.is_awake:
+            self._awake.remove(backlog)
+        backlog.is_awake = False
+        self.numbers.pop(backlog, None)
+
+    def wake_due(self, conditions: object, now: float) -> None:
+        """Wake the queues whose time has come, or all if the `conditions` that they share have changed."""
+        if conditions != self._conditions:
+            self._conditions = conditions
+            for backlog in list(self.resting):
+                self.add(backlog)
+        while self.next_timer <= now:
+            self.add(self._timers[0][-1])
+
+    @property
+    def next_timer(self) -> float:
+        """The time at which a resting queue's rate allows another start."""
+        return float(self._timers[0][0]) if self._timers else inf
+
+    @property
+    def needs(self) -> list[Need]:
+        """The kinds of places for which resting queues are in line."""
+        return list(self._lines)
+
+    def wake_next_for(self, need: Need) -> Backlog | None:
+        """If such a place is free, wake and return the resting queue whose turn comes first."""
+        if need not in self._lines or self._labels.free(need) <= 0:
+            return None
+        backlog: Backlog = self._lines[need][0][-1]
+        self.add(backlog)
+        return backlog
+
+    def let_rest(self, room: int, now: float) -> None:
+        """Stop visiting the queues that have nothing to do. `room` is the threads of all workers."""
+        for backlog in self._awake:
+            if (rest := backlog.rest(room, now)) is not None:
+                self._begin_rest(backlog, rest)
+        self._awake = [backlog for backlog in self._awake if backlog.is_awake]
+
+    def _begin_rest(self, backlog: Backlog, rest: Rest) -> None:
+        backlog.is_awake = False
+        self.resting[backlog] = rest, len(backlog.running)
+        self.running_at_rest += len(backlog.running)
+        if backlog.may_start_runs():
+            self.resting_with_runs.add(backlog)
+
+        if rest.need is not None:
+            if rest.need not in self._lines:
+                self._lines[rest.need] = SortedList()
+            self._lines[rest.need].add((rest.turn, backlog))
+        elif rest.until < inf:
+            self._timers.add((rest.until, self.numbers[backlog], backlog))
+
+    def _end_rest(self, backlog: Backlog) -> None:
+        rest, running = self.resting.pop(backlog)
+        self.running_at_rest -= running
+        self.resting_with_runs.discard(backlog)
+
+        if rest.need is not None:
+            self._lines[rest.need].remove((rest.turn, backlog))
+            if not self._lines[rest.need]:
+                del self._lines[rest.need]
+        elif rest.until < inf:
+            self._timers.remove((rest.until, self.numbers[backlog], backlog))
