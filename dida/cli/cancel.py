@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,7 @@ from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, NoSuchRun
 
 if TYPE_CHECKING:
     from dida.cli.cancel_plan import CancellationPlan
+    from dida.client.results import RunInfo
     from dida.client.sync import Client, Run
     from dida.protocols.wire.runs import ListRuns
 
@@ -55,7 +56,7 @@ def cancel(runs: tuple[str, ...], dry_run: bool, url: str | None, form: str, **f
         if dry_run:
             emit_runs(form, {"runs": plan.runs})
         else:
-            is_any_refused = _cancel_all(d, [each.run for each in plan.runs], form)
+            is_any_refused = _cancel_all(d, plan.runs, form)
             _await_skipped(d, plan, request)
             if is_any_refused:
                 sys.exit(FAILED)
@@ -88,28 +89,41 @@ def _status(d: Client, run: str) -> Mapping[str, Any]:
         return {}
 
 
-def _cancel_all(d: Client, runs: list[str], form: str) -> bool:
+def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
     """Cancel the runs and print the result. Return True if any was refused."""
+    from dida.client.lowlevel import cancel_all
     from dida.console.tables import counted
 
     done: dict[str, bool] = {}
-    is_any_refused = False
+    refusals: list[str] = []
     try:
-        for run in runs:
-            try:
-                done[run] = d.find(run).cancel()
-            except NoSuchRun:  # only ended runs are dropped
-                done[run] = False
-            except BadRequest as problem:
-                is_any_refused = True
-                warn(f"{run}: {problem.words[-1]}")
+        with _progress(len(runs)) as advance:
+            for results in cancel_all(d, runs):
+                for run, result in results.items():
+                    if isinstance(result, BadRequest):
+                        refusals.append(f"{run}: {result.words[-1]}")
+                    else:
+                        done[run] = result
+                advance(len(results))
     finally:  # an interrupted command still reports what it has done
+        for refusal in refusals:
+            warn(refusal)
         cancelled = [run for run, is_accepted in done.items() if is_accepted]
         line = f"cancelled {counted(len(cancelled), 'run')}"
         if len(cancelled) < len(done):
             line += f"; {len(done) - len(cancelled)} had ended meanwhile"
         emit(form, {"cancelled": done}, lambda page: [line], cancelled)
-    return is_any_refused
+    return bool(refusals)
+
+
+@contextmanager
+def _progress(total: int) -> Iterator[Callable[[int], None]]:
+    """Yield a function that advances a progress bar, which only a terminal gets."""
+    if not total or not sys.stderr.isatty():
+        yield lambda count: None
+        return
+    with click.progressbar(length=total, label="cancelling", file=sys.stderr, show_pos=True) as bar:
+        yield bar.update
 
 
 def _cancel_by_id(d: Client, runs: tuple[str, ...], form: str) -> None:

@@ -5,11 +5,12 @@ They work with the client of the `dida_client` fixture too, and those that ask t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dida.blobs.references import Packed
 from dida.client.requests.run_calls import Operator, with_options
+from dida.errors import BadRequest, NoSuchRun
 from dida.protocols.wire.durable import ChangeQueue
 from dida.protocols.wire.messages import Ok, Request
 from dida.protocols.wire.runs import EMPTY_SHAPE, Input, Run
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
     from dida.blobs.store import BlobStore
     from dida.client import sync
-    from dida.client.results import DeploymentInfo
+    from dida.client.results import DeploymentInfo, RunInfo
     from dida.client.sync import Client
 
 
@@ -105,3 +106,30 @@ def load_value(client: Client, stored: str) -> str:
 def offer_operators(client: Client, operators: Sequence[Operator]) -> None:
     """Make operators known to the system of a test, so that it can run them by name."""
     client._talk.names(operators)
+
+
+def cancel_all(client: Client, runs: Sequence[RunInfo]) -> Iterator[Mapping[str, bool | BadRequest]]:
+    """Cancel listed runs in order. After each request, yield what `Run.cancel` would return or raise for its runs."""
+    from dida.client.requests.batches import MAX_CHANGES, BatchChanger  # a sender does without
+    from dida.protocols.wire.batches import CancelRuns
+
+    changer = BatchChanger()
+    ids = tuple(each.run for each in runs)
+    done = 0
+    while done < len(ids):
+        batch = ids[done : done + MAX_CHANGES]
+        results: Sequence[bool | BadRequest] = []
+        if runs[done].get("durable"):
+            results = client._drive(changer.change_first(client._talk, CancelRuns(batch)))
+        results = results or [_cancel_alone(client, batch[0])]
+        done += len(results)
+        yield dict(zip(batch, results, strict=False))
+
+
+def _cancel_alone(client: Client, run: str) -> bool | BadRequest:
+    try:
+        return client.find(run).cancel()
+    except NoSuchRun:  # only ended runs are dropped
+        return False
+    except BadRequest as refusal:
+        return refusal

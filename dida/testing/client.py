@@ -25,7 +25,7 @@ from dida.functions.warnings import DidaWarning, collector, is_advice, warn_or_l
 from dida.machine.project.config import Project, project_around
 from dida.protocols.security.client import Access
 from dida.protocols.wire import grammar
-from dida.protocols.wire.batches import AwaitRuns, StartRuns
+from dida.protocols.wire.batches import AwaitRuns, CancelRuns, RetryRuns, StartRuns
 from dida.protocols.wire.control import WorkerStats
 from dida.protocols.wire.durable import DURABLE, ChangeSchedule, Retry, RunSchedule, Signal, Tree
 from dida.protocols.wire.history import DeleteRuns
@@ -213,6 +213,8 @@ class LocalSystem(Driver):
                 return result(run, request.detail)
             case StartRuns():
                 return scheduler.answer(lambda: machine.requests.submit_all(request, self._is_ready))
+            case CancelRuns() | RetryRuns():
+                return scheduler.answer(lambda: machine.requests.change_all(request))
             case AwaitRuns():
                 return self._await_runs(request)
             case ReadStream() | AskFlow():

@@ -1,4 +1,4 @@
-"""Starts many runs in one request, and waits for many. `dida.client.requests.run_calls` has the rules for each one."""
+"""Starts, changes or awaits many runs in one request. `dida.client.requests.run_calls` has the rules for each one."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
+from dida.base.decoding import convert
 from dida.client.effects import Call, Pause
 from dida.client.outcomes import Started
 from dida.client.requests.leader_calls import AGAIN, STANDBY_LOOK
 from dida.client.requests.run_calls import RELAY_TIMEOUT, RunCalls
-from dida.errors import DidaError, NoSuchRun, TimedOut, Unavailable, UnknownOutcome, UnknownVerb
+from dida.errors import DidaError, LineTooLong, NoSuchRun, TimedOut, Unavailable, UnknownOutcome, UnknownVerb
 from dida.functions.origin import waiting_for
-from dida.protocols.wire.batches import MAX_RUNS, AwaitRuns, StartRuns
+from dida.protocols.wire.batches import MAX_RUNS, AwaitRuns, CancelRuns, ChangedRuns, RetryRuns, StartRuns
 from dida.protocols.wire.runs import EARLIER, Run
 
+MAX_CHANGES = 500
+"""The most runs that one request cancels or retries."""
 GLANCE = 0.05
 """The seconds for which a question about a single run waits."""
 MAX_GLANCES = 20
@@ -38,6 +41,24 @@ def start_runs(talk: RunCalls, requests: Sequence[Run]) -> Call[Stored]:
     deadline = min(talk.deadline, STANDBY_LOOK) if len(talk.nodes.schedulers) > 1 else talk.deadline
     reply = yield from talk._ask_scheduler(StartRuns(tuple(requests), deadline=deadline), talk.now())
     return Stored(reply.object["runs"], reply.object.get("refused", ""), reply.object.get(EARLIER))
+
+
+class BatchChanger:
+    """Cancels or retries one series of runs."""
+
+    def __init__(self) -> None:
+        self._has_batches = True
+
+    def change_first(self, talk: RunCalls, request: CancelRuns | RetryRuns) -> Call[list[bool]]:
+        """Return `ChangedRuns.changed`. If that is empty, the first run needs its own request. Raises DidaError."""
+        if not self._has_batches:
+            return []
+        try:
+            reply = yield from talk.ask_leader(request)
+        except (UnknownVerb, LineTooLong):  # an older scheduler, or a low --max-line
+            self._has_batches = False
+            return []
+        return convert(reply.object, ChangedRuns).changed
 
 
 class Awaiter:

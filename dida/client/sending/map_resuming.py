@@ -9,10 +9,12 @@ from secrets import token_urlsafe
 from typing import Any
 
 from dida.client.outcomes import Started
+from dida.client.requests.batches import BatchChanger
 from dida.client.requests.conversation import Call, Conversation
 from dida.errors import BadRequest, IdInUse, InvalidValue, NoSuchRun
 from dida.functions.encoding import encode
 from dida.functions.warnings import log_warning
+from dida.protocols.wire.batches import RetryRuns
 from dida.protocols.wire.durable import Retry
 from dida.protocols.wire.runs import KEY_ORDER
 
@@ -34,6 +36,7 @@ RENAMED = (
     "this key has an item of that name whose arguments are encoded differently, or which belongs to another task:"
     f" make the names unique, or use a new key {KEY_ORDER}"
 )
+EXPECTED = "its error is expected"
 TOO_OLD = "the scheduler is too old for retry_failed: upgrade it, or use dida retry --failed"
 
 
@@ -57,6 +60,7 @@ class Resumption:
         self.start = token_urlsafe(9) if self.key is not None else ""
         """Identifies this start, so that the scheduler can tell its runs and its retries from earlier ones."""
         self._name = name
+        self._changer = BatchChanger()
         self._item_key = item_key
         self._retries_failed = retry_failed
         self._logged: set[str] = set()
@@ -91,20 +95,29 @@ class Resumption:
             self._counts["retried" if run.id in self._retried else "new"] += 1
         return False
 
-    def retry(self, talk: Conversation, run: Started) -> Call[str]:
-        """Retry the run of an earlier start. Return why it stays as it is, or an empty string. Raises DidaError."""
-        refusal = yield from self._retry(talk, run)
-        self._counts["reused" if refusal else "retried"] += 1
-        return refusal
+    def retry(self, talk: Conversation, runs: tuple[str, ...]) -> Call[list[str]]:
+        """Retry the first few of the runs that an earlier start has left. Raises DidaError.
 
-    def _retry(self, talk: Conversation, run: Started) -> Call[str]:
+        Return for each of those why it stays as it is, or an empty string.
+        """
+        if changed := (yield from self._changer.change_first(talk, RetryRuns(runs, self.start))):
+            refusals = ["" if is_retried else EXPECTED for is_retried in changed]
+        else:
+            refusals = [(yield from self._retry_alone(talk, runs[0]))]
+
+        for run, refusal in zip(runs, refusals, strict=False):
+            self._counts["reused" if refusal else "retried"] += 1
+            if not refusal:
+                self._retried.add(run)
+        return refusals
+
+    def _retry_alone(self, talk: Conversation, run: str) -> Call[str]:
         try:
-            if (yield from talk.progress(run.id, 0.0, fetch=False)).get("expected"):
-                return "its error is expected"
-            yield from talk.ask_leader(Retry(run.id, id=self.start))
+            if (yield from talk.progress(run, 0.0, fetch=False)).get("expected"):
+                return EXPECTED
+            yield from talk.ask_leader(Retry(run, id=self.start))
         except (BadRequest, NoSuchRun) as refusal:
             return refusal.words[-1]
-        self._retried.add(run.id)
         return ""
 
     def advice(self, refusal: str, is_expected: bool) -> str:

@@ -18,7 +18,7 @@ from msgspec.structs import astuple, replace
 from dida.blobs.references import PREFIX
 from dida.client import calls
 from dida.client.outcomes import Outcome, RunFailed, Started
-from dida.client.requests.batches import Awaiter
+from dida.client.requests.batches import MAX_CHANGES, Awaiter
 from dida.client.requests.conversation import Call, Conversation
 from dida.client.requests.sole_argument import with_earlier_encoding
 from dida.client.sending import enqueuing
@@ -263,19 +263,23 @@ class MapWindow:
             self._open[item.run] = item
 
     def _retry_first(self) -> None:
-        item = self._to_retry[0]
+        runs = tuple(item.run.id for item in islice(self._to_retry, MAX_CHANGES))
         try:
             with enqueuing.connected_for(self._function) as client:
-                item.retry_refusal = client._drive(self._resumption.retry(self.talk, item.run))
+                refusals = client._drive(self._resumption.retry(self.talk, runs))
         except DidaError as problem:
             if self._open and isinstance(problem, OUTAGES):
                 self._is_held_up = True
             else:
                 self._fail(self._to_retry.popleft(), problem, False)
             return
-        if not item.retry_refusal:
-            item.run.earlier = ""
-        self._open[item.run] = self._to_retry.popleft()
+
+        for refusal in refusals:
+            item = self._to_retry.popleft()
+            item.retry_refusal = refusal
+            if not refusal:
+                item.run.earlier = ""
+            self._open[item.run] = item
 
     def _sends(self) -> list[Send]:
         """Return the first unsent items. An error is raised only when it is that of the very first."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dida.protocols.monitor import records
 from dida.protocols.monitor.meaning import Meaning, Meanings, abridged, counted, listed, outcome, word
-from dida.protocols.wire.batches import StartRuns
+from dida.protocols.wire.batches import CancelRuns, RetryRuns, StartRuns
 from dida.protocols.wire.chains import (
     Adopt,
     CancelStep,
@@ -83,6 +83,10 @@ def _about_run(request: Cancel | CancelStep | Retry) -> Meaning:
     return Meaning(RUNS, [f"{verb_of(type(request))} {word(request.run)}"])
 
 
+def _about_runs(request: CancelRuns | RetryRuns) -> Meaning:
+    return Meaning(RUNS, [f"{verb_of(type(request))}: {counted(len(request.runs), 'run')}"])
+
+
 def _signal(request: Signal) -> Meaning:
     return Meaning(RUNS, [f"{verb_of(type(request))} {word(request.run)} {word(request.name)}"])
 
@@ -106,6 +110,8 @@ MEANINGS: Meanings = {
     Reassign: _reassign,
     Adopt: lambda request: Meaning(RUNS, [f"adopt {word(request.request.meta.run)}"]),
     Cancel: _about_run,
+    CancelRuns: _about_runs,
+    RetryRuns: _about_runs,
     CancelStep: _about_run,
     Retry: _about_run,
     Signal: _signal,

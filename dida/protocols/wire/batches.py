@@ -1,17 +1,18 @@
-"""The verbs with which a client starts many runs, and waits for many.
+"""The verbs with which a client starts, awaits, cancels or retries many runs.
 
-Both are shortcuts for `run` and `result`. They answer the simple cases, and leave each of the others to those verbs.
+They are shortcuts for the verbs of one run. They answer the simple cases, and leave each of the others to those verbs.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from msgspec.structs import force_setattr
 
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request, Seconds
+from dida.protocols.wire.options import ClientId
 from dida.protocols.wire.runs import Run
 
 MAX_RUNS = 1000
@@ -39,4 +40,28 @@ class AwaitRuns(Request, frozen=True):
         force_setattr(self, "deadline", max(self.deadline, self.timeout))
 
 
-BATCHES = (StartRuns, AwaitRuns)
+class CancelRuns(Request, frozen=True):
+    usage: ClassVar[str] = "cancel-runs"
+    about: ClassVar[str] = "cancel durable {runs} in order, up to the first one that is unknown or refused"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    is_repeatable_change: ClassVar[bool] = True
+    runs: Annotated[tuple[str, ...], Meta(max_length=MAX_RUNS)] = ()
+
+
+class RetryRuns(Request, frozen=True):
+    usage: ClassVar[str] = "retry-runs"
+    about: ClassVar[str] = "retry durable {runs} as cancel-runs cancels them, except for expected errors; {id}"
+    permission: ClassVar[Permission] = Permission.RUNNER
+    runs: Annotated[tuple[str, ...], Meta(max_length=MAX_RUNS)] = ()
+    id: ClientId = ""
+    """Makes the request safe to repeat."""
+
+
+class ChangedRuns(Struct, frozen=True):
+    """The reply to `cancel-runs` and `retry-runs`."""
+
+    changed: list[bool]
+    """An item for each of the first runs. It is False if the run had ended, or if its error is expected."""
+
+
+BATCHES = (StartRuns, AwaitRuns, CancelRuns, RetryRuns)

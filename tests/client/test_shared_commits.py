@@ -1,0 +1,73 @@
+"""Many cancellations, or the retries of a map, share their requests and commits."""
+
+from collections import Counter
+from contextlib import nullcontext
+
+import pytest
+from click.testing import CliRunner
+
+import dida
+from dida.cli.main import main
+from dida.errors import UnknownVerb
+
+
+@dida.task(retries=0)
+def check(ctx: dida.Context, text: str) -> str:
+    return ctx.state.get("fixed", str)
+
+
+class Requests(Counter):
+    unknown = ()
+
+
+@pytest.fixture
+def requests(dida_client, monkeypatch):
+    def counted(request):
+        verb = request.usage.split()[0]
+        counts[verb] += 1
+        if verb in counts.unknown:
+            raise UnknownVerb(verb)
+        return answer(request)
+
+    counts, answer = Requests(), dida_client.system._answer
+    monkeypatch.setattr(dida_client.system, "_answer", counted)
+    monkeypatch.setattr("dida.cli.cancel.system", lambda url: nullcontext(dida_client))
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("size", "unknown", "expected"), [(1, (), (1, 0)), (300_000, (), (3, 0)), (1, ("cancel-runs",), (1, 10))]
+)
+def test_cancelling(dida_client, requests, size, unknown, expected):
+    requests.unknown = unknown
+    dida_client.pause_queue("default")
+    runs = [check.enqueue("x" * size) for _ in range(10)]
+    done = CliRunner().invoke(main, ["cancel", "--task", "check", "-o", "value"])
+    assert done.stdout.split() == [run.id for run in reversed(runs)]
+    assert (requests["cancel-runs"], requests["cancel"]) == expected
+    dida_client.system.durable.crash()
+    assert {run.status().phase for run in runs} == {"cancelled"}
+
+
+def test_runs_that_have_ended_or_gone_since_the_listing_are_told_apart(dida_client, requests, monkeypatch):
+    dida_client.pause_queue("default")
+    runs = [check.enqueue("x") for _ in range(5)]
+    listed = dida_client.runs().runs
+    monkeypatch.setattr("dida.cli.cancel.all_pages", lambda *arguments: listed)
+    runs[3].cancel()
+    dida_client.delete_runs(phase="cancelled")
+    runs[1].cancel()
+    done = CliRunner().invoke(main, ["cancel", "--task", "check", "-o", "value"])
+    assert done.stdout.split() == [run.id for run in runs[::-2]]
+
+
+@pytest.mark.parametrize(("unknown", "expected"), [((), (1, 0)), (("retry-runs",), (1, 10))])
+def test_retrying(dida_client, requests, monkeypatch, unknown, expected):
+    monkeypatch.setattr("dida.client.sending.map_window.READING_TIME", 60)
+    requests.unknown = unknown
+    keyed = check.options(key="k")
+    list(keyed.map("x" * 10, return_exceptions=True))
+    dida_client.state.set("fixed", "yes")
+    check.enqueue("x")  # the first run after a write is sent alone
+    assert list(keyed.map(["x"] * 10, retry_failed=True)) == ["yes"] * 10
+    assert (requests["retry-runs"], requests["retry"]) == expected
