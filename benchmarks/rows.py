@@ -10,6 +10,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
+from benchmarks.active_flows import active_flows
 from benchmarks.aged import aged, aged_flows, celery_backlog
 from benchmarks.backup import backup
 from benchmarks.bench import Bench
@@ -19,6 +20,7 @@ from benchmarks.busy import busy_queues, cancel
 from benchmarks.calls import calls
 from benchmarks.celery_cost import cost
 from benchmarks.celery_rows import celery
+from benchmarks.checkpoint import checkpoint
 from benchmarks.cluster import resize, slow_server
 from benchmarks.contention import contention
 from benchmarks.delays import delays
@@ -388,12 +390,14 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "history": history,
     "failures": on_call,
     "backup": backup,
+    "checkpoint": checkpoint,
     "slow-server": slow_server,
     "resize": resize,
     "failover": failover,
     "blobs": blobs,
     "children": ledger.children,
     "sleeping": ledger.sleeping,
+    "active-flows": active_flows,
     "http": http,
     "metrics": metrics,
     "monitor": monitor,

@@ -1,0 +1,100 @@
+"""What a batch of more than 2,000 active workflows costs on one worker.
+
+With `WITH=DIRECTORY`, another clone is measured in alternating turns. Each turn runs this file as a program in its
+clone, so the file may import only what older clones have too.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.bench import Bench
+from benchmarks.ledger import at_most, cpu_of, queue_depth
+from benchmarks.load import LoadFailed, pipelined
+from benchmarks.nodes import Chains, chains, end_what_was_started
+from benchmarks.report import Beside, Figure, Row, Target
+from tools.harness.netcat import Netcat
+from tools.harness.nodes import ROOT, until
+
+APP = ("--modules", "counted_flows", "--path", str(Path(__file__).with_name("batch_app")))
+FLOWS = 2600
+STEPS = 12
+DEADLINE_SECONDS = 300
+
+
+class Cost(NamedTuple):
+    """How often the code has passed each call on average, and the CPU seconds of all nodes."""
+
+    passes: float
+    cpu: float
+
+
+def _output(reply: str) -> str:
+    if not reply.startswith("#r ok done "):
+        raise LoadFailed(reply)
+    return reply.split()[3]
+
+
+def _has_ended(system: Chains) -> bool:
+    time.sleep(0.5)  # frequent questions would add to the leader's CPU time
+    return not queue_depth(system)
+
+
+def _run_batch() -> Cost:
+    wait = f'{{"wait": {DEADLINE_SECONDS}}}'
+    with (
+        chains(1, workers=1, storage_options=("--membership", "majority"), disks=True, code=APP) as system,
+        Netcat(system.port, timeout=DEADLINE_SECONDS) as node,
+    ):
+        _output(node.ask(f"#r run 0 counted {wait}"))
+
+        before = cpu_of(system)
+        pipelined(system.port, [f"#r run {STEPS} counted"] * FLOWS, 500, b"#r ok")
+        until("the batch has ended", partial(_has_ended, system), DEADLINE_SECONDS)
+        cpu = cpu_of(system) - before
+
+        passes = int(_output(node.ask(f"#r run 0 passes {wait}")))
+    if passes < FLOWS * STEPS:
+        raise LoadFailed(f"the runner has counted only {passes} calls")
+    return Cost(passes / (FLOWS * STEPS), cpu)
+
+
+def _cost_in(clone: Path, python: str) -> Cost:
+    environment = os.environ | {"PYTHONPATH": str(clone)}
+    words = [python, "-P", __file__]
+    ended = subprocess.run(words, cwd=clone, env=environment, stdout=subprocess.PIPE, text=True, check=False)
+    if ended.returncode:
+        raise LoadFailed(f"the batch has failed in {clone}")
+    return Cost(*map(float, ended.stdout.split()))
+
+
+def active_flows(bench: Bench) -> Iterator[Row]:
+    """Each turn has a fresh system with one storage node."""
+    sides = [partial(_cost_in, ROOT, sys.executable)]
+    if directory := os.environ.get("WITH"):
+        other = Path(directory).resolve()
+        sides.append(partial(_cost_in, other, str(other / ".venv/bin/python")))
+    else:
+        bench.note("active-flows has no baseline: name an older clone with WITH=DIRECTORY")
+    costs = bench.in_turns(*sides)
+
+    ours, *others = (Figure.median([cost.passes for cost in side], "") for side in costs)
+    beside = tuple(Beside("the other clone", figure) for figure in others)
+    what = f"{FLOWS:,} flows of {STEPS} steps: passes per call"
+    yield Row(group="active-flows", what=what, dida=ours, beside=beside, target=Target(1, least=False, ratio=False))
+
+    ours, *others = (Figure.median([cost.cpu for cost in side], "s") for side in costs)
+    beside = tuple(Beside("the other clone", figure, at_most(0.8)) for figure in others)
+    yield Row(group="active-flows", what=f"{FLOWS:,} flows of {STEPS} steps: CPU time", dida=ours, beside=beside)
+
+
+if __name__ == "__main__":
+    end_what_was_started()
+    print(*_run_batch())
