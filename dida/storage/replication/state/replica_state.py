@@ -51,6 +51,8 @@ MAX_CHANGED = 100_000
 """The most changed keys that are remembered for a former member. Beyond that, it gets a whole snapshot."""
 TRUNCATED = 100
 """After so many truncated records, an entry on disk says so. A restart then need not keep them in the log."""
+TRUNCATED_BYTES = 2**20
+"""Truncated records of this total size get that entry too, since every checkpoint rewrites them until then."""
 
 _is_ledger_key = methodcaller("startswith", LEDGER)
 
@@ -94,6 +96,8 @@ class ReplicaState:
     """True if something has happened that a waiting request may need. The owner resets it."""
     _truncated: int = 0
     """The records that were truncated since the last `Truncated` entry."""
+    _truncated_bytes: int = 0
+    """The approximate size of those records."""
 
     def __attrs_post_init__(self) -> None:
         self.table = TimestampTable(self.context, self.log)
@@ -400,8 +404,9 @@ class ReplicaState:
             first_held = min((seq for s, seq in self.held.records if s == stream), default=stable + 1)
             self._truncate(stream, min(stable, first_held - 1))
 
-        if self.context.disk is not None and self._truncated >= TRUNCATED:
-            self._truncated = 0
+        is_entry_due = self._truncated >= TRUNCATED or self._truncated_bytes >= TRUNCATED_BYTES
+        if self.context.disk is not None and is_entry_due:
+            self._truncated = self._truncated_bytes = 0
             self.context.disk.put(Truncated({stream: self.log.truncated(stream) for stream in self.log.have}))
 
     def truncate_again(self, upto: Timestamp) -> None:
@@ -411,7 +416,11 @@ class ReplicaState:
 
     def _truncate(self, stream: str, upto: int) -> None:
         """Every member has these records, so later updates need not name them as dependencies."""
-        for record in self.log.truncate(stream, upto):
+        bytes_before = self.log.bytes
+        records = self.log.truncate(stream, upto)
+        self._truncated_bytes += bytes_before - self.log.bytes
+
+        for record in records:
             self._truncated += 1
             for entry in self.unsettled.pop((stream, record.seq), ()):
                 entry.ts = None
