@@ -55,6 +55,8 @@ from dida.storage.server.rescue import DISCARDED_SUFFIX
 NEVER = float("inf")
 MOST_UNSYNCED = 10_000
 """Entries after which the log is synced, whatever --sync is."""
+MAX_UNSYNCED_BYTES = 8 * 2**20
+"""Bytes after which the log is synced, whatever --sync is. Every checkpoint rewrites the updates that were not."""
 WRITER_EXIT_TIMEOUT = 30.0
 """Seconds for the log writer to exit once it has closed its connection. On a busy machine that can take a while."""
 LOOK_FOR_ROOM = 5.0
@@ -121,6 +123,8 @@ class DiskLog:
         """Mark and size of the batch that is being written, and whether it is synced."""
         self._written = 0
         """Entries that are written and not synced."""
+        self._unsynced_bytes = 0
+        """Bytes that were sent to the writer since the last sync."""
         self._watch: IDelayedCall | None = None
         self._later: IDelayedCall | None = None
         """The call that syncs what is only written."""
@@ -224,6 +228,7 @@ class DiskLog:
 
     def _send(self, content: bytes, mark: int, size: int, synced: bool) -> None:
         self._under_way = (mark, size, synced)
+        self._unsynced_bytes += len(content)
         self._sent_at = self._reactor.seconds()
         self._writer.write(HEADER.pack(len(content), synced) + content)
         self._watch = self._reactor.callLater(1, self._look, 1)
@@ -246,14 +251,15 @@ class DiskLog:
             self._watch = None
         if synced:
             self.unsynced -= size + self._written
-            self._written = 0
+            self._written = self._unsynced_bytes = 0
             now = self._reactor.seconds()
             if self.synced_at is not None:  # at first the process has to start
                 self.on_timed(now - self._sent_at)
             self.synced_at = now
         else:
             self._written += size
-            if self._written >= MOST_UNSYNCED:  # the others keep all of them in memory until then
+            # Every member keeps these updates in memory until they are synced.
+            if self._written >= MOST_UNSYNCED or self._unsynced_bytes >= MAX_UNSYNCED_BYTES:
                 self._at_once = True
             elif self._later is None and self.delay < NEVER:
                 self._later = self._reactor.callLater(self.delay, self._sync)

@@ -200,3 +200,17 @@ def test_discarded_updates_are_reported_for_an_hour_despite_a_restart(machine, t
     status = {"id": "s1", "role": "storage", "url": "http://a:1", "state": "ready", "pid": 1}
     status |= machine.node.replica.status(machine.seconds())
     assert str(health_of([status])).startswith("degraded: updates were discarded") == is_reported
+
+
+@pytest.mark.parametrize("machine", [60.0, NEVER], indirect=True)
+def test_a_few_large_entries_are_synced_in_every_mode(machine):
+    """Unsynced updates stay in memory and in each checkpoint, and too many of them make a node refuse writes."""
+    machine.log.start()
+    machine.confirm()
+    unsynced = []
+    for mark in range(1, 7):
+        machine.log.write(Persist(mark, (Forgotten(("x" * 3 * 2**20,)),), True))
+        assert not machine.confirm()
+        machine.confirm()
+        unsynced.append(machine.log.unsynced)
+    assert unsynced == [1, 2, 0, 1, 2, 0]
