@@ -4,6 +4,7 @@ import signal
 from types import SimpleNamespace
 
 import pytest
+from attrs import evolve
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ProcessTerminated
 from twisted.internet.testing import MemoryReactorClock
@@ -159,3 +160,11 @@ def test_a_closed_parent_keeps_its_time_to_end_although_a_closed_child_has_no_pi
 def test_an_application_has_as_long_to_import_as_under_dida_check(worker):
     worker.runners.source = CodeSource(".", App(modules=("tasks",)))
     assert worker.runners.import_timeout == IMPORT_TIMEOUT
+
+
+def test_a_forked_process_is_told_the_memory_limit(worker):
+    worker.runners = ForkedRunners(
+        evolve(worker.runners._settings, limits=RunnerLimits(memory=2**30)), CodeSource("."), ".", None
+    )
+    _, child = worker.load_parent()
+    assert child.launch.max_memory == 2**30

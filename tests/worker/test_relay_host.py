@@ -6,7 +6,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from dida.protocols.wire.deployments import Manifest
-from dida.worker.hosts.group import RETRY_IMPORT_AFTER, TICK
+from dida.worker.hosts.group import RETRY_IMPORT_AFTER, TICK, RunnerLimits
 from dida.worker.hosts.relay import MAX_STUCK_BEATS, STABLE_BEATS, RelayHost, RelayProcess
 from dida.worker.runner import messages as m
 from dida.worker.runner.code.source import CodeSource
@@ -18,7 +18,13 @@ class Worker:
         self.started = []
         log = SimpleNamespace(of_runner=print)
         settings = SimpleNamespace(
-            reactor=self.clock, timeout=1, operator_timeout=1, log=log, time_to_end=1, executor_threads=0
+            reactor=self.clock,
+            timeout=1,
+            operator_timeout=1,
+            log=log,
+            time_to_end=1,
+            executor_threads=0,
+            limits=RunnerLimits(),
         )
         self.host = RelayHost(settings, CodeSource("."), ".")
 

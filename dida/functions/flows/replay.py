@@ -76,6 +76,8 @@ class Replay:
         self.time = 0.0
         self.uuids = 0
         self.events = 0
+        self.open_calls = 0
+        """The number of calls whose outcomes it is waiting for."""
         self.bytes = 0
         self.history_bytes = 0
         """At most the size of its history so far."""
@@ -336,11 +338,14 @@ class Replay:
         number = self._begin(command)
         if command.kind == "call":
             self._note_call(number, self._open[number], since)
+            self.open_calls += 1
         try:
             while number not in self._outcomes:
                 await _suspend()
             return self._outcomes[number]
         finally:
+            if command.kind == "call":
+                self.open_calls -= 1
             self._leave(number)
 
     def _note_call(self, number: int, caller: Task, since: float) -> None:

@@ -1,25 +1,49 @@
-"""The flows that a worker keeps between turns. Without them, each turn would replay the whole history."""
+"""The flows that a worker keeps between turns. Without them, each turn would replay the whole history.
+
+The most recently used flows are always kept. In a larger batch, that alone would evict each flow just before its turn.
+So older ones that wait for a call are kept too, while there is room. These extra flows never displace a recent one.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 
 from dida.blobs.references import value_reference
 from dida.functions.flows.replay import Replay
 from dida.protocols.wire.flows import Turn, Turned
 
 MAX_FLOWS = 2000
+"""The number of recent flows, which are kept whatever they wait for."""
 MAX_BYTES = 2**27
-"""Of the events that they have been given."""
+"""The most bytes of the events that all kept flows have been given."""
+EXTRA_SECONDS = 600.0
+"""How long an extra flow is kept. Its turn may never come, since it may have gone on at another worker."""
+TRIMMED_PER_TURN = 4
+"""The most extra flows that one turn trims. Closing thousands at once would hold up other turns."""
 
 
 class Sessions:
-    """The least recently used flows are moved to `evicted`. The owner closes them, since that runs their code."""
+    """The least recently used flows are moved to `evicted`. The owner closes them, since that runs their code.
 
-    def __init__(self, max_flows: int = MAX_FLOWS) -> None:
+    `has_room` says whether there is memory for extra flows, and `now` returns the time in seconds.
+    """
+
+    def __init__(
+        self,
+        max_flows: int = MAX_FLOWS,
+        has_room: Callable[[], bool] = lambda: False,
+        now: Callable[[], float] = lambda: 0.0,
+    ) -> None:
         self.evicted: list[Replay] = []
         self._max_flows = max_flows
-        self._kept: OrderedDict[str, tuple[tuple[str, int], Replay]] = OrderedDict()
+        self._has_room = has_room
+        self._now = now
+        self._kept: dict[str, tuple[tuple[str, int], Replay]] = {}
+        """By run: the session and number of its next turn, and its flow. Each run is either recent or extra."""
+        self._recent: OrderedDict[str, None] = OrderedDict()
+        self._extra: OrderedDict[str, float] = OrderedDict()
+        """By run: the time at which it expires."""
         self._bytes = 0
 
     def take(self, turn: Turn) -> Replay | None:
@@ -41,20 +65,53 @@ class Sessions:
     def keep(self, turn: Turn, replay: Replay, reply: Turned) -> None:
         """Keep a flow for the turn after this one, unless it has ended."""
         if turn.run in self._kept:
-            self.evicted.append(self._pop(turn.run)[1])
+            self._evict_run(turn.run)
         if reply.more or not replay.closed:
             replay.bytes += _size(turn.input) + sum(200 + _size(event.value) for event in turn.events)
             self._kept[turn.run] = (turn.session, turn.number + 1), replay
             self._bytes += replay.bytes
-        self.evict(self._max_flows)
+            self._recent[turn.run] = None
+
+        if len(self._recent) > self._max_flows:
+            self._demote(next(iter(self._recent)))
+        while self._bytes > MAX_BYTES:
+            self._evict_oldest()
+        if self._extra:
+            self.trim(TRIMMED_PER_TURN)
+
+    def trim(self, most: int) -> None:
+        """Evict up to `most` extra flows that have expired, or for which there is no room."""
+        for _ in range(min(most, len(self._extra))):
+            run, expires_at = next(iter(self._extra.items()))
+            if self._now() < expires_at and self._has_room():
+                return
+            self._evict_run(run)
 
     def evict(self, keep: int) -> None:
         """Keep at most so many flows."""
-        while len(self._kept) > keep or self._bytes > MAX_BYTES:
-            self.evicted.append(self._pop(next(iter(self._kept)))[1])
+        while len(self._kept) > keep:
+            self._evict_oldest()
+
+    def _demote(self, run: str) -> None:
+        """Turn a recent flow into an extra one, or else evict it."""
+        _, replay = self._kept[run]
+        if replay.open_calls and self._has_room():
+            del self._recent[run]
+            self._extra[run] = self._now() + EXTRA_SECONDS
+        else:
+            self._evict_run(run)
+
+    def _evict_oldest(self) -> None:
+        self._evict_run(next(iter(self._extra or self._recent)))
+
+    def _evict_run(self, run: str) -> None:
+        _, replay = self._pop(run)
+        self.evicted.append(replay)
 
     def _pop(self, run: str) -> tuple[tuple[str, int], Replay]:
         kept = self._kept.pop(run)
+        self._recent.pop(run, None)
+        self._extra.pop(run, None)
         self._bytes -= kept[1].bytes
         return kept
 

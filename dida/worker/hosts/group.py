@@ -211,6 +211,7 @@ class RunnerGroup:
             close_timeout=self._settings.time_to_end + CLOSE_TIMEOUT,  # the worker's kill comes first, and is logged
             is_spare=is_spare,
             executor_threads=self._settings.executor_threads,
+            max_memory=self._settings.limits.memory,
         )
         name = f"deployment {self.source.deployment}" if self.source.deployment else "app"
         runner = (kind or self.kind)(

@@ -76,6 +76,8 @@ class Launch(Struct, frozen=True):
     """True for a runner that only takes suspected steps or flows, beside the one that all others share."""
     executor_threads: int = 0
     """The worker's --executor-threads, or 0 for asyncio's own size."""
+    max_memory: int = 0
+    """The worker's --max-runner-memory in bytes, or 0."""
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):

@@ -74,7 +74,7 @@ class SharedRunner:
         self._deployment = launch.source.deployment
         self._loader = Loader(reactor, launch.timeout)
         self._threads = StepThreads()
-        self._turns = Turns(reactor, self._loader)
+        self._turns = Turns(reactor, self._loader, max_memory=launch.max_memory)
         lifecycle = code.lifecycle if isinstance(code, AppCode) else Lifecycle()
         self._commands = CommandThread(channel, lifecycle)
         is_main = not (launch.is_spare or is_forking(launch.source.app))
@@ -125,6 +125,7 @@ class SharedRunner:
         """Tell the worker that this process is responsive, and whether it should be replaced all the same."""
         self._decline_if_blocked()
         self._turns.interrupt_late()
+        self._turns.trim()
         was_blocked = self._loop is not None and max(self._loop.delay, self._loop.longest_delay) > BLOCKED_AFTER
         is_stuck = bool(was_blocked or self._loader.threads.stuck or self._turns.stuck)
         holdups = self._holdups.look(list(self._attempts.values()), self._loop, self._beats * m.BEAT_INTERVAL)

@@ -34,6 +34,7 @@ from dida.worker.core.effects import NotLoaded, StepFailed
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.source import Code
 from dida.worker.runner.finding import check_origin
+from dida.worker.runner.flow_memory import FlowMemory
 from dida.worker.runner.interrupts import Blocked
 from dida.worker.runner.loader import Loader
 from dida.worker.runner.printing import FlowPrinted
@@ -50,6 +51,10 @@ MAX_CONVERTING = 25.0
 """The most seconds of a turn that count as encoding and decoding. The turn must still meet its deadline."""
 MIN_STARVATION = 0.25
 """The seconds without a core from which a turn gets that time back: a busy machine must not fail a flow."""
+TRIMMED_AT_ONCE = 200
+"""The most extra flows that one call of `trim` evicts."""
+CLOSE_DEADLINE = 40.0
+"""The seconds that those flows may wait for a thread that closes them."""
 _UNTIMED = nullcontext()
 
 
@@ -74,15 +79,15 @@ class _Stopwatch:
 
 
 class Turns:
-    """The flows of one process."""
+    """The flows of one process. `max_memory` is its --max-runner-memory in bytes, or 0."""
 
-    def __init__(self, reactor: Any, loader: Loader, limit: float = TURN_SECONDS) -> None:
+    def __init__(self, reactor: Any, loader: Loader, limit: float = TURN_SECONDS, max_memory: int = 0) -> None:
         self._now: Callable[[], float] = reactor.seconds
         self._loader = loader
         self._limit = limit
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._transfers = Threads(reactor, THREADS, spare=THREADS)
-        self._sessions = Sessions()
+        self._sessions = Sessions(has_room=FlowMemory(self._now, max_memory).has_room, now=self._now)
         self._meter = StarvationMeter()
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""
@@ -111,9 +116,7 @@ class Turns:
         """
         with self._lock:
             replay = self._sessions.take(turn)
-        while self._sessions.evicted:
-            evicted = self._sessions.evicted.pop()
-            Deferred.fromCoroutine(self._bounded(evicted, evicted.close, turn.deadline)).addErrback(ignored)
+        self._close_evicted(turn.deadline)
         if replay is None and turn.number:
             return None
         try:
@@ -173,6 +176,17 @@ class Turns:
                     self._late[replay] = self._now()
                     replay.closed = True
                     _interrupt(thread)
+
+    def trim(self) -> None:
+        """Close some extra flows that have expired, or for which there is no memory. Call it now and then."""
+        with self._lock:
+            self._sessions.trim(TRIMMED_AT_ONCE)
+        self._close_evicted(CLOSE_DEADLINE)
+
+    def _close_evicted(self, deadline: float) -> None:
+        while self._sessions.evicted:
+            evicted = self._sessions.evicted.pop()
+            Deferred.fromCoroutine(self._bounded(evicted, evicted.close, deadline)).addErrback(ignored)
 
     def _members(self, replay: Replay, turned: Turned) -> dict[str, Any]:
         members = {**asdict(turned), "printed": self._printed[replay].take_lines()}

@@ -1,0 +1,38 @@
+"""Decides whether this process has the memory to keep extra flows between their turns.
+
+The memory is measured, because a flow's local variables may be far larger than its events.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from math import inf
+
+from dida.worker.runner.process.table import resident_memory
+
+MAX_RESIDENT_BYTES = 256 * 2**20
+"""A process of this size keeps no extra flows."""
+INTERVAL_SECONDS = 0.05
+"""How long a measurement is used, so that not every turn pays for one."""
+
+
+class FlowMemory:
+    """`max_memory` is the worker's --max-runner-memory in bytes, or 0."""
+
+    def __init__(self, now: Callable[[], float], max_memory: int) -> None:
+        self._now = now
+        self._bound = MAX_RESIDENT_BYTES
+        if max_memory:
+            # Extra flows must not get the runner replaced, since all its flows would then replay.
+            self._bound = min(self._bound, max_memory // 2)
+        self._resident = 0
+        self._measured_at = -inf
+
+    def has_room(self) -> bool:
+        """Return True if the resident memory can be measured, and is below the bound."""
+        now = self._now()
+        if now >= self._measured_at + INTERVAL_SECONDS:
+            self._resident = resident_memory(os.getpid())
+            self._measured_at = now
+        return 0 < self._resident < self._bound
