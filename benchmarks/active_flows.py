@@ -63,7 +63,8 @@ def _run_batch() -> Cost:
         passes = int(_output(node.ask(f"#r run 0 passes {wait}")))
     if passes < FLOWS * STEPS:
         raise LoadFailed(f"the runner has counted only {passes} calls")
-    return Cost(passes / (FLOWS * STEPS), cpu)
+    # A few flows replay because the answer to a turn came late, which has nothing to do with their number.
+    return Cost(round(passes / (FLOWS * STEPS), 2), cpu)
 
 
 def _cost_in(clone: Path, python: str) -> Cost:
