@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from attrs import evolve
+
 from benchmarks.bench import Bench
 from benchmarks.ledger import at_most, cpu_of, queue_depth
 from benchmarks.load import LoadFailed, pipelined
@@ -26,7 +28,7 @@ from tools.harness.nodes import ROOT, until
 APP = ("--modules", "counted_flows", "--path", str(Path(__file__).with_name("batch_app")))
 FLOWS = 2600
 STEPS = 12
-DEADLINE_SECONDS = 300
+DEADLINE_SECONDS = 600
 
 
 class Cost(NamedTuple):
@@ -77,14 +79,14 @@ def _cost_in(clone: Path, python: str) -> Cost:
 
 
 def active_flows(bench: Bench) -> Iterator[Row]:
-    """Each turn has a fresh system with one storage node."""
+    """Each turn has a fresh system with one storage node. A batch is long, so this takes a third of the turns."""
     sides = [partial(_cost_in, ROOT, sys.executable)]
     if directory := os.environ.get("WITH"):
         other = Path(directory).resolve()
         sides.append(partial(_cost_in, other, str(other / ".venv/bin/python")))
     else:
         bench.note("active-flows has no baseline: name an older clone with WITH=DIRECTORY")
-    costs = bench.in_turns(*sides)
+    costs = evolve(bench, turns=max(1, bench.turns // 3)).in_turns(*sides)
 
     ours, *others = (Figure.median([cost.passes for cost in side], "") for side in costs)
     beside = tuple(Beside("the other clone", figure) for figure in others)
