@@ -293,7 +293,7 @@ makespan: $(READY)
 # Exit status 1 says that a target is missed, which is no error of make's.
 bench: $(READY)
 	$(compile)
-	@$(BIN)/python -m benchmarks $(if $(FULL),--full) $(if $(ROWS),--rows "$(ROWS)") $(BENCH) || test $$? = 1
+	@$(BIN)/python -m benchmarks $(if $(FULL),--full) $(if $(ROWS),--rows "$(ROWS)") $(if $(WITH),--with "$(WITH)") $(BENCH) || test $$? = 1
 
 # WITH is a clone of the old code whose environment is ready.
 compare: $(READY)

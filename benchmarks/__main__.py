@@ -36,6 +36,7 @@ def main(words: Sequence[str]) -> int:
     )
     options.add_argument("--no-peers", action="store_true", help="leave out other systems")
     options.add_argument("--peers-python", default="", help="interpreter that has the peers' Python packages")
+    options.add_argument("--with", dest="old_clone", type=Path, help="clone with older code, whose .venv is ready")
     options.add_argument("--json", type=Path, default=ROOT / "build" / "bench.json", help="file for the raw data")
     given = options.parse_args(words)
     names = [name for name in given.rows.replace(",", " ").split() if name]
@@ -46,8 +47,12 @@ def main(words: Sequence[str]) -> int:
         options.error("--backlog must be at least 1000")
     if given.tasks is not None and given.tasks < 1000:
         options.error("--tasks must be at least 1000")
+    if given.old_clone is not None:
+        given.old_clone = given.old_clone.resolve()
+        if not (given.old_clone / ".venv/bin/python").exists():
+            options.error(f"missing environment in {given.old_clone}: run `make check` in that clone")
     bench = rows.Bench(simulate=given.simulate, with_peers=not given.no_peers, peers_python=given.peers_python)
-    settings = (*FULL, "writes", "backlog", "tasks")
+    settings = (*FULL, "writes", "backlog", "tasks", "old_clone")
     chosen = {name: value for name in settings if (value := getattr(given, name)) is not None}
     bench = evolve(bench, **(FULL | chosen if given.full else chosen))
     groups = names or list(rows.GROUPS if given.full else rows.DEFAULT)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
 from typing import TypeVar
 
 from attrs import define, field
@@ -31,6 +32,8 @@ class Bench:
     with_peers: bool = True
     peers_python: str = ""
     """The interpreter that has the peers' Python packages."""
+    old_clone: Path | None = None
+    """A clone of older code with a ready `.venv`, for the rows whose targets are ratios to it."""
     notes: list[str] = field(factory=list)
 
     def scaled(self, per_second: int) -> int:

@@ -45,6 +45,7 @@ from benchmarks.sql import sql
 from benchmarks.steps import steps
 from benchmarks.tasks import task
 from benchmarks.transactions import transactions
+from benchmarks.values import values
 from tools.harness.netcat import Netcat
 from tools.harness.nodes import until
 
@@ -371,6 +372,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "backlog": ledger.backlog,
     "keys": keys,
     "native": native,
+    "values": values,
     "fan-out": fan_out,
     "scale": scale,
     "busy-queues": busy_queues,
