@@ -134,8 +134,12 @@ def _model_field(name: str, info: Any) -> Field:
 
 def is_model(kind: Any) -> bool:
     """Return True for a pydantic model class."""
-    pydantic = sys.modules.get("pydantic")
-    return pydantic is not None and isinstance(kind, type) and issubclass(kind, pydantic.BaseModel)
+    return sys.modules.get("pydantic") is not None and isinstance(kind, type) and _extends_base_model(kind)
+
+
+@lru_cache(maxsize=1024)  # its metaclass makes the check slow, and walks ask for every record
+def _extends_base_model(kind: Any) -> bool:
+    return issubclass(kind, sys.modules["pydantic"].BaseModel)
 
 
 def is_pydantic_dataclass(kind: Any) -> bool:

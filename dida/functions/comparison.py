@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Container, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, time
 from functools import lru_cache
 from types import UnionType
 from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from dida.functions.annotations import annotation_of, fields_of, is_model, reachable, unwrap
-from dida.functions.json_text import SCALARS, builtin, dump
+from dida.functions.json_text import SCALARS, builtin, dump, is_plain
+from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
+_MISSING = object()
 _Place = tuple[Any, str]
 """A record class and the name of a field, or the whole annotation and no name."""
 _Path = tuple[Any, Any, Any] | None
 """The path to the enclosing part, that part as it was received, and the field, key or index within it."""
+_Parts = Iterable[tuple[Any, Any, Any]]
+_Pair = tuple[_Path, _Place, Any, Any]
+"""A part as it was sent and as it was received, after its path and its place."""
 
 
 class Difference(NamedTuple):
@@ -54,19 +59,21 @@ class Difference(NamedTuple):
 
 def differences(sent: Any, received: Any, annotation: Any, classes: Container[type]) -> Iterator[Difference]:
     """Yield the parts that differ. `classes` are those of the annotation: none may turn into an unrelated one."""
-    waiting: list[tuple[_Path, _Place, Any, Any]] = [(None, (annotation, ""), sent, received)]
-    while waiting:
-        path, place, sent, received = waiting.pop()
+    # One iterator for each level, since an entry for each item of a long list would keep the garbage collector busy.
+    levels: list[Iterator[_Pair]] = [iter([(None, (annotation, ""), sent, received)])]
+    while levels:
+        pair = next(levels[-1], None)
+        if pair is None:
+            levels.pop()
+            continue
+
+        path, place, sent, received = pair
         if type(sent) is type(received) and type(sent) in SCALARS:
             same = sent == received
         elif type(sent) is not type(received) and _is_other_member(place, sent, received):
             same = False
         elif (parts := _parts(sent, received, place, classes)) is not None:
-            owner = type(received)
-            for key, mine, theirs in reversed(parts):
-                if type(mine) is not type(theirs) or type(mine) not in SCALARS or mine != theirs:
-                    inner = (owner, key) if isinstance(key, str) else place
-                    waiting.append(((path, received, key), inner, mine, theirs))
+            levels.append(_in_doubt(parts, path, place, received))
             continue
         else:
             same = _same_leaf(builtin(sent), received)
@@ -74,7 +81,29 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             yield _difference(path, sent, received)
 
 
-def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> list[tuple[Any, Any, Any]] | None:
+def _in_doubt(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:
+    """Yield the parts of a received container or record, except for those that are plainly unchanged."""
+    for key, sent, received in parts:
+        kind = type(sent)
+        if kind is type(received):
+            is_same = sent == received if kind in JSON_LEAVES else _is_unchanged(sent, received)
+            if is_same:
+                continue
+        inner = (type(owner), key) if isinstance(key, str) else place
+        yield (path, owner, key), inner, sent, received
+
+
+def _is_unchanged(sent: Any, received: Any) -> bool:
+    """Return True if two values of one class are equal leaves or lists of them. Any others need a closer look."""
+    kind = type(sent)
+    if kind is list:
+        return JSON_LEAVES.issuperset(map(type, sent + received)) and bool(sent == received)
+    if not is_leaf(kind) or (isinstance(sent, (datetime, time)) and _has_zone_rules(sent)):
+        return False
+    return is_plain(sent, received)
+
+
+def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) -> _Parts | None:
     """Return the corresponding parts of two containers or records, or None if they are to be compared whole.
 
     Each comes after its field's name, or after its key or index in a list.
@@ -83,12 +112,16 @@ def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) ->
         if fields_of(type(received)) is None:
             return []  # an untyped receiver gets the record's JSON form
         compared = _compared(sent.__class__, received.__class__)
-        names = [name for name in compared if hasattr(sent, name)]
+        parts = [
+            (name, mine, getattr(received, name, None))
+            for name in compared
+            if (mine := getattr(sent, name, _MISSING)) is not _MISSING
+        ]
         if type(sent) is not type(received) and not _are_related(type(sent), type(received)):
+            names = [name for name, _, _ in parts]
             dropped = {each.name for each in fields_of(type(sent)) or () if not each.local} - set(names)
             if any(each in classes for each in type(sent).__mro__) or (dropped and names != compared):
                 return None  # a class with the same fields may stand in, but not one whose values would be lost
-        parts = [(name, getattr(sent, name), getattr(received, name, None)) for name in names]
         if (extra := getattr(received, "__pydantic_extra__", None)) is not None and is_model(type(sent)):
             parts += [(key, each, extra.get(key)) for key, each in (sent.__pydantic_extra__ or {}).items()]
         return parts
@@ -98,7 +131,7 @@ def _parts(sent: Any, received: Any, place: _Place, classes: Container[type]) ->
         if len(sent) == len(received) and all(map(_same_key, sent, received)):
             return [([key], sent[key], each) for key, each in zip(sent, received.values(), strict=True)]
     if isinstance(sent, _SEQUENCES) and isinstance(received, _SEQUENCES) and len(sent) == len(received):
-        return [([index], *pair) for index, pair in enumerate(zip(sent, received, strict=True))]
+        return (([index], mine, theirs) for index, (mine, theirs) in enumerate(zip(sent, received, strict=True)))
     return None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import reprlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime, time
 from functools import lru_cache, partial
@@ -23,6 +23,7 @@ from dida.blobs.references import MAX_INLINE, Packed, expanded, pack_bytes, raw_
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_pydantic_dataclass, reachable, type_name, unwrap
 from dida.functions.comparison import Difference, differences, records_in
+from dida.functions.dataclass_defaults import with_defaults
 from dida.functions.defaults import Generated, stabilized
 from dida.functions.json_text import (
     NO_ARRAYS,
@@ -124,7 +125,7 @@ class Codec:
         read = decode if prepare is None else lambda text: decode(dump(prepare(read_exactly(text))))
         described = repr(info)
         has_defaults = "DataclassType(" in described and "required=False" in described
-        return (lambda text: _with_defaults(read(text))) if has_defaults else read
+        return (lambda text: with_defaults(read(text))) if has_defaults else read
 
     def decode(self, text: str, what: str) -> Any:
         """Return the value of a text. Raises InvalidValue, which names `what` and the field."""
@@ -388,22 +389,6 @@ def _checked_untyped(value: Any, what: str, write: Writer) -> str:
         if change:
             raise InvalidValue(f"cannot encode {what}: {change}")
     return text
-
-
-def _with_defaults(root: Any) -> Any:
-    """msgspec leaves a dataclass's defaults on its class when it decodes, and then omits them when it encodes."""
-    waiting = [root]
-    while waiting:
-        members: Iterable[Any] = ()
-        if isinstance(value := waiting.pop(), dict | list | tuple | set | frozenset):
-            members = value.values() if isinstance(value, dict) else value
-        elif not is_custom(type(value)) and (fields := fields_of(type(value))):
-            named = {each.name: getattr(value, each.name) for each in fields if hasattr(value, each.name)}
-            if hasattr(value, "__dataclass_fields__"):
-                getattr(value, "__dict__", {}).update(named)
-            members = named.values()
-        waiting += (member for member in members if type(member) not in SCALARS)
-    return root
 
 
 def _schema(annotation: Any) -> dict[str, Any]:

@@ -6,8 +6,8 @@ import json
 import sys
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from functools import partial
-from itertools import accumulate
+from functools import lru_cache, partial
+from itertools import accumulate, repeat
 from math import isfinite
 from pathlib import PurePath
 from typing import Any
@@ -165,14 +165,22 @@ dump = writer(model_data)
 
 def _sort_sets(value: Any, data: Any) -> bool:
     """Sort the sets in `data`, the value's JSON form; return True if it has any. Raises ValueError if it is lossy."""
-    waiting, sets = [(value, data)], []
-    while waiting:
-        value, data = waiting.pop()
+    values, forms = [value], [data]  # a stack of pairs would keep the garbage collector busy
+    sets = []
+    while values:
+        value, data = values.pop(), forms.pop()
         if type(value) not in (dict, list, float) and is_model(type(value)) and value.__pydantic_root_model__:
-            waiting.append((value.root, data))
-        elif isinstance(data, list | dict):
-            waiting += (pair for pair in _members(value, data) if type(pair[0]) not in SCALARS)
-            if isinstance(value, set | frozenset) and isinstance(data, list):
+            values.append(value.root)
+            forms.append(data)
+        elif isinstance(data, (list, dict)):
+            for member, form in _members(value, data):
+                kind = type(member)
+                if kind in SCALARS or (kind is list and SCALARS.issuperset(map(type, member))):
+                    continue
+                if form is None or isinstance(form, (list, dict)) or form == MASK:
+                    values.append(member)
+                    forms.append(form)
+            if isinstance(data, list) and isinstance(value, set | frozenset):
                 sets.append(data)
         elif data is None and isinstance(number := builtin(value), float) and not isfinite(number):
             raise ValueError(f"{number} has no JSON form: use None or a string")
@@ -193,9 +201,17 @@ def _members(value: Any, data: list[Any] | dict[str, Any]) -> Iterable[tuple[Any
         return zip(value, data, strict=False) if isinstance(value, Collection) else ()
     if isinstance(value, dict):
         return zip(value.values(), data.values(), strict=False)
-    names = {}
-    if isinstance(value, msgspec.Struct):
-        names = dict(zip(value.__struct_encode_fields__, value.__struct_fields__, strict=True))
-    elif is_model(type(value)):
-        names = {field.serialization_alias: name for name, field in type(value).model_fields.items()}
-    return ((getattr(value, names.get(key, key), None), form) for key, form in data.items())
+    kind: Any = type(value)
+    names = _names_by_key(kind)
+    attributes = map(names.get, data, data) if names else data
+    return zip(map(getattr, repeat(value), attributes, repeat(None)), data.values(), strict=False)
+
+
+@lru_cache(maxsize=1024)
+def _names_by_key(kind: Any) -> dict[str, str]:
+    """Return the names of the fields that a class may write under other keys."""
+    if issubclass(kind, msgspec.Struct):
+        return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
+    if is_model(kind):
+        return {field.serialization_alias: name for name, field in kind.model_fields.items()}
+    return {}

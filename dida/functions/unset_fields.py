@@ -21,7 +21,8 @@ import msgspec
 from dida.errors import InvalidValue
 from dida.functions.annotations import fields_of, is_model
 from dida.functions.comparison import records_in
-from dida.functions.json_text import SCALARS, Writer, dump, is_plain, model_data, to_json, writer
+from dida.functions.json_text import Writer, dump, is_plain, model_data, to_json, writer
+from dida.functions.leaves import JSON_LEAVES, is_leaf
 
 MAX_BYTES = 32 * 1024
 """The longest description after compression. It shares a line with the input."""
@@ -73,7 +74,8 @@ def restore_unset(value: Any, description: str, may_have_moved: bool = False) ->
                     key += _UNSET
                     if is_model(type(part)) and (not may_have_moved or _has_default(part, field.name)):
                         part.model_fields_set.discard(field.name)
-                waiting.append((getattr(part, field.name, None), node.get(key)))
+                if inner := node.get(key):
+                    waiting.append((getattr(part, field.name, None), inner))
             if _EXTRA in node:
                 waiting.append((getattr(part, "model_extra", None), node[_EXTRA]))
 
@@ -168,23 +170,26 @@ _LEANER_WRITERS = writer(partial(_without_unset, True)), writer(partial(_without
 
 
 def _tree_of(value: Any) -> Any:
-    if type(value) in SCALARS:
+    kind = type(value)
+    if is_leaf(kind) or (kind is list and JSON_LEAVES.issuperset(map(type, value))):
         return 0
-    fields = fields_of(type(value))
+    fields = fields_of(kind)
     if fields is None:
         items = list(map(_tree_of, _items_of(value)))
         return items if any(items) else 0
 
     node = {}
+    given = value.model_fields_set if is_model(kind) else None
     for field in fields:
         if field.local:
             continue
-        inner = _tree_of(getattr(value, field.name, None))
-        if is_model(type(value)) and field.name not in value.model_fields_set:
+        member = getattr(value, field.name, None)
+        inner = 0 if type(member) in JSON_LEAVES else _tree_of(member)
+        if given is not None and field.name not in given:
             node[field.name + _UNSET] = inner
         elif inner:
             node[field.name] = inner
-    if is_model(type(value)) and (extra := _tree_of(value.model_extra)):
+    if given is not None and (extra := _tree_of(value.model_extra)):
         node[_EXTRA] = extra
     return node or 0
 

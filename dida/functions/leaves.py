@@ -1,0 +1,31 @@
+"""Tells which parts of a value have no parts of their own, so that a walk need not visit them.
+
+Most parts of a large value are leaves or lists of leaves. Only exact classes count: a subclass may behave in any way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from datetime import date, datetime, time, timedelta
+from enum import Enum
+from functools import lru_cache
+
+from dida.functions.annotations import fields_of
+
+JSON_LEAVES = frozenset({str, int, float, bool, type(None)})
+"""The most common leaves. Looking a class up here is quicker than calling `is_leaf`."""
+_BY_NAME = (("decimal", "Decimal"), ("uuid", "UUID"))
+"""These modules are slow to import."""
+
+
+def _is_leaf(kind: type) -> bool:
+    if issubclass(kind, Enum):
+        is_container = issubclass(kind, Collection) and not issubclass(kind, str)
+        return not is_container and fields_of(kind) is None
+    if kind in JSON_LEAVES or kind in (bytes, date, datetime, time, timedelta):
+        return True
+    return (kind.__module__, kind.__name__) in _BY_NAME
+
+
+is_leaf: Callable[[type], bool] = lru_cache(maxsize=1024)(_is_leaf)
+"""Return True if the values of a class are known to be neither containers nor records."""
