@@ -56,7 +56,7 @@ help:
 	$(say) "  simulate" "run the deterministic simulator; SEEDS=0-999"
 	$(say) "  chaos" "run a fault scenario on real processes; lists them without SCENARIO=NAME"
 	@echo "Measure"
-	$(say) "  bench" "run the benchmarks; ROWS=chains selects some, FULL=1 runs all for longer"
+	$(say) "  bench" "run the benchmarks; ROWS=chains selects some, FULL=1 runs all for longer, WITH as below"
 	$(say) "  compare" "compare throughput and CPU time with another clone; WITH=DIRECTORY"
 	@echo "Package"
 	$(say) "  wheel" "build dist/*.whl and try it in an empty environment"
