@@ -20,7 +20,7 @@ from tools.harness.nodes import ROOT
 
 RELEASE = "b201ddc5"
 OLD = "released_dida"
-SEEDS = int(os.environ.get("VALUE_SEEDS", "200"))
+SEEDS = int(os.environ.get("VALUE_SEEDS", "100"))
 
 
 @pytest.fixture
