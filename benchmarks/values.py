@@ -29,9 +29,9 @@ from tools.harness.nodes import ROOT, environment, free_port, until
 
 APPLICATION = Path(__file__).with_name("celery_app") / "values_load.py"
 SIZES = {
-    "100 B": (100, 40),
-    "1 kB": (1000, 40),
-    "20 kB": (20_000, 12),
+    "100 B": (100, 25),
+    "1 kB": (1000, 25),
+    "20 kB": (20_000, 6),
     "200 kB": (200_000, 4),
     "2 MB": (2_000_000, 1),
     "5 MB": (5_000_000, 1),
