@@ -81,8 +81,7 @@ def _cost_in(clone: Path, python: str) -> Cost:
 def active_flows(bench: Bench) -> Iterator[Row]:
     """Each turn has a fresh system with one storage node. A batch is long, so this takes a third of the turns."""
     sides = [partial(_cost_in, ROOT, sys.executable)]
-    if directory := os.environ.get("WITH"):
-        other = Path(directory).resolve()
+    if other := bench.old_clone:
         sides.append(partial(_cost_in, other, str(other / ".venv/bin/python")))
     else:
         bench.note("active-flows has no baseline: name an older clone with WITH=DIRECTORY")
