@@ -9,6 +9,8 @@ from click.testing import CliRunner
 import dida
 from dida.cli.main import main
 from dida.errors import UnknownVerb
+from dida.protocols.wire.batches import CancelRuns, RetryRuns
+from dida.scheduler.core.effects import Wait
 
 
 @dida.task(retries=0)
@@ -71,3 +73,27 @@ def test_retrying(dida_client, requests, monkeypatch, unknown, expected):
     check.enqueue("x")  # the first run after a write is sent alone
     assert list(keyed.map(["x"] * 10, retry_failed=True)) == ["yes"] * 10
     assert (requests["retry-runs"], requests["retry"]) == expected
+
+
+def test_the_reply_waits_for_the_commit(dida_client):
+    dida_client.pause_queue("default")
+    request = CancelRuns((check.enqueue("x").id,))
+    work = dida_client.system.durable.machine.requests.change_all(request)
+    assert isinstance(next(work, None), Wait)
+
+
+def test_a_repeated_request_retries_nothing_again(dida_client):
+    (run,) = dida.as_completed([check.enqueue("x")])
+    request = RetryRuns((run.id,), "start")
+    dida_client.system._answer(request)
+    dida_client.state.set("fixed", "yes")
+    dida_client.system._answer(request)
+    assert run.status().phase == "failed"
+
+
+def test_a_batch_ends_before_a_refused_run(dida_client):
+    first, last = dida.as_completed([check.enqueue("x"), check.enqueue("x")])
+    dida_client.pause_queue("default")
+    queued = check.enqueue("x")
+    reply = dida_client.system._answer(RetryRuns((first.id, queued.id, last.id), "start"))
+    assert (reply.object["changed"], last.status().phase) == ([True], "failed")

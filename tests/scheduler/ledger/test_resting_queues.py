@@ -108,3 +108,40 @@ def test_the_leader_wakes_up_for_the_rate_of_a_resting_queue():
     assert (len(it.advance()), it.advance(0.1)) == (10, [])
     assert it.idle < 0.15
     assert len(it.advance(it.idle + 1e-6)) == 10
+
+
+def test_a_flow_that_gives_up_its_slot_wakes_its_queue():
+    it = Busy(8, concurrency=1)
+    runs = [it.submit("in", ("plain",), queue=queue) for queue in it.queues * 2]
+    it.advance()
+    flow = it.jobs.all[runs[0]]
+    it.jobs.flows.launch(flow)
+    assert it.advance() == []
+    it.jobs.flows.history(flow).mark_seen(1)
+    it.jobs.flows.review(flow)
+    assert it.advance() == [runs[8]]
+
+
+@pytest.mark.parametrize("ask_for_slot", [Backlog.add_resuming, Backlog.add_returning])
+@pytest.mark.parametrize("is_during_tick", [False, True])
+def test_a_run_gets_its_slot_back_in_a_resting_queue(ask_for_slot, is_during_tick):
+    it = Busy(8, concurrency=2)
+    runs = [it.submit("in", ("plain",), queue=queue) for queue in it.queues * 2]
+    it.advance()
+    job, backlog = it.jobs.all[runs[0]], it.jobs.backlogs["q0"]
+    backlog.release(job)
+    it.advance()
+    ask_for_slot(backlog, job)
+    if is_during_tick:
+        it.jobs.active.let_rest(it.room, it.now)
+    it.advance()
+    assert job in backlog.running
+
+
+def test_a_deployment_whose_task_needs_no_process_wakes_the_queues_that_wait_for_one():
+    it = Busy(8)
+    it.processes = 0
+    runs = [it.submit("in", ("pooled",), queue=queue) for queue in it.queues]
+    assert it.advance() == []
+    it.jobs.code = "v2"
+    assert it.advance() == runs
