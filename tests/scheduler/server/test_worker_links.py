@@ -3,30 +3,18 @@
 from unittest.mock import Mock
 
 import pytest
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import succeed
 from twisted.internet.testing import MemoryReactorClock
 
 from dida.base.addresses import Address
 from dida.errors import UNAVAILABLE
 from dida.protocols.wire.chains import CancelStep, ReportTo
-from dida.protocols.wire.messages import Error, Ok, Ping
+from dida.protocols.wire.messages import Error, Ping
 from dida.protocols.wire.runs import ListOperators
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server import workers as module
-
-
-class Link:
-    def __init__(self, *arguments, **options):
-        self.client, self.sent, self.is_mute = Mock(heard_at=-1.0), [], False
-        self.listing = {"operators": {"a": "a.py"}, "threads": 4}
-        self.start = self.stop = lambda: None
-
-    def ask(self, request, timeout):
-        self.sent.append(request)
-        if self.is_mute:
-            return Deferred()
-        return succeed(Ok((), dict(self.listing)) if isinstance(request, ListOperators) else Ok())
+from tests.support.worker_links import Link
 
 
 @pytest.fixture
