@@ -32,6 +32,7 @@ from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.live import LEDGER_FORMAT, AskFlow, ListOutdated, ReadPublished, ReadStream, Upgrade
 from dida.protocols.wire.logs import ReadLogs
 from dida.protocols.wire.messages import Error, Ok, Reply, Request, Status, System, form_of
+from dida.protocols.wire.offers import WorkerOffer
 from dida.protocols.wire.results import GetResults, PutResult
 from dida.protocols.wire.runs import GOING_ON, Cancel, FindBlobs, ListOperators, ListRuns, ListWorkers, Result, Run
 from dida.protocols.wire.settings import Duration, as_seconds
@@ -241,9 +242,10 @@ class LocalSystem(Driver):
                 return Ok((), machine.runs.listing(request.at(scheduler.wall()), first))
             case ListOperators():
                 if app := app_for(self._folder):
-                    return Ok((), {"operators": app.files, "details": app.details(app.files)})
+                    return Ok((), WorkerOffer(operators=app.files, details=app.details(app.files)).members())
                 folder = OperatorFolder(self._folder)
-                return Ok((), {"operators": (found := folder.operators()), "details": folder.details(found)})
+                files = folder.operators()
+                return Ok((), WorkerOffer(operators=files, details=folder.details(files)).members())
             case ListWorkers():
                 return Ok((), {"workers": [{"id": "w1", "url": str(ADDRESS.address), "reachable": True}]})
             case WorkerStats():

@@ -30,6 +30,7 @@ from dida.protocols.wire.messages import (
     System,
     expect_ok,
 )
+from dida.protocols.wire.offers import EMPTY_OFFER, offer_in
 from dida.protocols.wire.runs import (
     Cancel,
     ListOperators,
@@ -170,14 +171,16 @@ class LeaderCalls(Discovery):
                 reply = yield Ask(Address.parse(worker["url"]), ListOperators(), FIND)
             except DidaError:
                 continue  # it can't be asked: what it has does not count now
-            if reply.object.get("operators", {}).keys() - having.keys():
+            offer = offer_in(reply.object) or EMPTY_OFFER
+            if offer.operators.keys() - having.keys():
                 with suppress(DidaError):  # details need imports, which may be slow
                     reply = yield from self.ask(worker["url"], ListOperators(detail=True))
-            for name, file in reply.object.get("operators", {}).items():
+                    offer = offer_in(reply.object) or EMPTY_OFFER
+            for name, file in offer.operators.items():
                 found = having.setdefault(name, {"operator": name, "file": file, "workers": []})
                 found["workers"].append(worker["id"])
-                found.update(reply.object.get("details", {}).get(name, {}))
-            unable.update(reply.object.get("unable", {}))
+                found.update(offer.details.get(name, {}))
+            unable.update(offer.unable)
         others = {name: {"operator": name, "workers": [], "problem": reason} for name, reason in unable.items()}
         return [OperatorInfo(found) for _, found in sorted((others | having).items())]
 
