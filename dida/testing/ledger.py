@@ -29,11 +29,12 @@ from dida.functions.flows.sessions import Sessions
 from dida.functions.warnings import NO_RECEIPT
 from dida.protocols.wire.chains import Defaults, Ended, Execute, Failed
 from dida.protocols.wire.defaults import SET_LATEST
-from dida.protocols.wire.flows import Turn
+from dida.protocols.wire.flows import SEMANTICS, Turn
 from dida.protocols.wire.grammar import unstructure
-from dida.protocols.wire.live import Emit, Once
+from dida.protocols.wire.live import LEDGER_FORMAT, Emit, Once
 from dida.protocols.wire.logs import LogLine
 from dida.protocols.wire.messages import LedgerCommit, LedgerRead, No, Ok, Reply, Request
+from dida.protocols.wire.offers import WorkerOffer
 from dida.protocols.wire.records import Assignment
 from dida.protocols.wire.runs import GOING_ON, CallInfo
 from dida.protocols.wire.specs import TaskSpec
@@ -100,17 +101,19 @@ class LocalCatalog(Catalog):
     """The operators of a test: the functions that it has `given`, and those of a folder."""
 
     def __init__(self, folder: str) -> None:
-        super().__init__()
+        self._app = app_for(folder)
+        super().__init__(_LocalCode(self, self._app))
         self.given: dict[str, Operator] = {}
         self._by_file: dict[str, dict[str, Operator]] = {}
-        self.threads["w1"] = THREADS
         self.blobs = local_blobs()
-        self._app = app_for(folder)
         self.is_app = self._app is not None
         self._folder = folder
         self._specs: dict[str, TaskSpec] = {}
-        self.declared = _LocalCode(self, self._app)
         own_logs.add_roots([str(Path(folder).absolute().parent)])
+
+        offer = WorkerOffer(operators={}, threads=THREADS, semantics=SEMANTICS, blobs=True, format=LEDGER_FORMAT)
+        self.offers.on_offer("w1", offer)
+        self.offers.on_no_reply("w1")  # without a list, the worker takes any function that the test gives it
 
     def add(self, operators: Iterable[Operator]) -> None:
         """Take note of the functions and classes among these."""

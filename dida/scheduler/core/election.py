@@ -164,7 +164,9 @@ class Election:
     @property
     def older_nodes(self) -> list[str]:
         """The first few schedulers and workers that are known to be too old to hide what is sensitive."""
-        return sorted([*self._older_schedulers(SENSITIVE_FORMAT), *self.environment.catalog.older_formats])[:MAX_NAMED]
+        return sorted([*self._older_schedulers(SENSITIVE_FORMAT), *self.environment.catalog.offers.older_formats])[
+            :MAX_NAMED
+        ]
 
     def _older_schedulers(self, needed: int) -> list[str]:
         return sorted(each.id for each, (format, _) in self._formats.items() if format and format < needed)
@@ -195,7 +197,7 @@ class Election:
             return {}
         least = self._least_format
         formats = {each.id: max(least, format or leader.known_format) for each, (format, _) in self._formats.items()}
-        for worker, format in self.environment.catalog.older_formats.items():
+        for worker, format in self.environment.catalog.offers.older_formats.items():
             formats[worker] = max(format, LIVE_FORMAT)  # the formats up to this one ask nothing of workers
         members: dict[str, Any] = {"format_in_use": min([LEDGER_FORMAT, *formats.values()])}
         if older := sorted(id for id, format in formats.items() if format < LEDGER_FORMAT):
@@ -354,7 +356,7 @@ class Election:
     def check_format(self, feature: str, on_workers: bool) -> None:
         """Do the same for a feature of format 4, which the workers may have to understand too."""
         catalog = self.environment.catalog
-        if catalog.has_outdated_scheduler or (on_workers and catalog.outdated_workers):
+        if catalog.has_outdated_scheduler or (on_workers and catalog.offers.outdated_workers):
             raise BadRequest(f"{feature} {NEEDS_FORMAT}")
         if not self.environment.may_postpone:
             raise NotLeading(f"{feature} waits until the other schedulers have said which release they are: try again")

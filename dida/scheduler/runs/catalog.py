@@ -1,4 +1,4 @@
-"""What each worker offers, as far as it has reported: its operators, threads, processes, labels and engines.
+"""Answers which workers can execute a step, from what they have offered (`dida.scheduler.runs.offers`).
 
 A worker that has not reported may have any operator. No worker gets an operator that it lacks, and a chain with an
 operator that every worker lacks is not started. `dida.scheduler.runs.declared_code` has what the code says of itself.
@@ -6,22 +6,21 @@ operator that every worker lacks is not started. `dida.scheduler.runs.declared_c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from difflib import get_close_matches
-from types import MappingProxyType
 
 from attrs import define
 
 from dida.protocols.wire.app import APP
 from dida.protocols.wire.deployments import Manifest, label_hint
 from dida.protocols.wire.flows import SEMANTICS
-from dida.protocols.wire.live import TASKS_FORMAT, WORKERS_FORMAT
 from dida.protocols.wire.runs import CallInfo
-from dida.protocols.wire.specs import NO_OPTIONS
-from dida.scheduler.runs.declared_code import MAX_NAMES, DeclaredCode, OwnCode
+from dida.scheduler.runs.declared_code import MAX_NAMES as MAX_NAMES
+from dida.scheduler.runs.declared_code import DeclaredCode
 from dida.scheduler.runs.fleet import Places as Places
 from dida.scheduler.runs.fleet import among, remembered
-from dida.scheduler.runs.reservations import UNRESERVED, Reservations
+from dida.scheduler.runs.offers import Offers
+from dida.scheduler.runs.reservations import UNRESERVED
 
 MAX_SHOWN = 10
 """The most operators that a refusal names."""
@@ -29,163 +28,28 @@ NO_BUILD = ""
 """Stands for the build of a worker that reports none."""
 
 
-@define
-class _List:
-    operators: frozenset[str]
-    """Classes that look like operators."""
-    classes: frozenset[str]
-    """All classes that may be operators."""
-    unable: Mapping[str, str]
-    """Operators that the worker can't execute, with the reasons."""
-    flows: frozenset[str]
-    unimportable: frozenset[str]
-    """The classes that are known only from a file that does not compile, or from before the application broke."""
-
-    def import_problem(self, operator: str) -> str:
-        """Return the error of an import that may be keeping an operator from this worker, if there is one."""
-        if APP in self.unable:
-            return self.unable[APP]
-        return self.unable.get(operator, "") if operator in self.unimportable else ""
-
-
 class Catalog:
-    """The lists of all workers."""
+    """The questions about the workers and their own code."""
 
     code = ""
     """The workers' own code has no version."""
 
-    def __init__(self) -> None:
-        self.revision = 0
-        """Whoever notes something about a worker or a deployment must raise it (`dida.scheduler.runs.fleet`)."""
-        self.declared = DeclaredCode(self._on_specs)
-        self._lists: dict[str, _List] = {}
-        self._operators: frozenset[str] = frozenset()
-        self._everywhere: frozenset[str] = frozenset()
-        """The classes that are in all lists. Most are, and every run asks."""
-        self._broken: frozenset[str] = frozenset()
-        """The classes that some worker lists, but cannot import."""
-        self._broken_workers: frozenset[str] = frozenset()
-        """The workers that report a failed import."""
-        self.ever: set[str] = set()
-        """The operators that any worker has listed, up to MAX_NAMES."""
-        self.threads: dict[str, int] = {}
-        """Of the workers that can execute durable steps; older releases do not announce theirs."""
-        self.semantics: dict[str, int] = {}
-        """Of the same workers, the newest rules for flows that each one knows."""
+    def __init__(self, declared: DeclaredCode | None = None) -> None:
+        """`declared` replaces the specs that workers and deployments report."""
+        self.offers = Offers(declared)
+        self.declared = self.offers.declared
         self.blobs = ""
         """The location of the blob store (`dida.blobs.store`); empty if there is none."""
-        self.without_blobs: set[str] = set()
-        """The workers that are too old for it."""
-        self.older_formats: dict[str, int] = {}
-        """The newest ledger format of each worker that is older than `WORKERS_FORMAT`."""
-        self.outdated_workers: set[str] = set()
-        """The workers that are older than ledger format 4."""
         self.has_outdated_scheduler = False
-        """True if another scheduler is known to be that old."""
-        self.engines: dict[str, Collection[str]] = {}
-        """Of the workers that can execute deployed code."""
-        self.labels: dict[str, Collection[str]] = {}
-        """Of the workers."""
-        self.reservations = Reservations()
-        self.builds: dict[str, str] = {}
-        """The build of each worker that reports one. Such a worker's code never changes."""
-        self.label_changes = 0
-        """It grows when the operators change, or their specs, or the reserved or broken workers."""
-        self.processes: dict[str, int] = {}
-        """The size of each worker's pool."""
-        self.pool_groups: dict[str, str] = {}
-        """The group of each worker that shares its application's concurrency with others on its machine."""
-        self.group_members: dict[str, set[str]] = {}
-        self._concurrency: dict[str, int] = {}
-        self.with_runners: set[str] = set()
-        """The workers that can execute a deployed application."""
-        self.loading: set[str] = set()
-        """The workers that are importing their own application, and so may have more operators than they list."""
-
-    def _on_specs(self) -> None:
-        self.revision += 1
-        self.label_changes += 1
-
-    def set_format(self, worker: str, format: int) -> None:
-        """Note the newest ledger format that a worker understands."""
-        self.forget_format(worker)
-        if format < WORKERS_FORMAT:
-            self.older_formats[worker] = format
-        if format < TASKS_FORMAT:
-            self.outdated_workers.add(worker)
-
-    def forget_format(self, worker: str) -> None:
-        """Stop holding newer features back for a worker that is gone."""
-        self.older_formats.pop(worker, None)
-        self.outdated_workers.discard(worker)
+        """True if another scheduler is known to be older than ledger format 4."""
 
     def of(self, code: str) -> Catalog | BundleCatalog:
         """Return the catalog for runs that are pinned to that deployment."""
         return BundleCatalog(code, self.declared.bundles.get(code), self) if code else self
 
-    def on_list(
-        self,
-        worker: str,
-        operators: Collection[str],
-        others: Iterable[str] = (),
-        unable: Mapping[str, str] = MappingProxyType({}),
-        code: OwnCode | None = None,
-        is_broken: bool = False,
-    ) -> None:
-        """Take note of a worker's operators, of other classes that may be operators, and of those that it can't
-        execute, with the reasons. If it `is_broken`, the names are those of its last successful import."""
-        classes = frozenset(operators).union(others)
-        code = code or OwnCode({})
-        if len(classes) > MAX_NAMES:
-            self.on_unknown(worker)
-            self.declared.on_report(worker, None)
-            return
-
-        self.ever.update(operators if len(self.ever) < MAX_NAMES else ())
-        specs = {**dict.fromkeys(operators, NO_OPTIONS), **code.specs}
-        self.declared.on_report(worker, code._replace(specs=specs, is_outdated=worker in self.older_formats))
-        flows = frozenset(name for name, spec in code.specs.items() if spec.is_flow and name in operators)
-        unimportable = classes if is_broken else classes.intersection(unable).difference(operators)
-        listed = _List(frozenset(operators), classes, unable, flows, unimportable)
-        if listed != self._lists.get(worker):
-            self._lists[worker] = listed
-            self._summarize()
-
-    def on_unknown(self, worker: str) -> None:
-        """Note that a worker may have any operator, since it has not said which. Its specs still hold."""
-        if self._lists.pop(worker, None):
-            self._summarize()
-
-    def forget_code(self, worker: str) -> None:
-        """Forget what a worker could execute, because it has gone or has connected anew."""
-        self.on_unknown(worker)
-        self.declared.on_report(worker, None)
-        self.on_build(worker, NO_BUILD)
-        self.with_runners.discard(worker)
-        for offers in (self.threads, self.engines, self.labels):
-            offers.pop(worker, None)
-
-    def on_loading(self, worker: str, is_loading: bool) -> None:
-        """Note whether a worker is importing its application."""
-        if is_loading == (worker in self.loading):
-            return
-        self.loading ^= {worker}
-        self.label_changes += 1
-
-    def on_reservation(self, worker: str, queues: Collection[str]) -> None:
-        """Note the queues that a worker is reserved for, if any."""
-        self.label_changes += self.reservations.set(worker, queues)
-
-    def on_build(self, worker: str, build: str) -> None:
-        """Note a worker's build, or with `NO_BUILD` forget it."""
-        if build:
-            self.builds[worker] = build
-        else:
-            self.builds.pop(worker, None)
-
     def build_of(self, worker: str) -> str:
         """Return a worker's build."""
-        return self.builds.get(worker, NO_BUILD)
+        return self.offers.builds.get(worker, NO_BUILD)
 
     @remembered
     def preferring(self, build: str | None, workers: Places) -> Places:
@@ -194,42 +58,23 @@ class Catalog:
             return workers
         return among(workers, lambda id: self.build_of(id) == build) or workers
 
-    def on_pool(self, worker: str, processes: int) -> None:
-        """Take note of the size of a worker's pool."""
-        if processes:
-            self.processes[worker] = processes
-        else:
-            self.processes.pop(worker, None)
-
-    def on_pool_group(self, worker: str, group: str = "", concurrency: int = 0) -> None:
-        """Note a worker's group, if it has one, and the concurrency that its own application asks for."""
-        if former := self.pool_groups.pop(worker, ""):
-            del self._concurrency[worker]
-            self.group_members[former].remove(worker)
-            if not self.group_members[former]:
-                del self.group_members[former]
-        if group:
-            self.pool_groups[worker] = group
-            self._concurrency[worker] = concurrency
-            self.group_members.setdefault(group, set()).add(worker)
-
     def group_limit(self, worker: str) -> int:
         """Return how many pool steps a worker's group may run at once, or 0 if there is no such limit."""
-        if worker not in self.pool_groups:
+        if worker not in self.offers.pool_groups:
             return 0
         manifest = self.declared.bundles.get(self.declared.current)
         if manifest is None:
-            return self._concurrency[worker]
+            return self.offers.concurrency[worker]
         return manifest.pool.processes if manifest.pool else 0
 
     @remembered
     def pool_shares(self, workers: Collection[str]) -> dict[str, int]:
         """Return how many processes each worker may use, when each group's limit is divided among these workers."""
-        shares = {id: self.processes[id] for id in workers if id in self.processes}
+        shares = {id: self.offers.processes[id] for id in workers if id in self.offers.processes}
         groups: dict[str, list[str]] = {}
         for id in shares:
             if self.group_limit(id):
-                groups.setdefault(self.pool_groups[id], []).append(id)
+                groups.setdefault(self.offers.pool_groups[id], []).append(id)
         for members in groups.values():
             for rank, id in enumerate(sorted(members)):
                 share, remainder = divmod(self.group_limit(id), len(members))
@@ -244,15 +89,15 @@ class Catalog:
     @remembered
     def count_threads(self, label: str, workers: Places) -> int:
         """Return the threads of the workers with a label."""
-        return sum(self.threads.get(id, 0) for id in self.with_label(label, workers))
+        return sum(self.offers.threads.get(id, 0) for id in self.with_label(label, workers))
 
     def is_everywhere(self, operator: str, code: str) -> bool:
         """Return True if a run uses the workers' own code, and all of them list its operator. This is quick."""
-        return not code and operator in self._everywhere
+        return not code and operator in self.offers.everywhere
 
     def with_label(self, label: str, workers: Places) -> Places:
         """Return the workers that have a label, or all of several that are separated by spaces."""
-        if not label or (label == UNRESERVED and not self.reservations.queues):
+        if not label or (label == UNRESERVED and not self.offers.reservations.queues):
             return workers
         for each in label.split():
             workers = self._with_word(each, workers)
@@ -261,8 +106,8 @@ class Catalog:
     @remembered
     def _with_word(self, word: str, workers: Places) -> Places:
         if not word.startswith(UNRESERVED):
-            return among(workers, lambda id: word in self.labels.get(id, ()))
-        return among(workers, lambda id: self.reservations.serves(id, word.removeprefix(UNRESERVED)))
+            return among(workers, lambda id: word in self.offers.labels.get(id, ()))
+        return among(workers, lambda id: self.offers.reservations.serves(id, word.removeprefix(UNRESERVED)))
 
     def has_operator(self, operator: str, code: str, workers: Places) -> bool:
         """Return True if one of the workers has an operator in that version of the code, and can import it."""
@@ -273,14 +118,15 @@ class Catalog:
         return self.of(code).all_found((operator,), workers)
 
     def _without_broken(self, operator: str, workers: Places) -> Places:
-        if operator not in self._broken:
+        if operator not in self.offers.broken:
             return workers
-        return among(workers, lambda id: id not in self._lists or operator not in self._lists[id].unimportable)
+        lists = self.offers.lists
+        return among(workers, lambda id: id not in lists or operator not in lists[id].unimportable)
 
     def import_problem(self, operator: str, code: str, workers: Places) -> str:
         """Return the error of an import that may be keeping an operator from one of the workers, if there is one."""
-        broken = () if code or not self._broken_workers else self._broken_workers.intersection(workers)
-        problems = (self._lists[id].import_problem(operator) for id in sorted(broken))
+        broken = () if code or not self.offers.broken_workers else self.offers.broken_workers.intersection(workers)
+        problems = (self.offers.lists[id].import_problem(operator) for id in sorted(broken))
         return next(filter(None, problems), "") or self.declared.listed(operator, code).problem
 
     def is_awaited(self, operator: str, call: CallInfo | None, code: str, workers: Places) -> bool:
@@ -300,76 +146,62 @@ class Catalog:
         if self.declared.current:
             return self.of(self.declared.current).able(operator, workers)
         able = self.able(operator, workers)
-        return {id: place for id, place in able.items() if id in self._lists and APP not in self._lists[id].unable}
-
-    def _summarize(self) -> None:
-        lists = self._lists.values()
-        self._everywhere = frozenset.intersection(*(known.classes for known in lists)) if lists else frozenset()
-        operators = frozenset[str]().union(*(known.operators for known in lists))
-        self.label_changes += operators != self._operators
-        self._operators = operators
-        self._summarize_broken()
-
-    def _summarize_broken(self) -> None:
-        classes = frozenset[str]().union(*(known.unimportable for known in self._lists.values()))
-        workers = frozenset(id for id, known in self._lists.items() if known.unimportable or APP in known.unable)
-        if (classes, workers) != (self._broken, self._broken_workers):
-            self.label_changes += 1
-        self._broken = classes
-        self._broken_workers = workers
+        lists = self.offers.lists
+        return {id: place for id, place in able.items() if id in lists and APP not in lists[id].unable}
 
     @remembered
     def able(self, operator: str, workers: Places) -> Places:
         """Return the workers that are not known to lack the operator. Broken ones count only if all are broken."""
         workers = self.with_label(self.declared.spec(operator, "").label, workers)
-        if self.builds and not workers.keys() <= self._lists.keys():  # a newcomer may run another image
-            workers = self.able(operator, among(workers, self._lists.__contains__)) or workers
-        if operator not in self._everywhere:
-            workers = among(workers, lambda id: id not in self._lists or operator in self._lists[id].classes)
+        lists = self.offers.lists
+        if self.offers.builds and not workers.keys() <= lists.keys():  # a newcomer may run another image
+            workers = self.able(operator, among(workers, lists.__contains__)) or workers
+        if operator not in self.offers.everywhere:
+            workers = among(workers, lambda id: id not in lists or operator in lists[id].classes)
         return self._without_broken(operator, workers) or workers
 
     @remembered
     def knowing(self, semantics: int, workers: Places) -> Places:
         """Return the workers that know those rules for flows."""
-        return among(workers, lambda id: self.semantics.get(id, SEMANTICS) >= semantics)
+        return among(workers, lambda id: self.offers.semantics.get(id, SEMANTICS) >= semantics)
 
     @remembered
     def with_flow(self, name: str, code: str, workers: Places) -> list[str]:
         """Return the workers that have a flow."""
         if code:  # if it lacks the flow, the worker's reply parks the run
             return list(self.with_label(self.declared.spec(name, code).label, self.of(code).modern(workers)))
-        return [id for id in workers if (known := self._lists.get(id)) and name in known.flows]
+        return [id for id in workers if (known := self.offers.lists.get(id)) and name in known.flows]
 
     @property
     def blob_store(self) -> dict[str, object]:
         """The reply to `blobs`. New values are paused while a worker would take a reference for the value itself."""
-        return {"location": self.blobs, **({"paused": True} if self.without_blobs else {})}
+        return {"location": self.blobs, **({"paused": True} if self.offers.without_blobs else {})}
 
     def common_semantics(self) -> int:
         """Return the rules for a flow that starts now: the newest that every worker knows."""
-        return min([SEMANTICS, *self.semantics.values()])
+        return min([SEMANTICS, *self.offers.semantics.values()])
 
     @remembered
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute durable steps."""
-        return among(workers, self.threads.__contains__)
+        return among(workers, self.offers.threads.__contains__)
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:
         """Return True if each operator is known to be at one of the workers."""
         labels = (self.declared.spec(name, "").label for name in operators)
         if self.declared.has_labels and not all(self.with_label(label, workers) for label in labels):
             return False
-        if self._everywhere.issuperset(operators) and not self._lists.keys().isdisjoint(workers):
+        if self.offers.everywhere.issuperset(operators) and not self.offers.lists.keys().isdisjoint(workers):
             return True
         return all(self._is_listed(name, workers) for name in set(operators))
 
     @remembered
     def _is_listed(self, operator: str, workers: Places) -> bool:
-        return any(id in self._lists and operator in self._lists[id].classes for id in workers)
+        return any(id in self.offers.lists and operator in self.offers.lists[id].classes for id in workers)
 
     def were_broken(self, operators: Collection[str]) -> bool:
         """Return True if one of the operators was last seen in a broken file. It may be repaired, and be a flow."""
-        return not self.declared.current and not self._broken.isdisjoint(operators)
+        return not self.declared.current and not self.offers.broken.isdisjoint(operators)
 
     def missing(self, operators: Iterable[str], workers: Places) -> str | None:
         """Return the first operator that all these workers are known to lack; None without workers."""
@@ -379,10 +211,11 @@ class Catalog:
         """Return a hint what a client may have meant by an operator that all these workers lack."""
         if (label := self.declared.spec(operator, "").label) and not self.with_label(label, workers):
             return label_hint(label)
+        lists = self.offers.lists
         for id in workers:
-            if (known := self._lists.get(id)) and (reason := known.unable.get(operator) or known.unable.get(APP)):
+            if (known := lists.get(id)) and (reason := known.unable.get(operator) or known.unable.get(APP)):
                 return reason
-        names = {name for id in workers if (known := self._lists.get(id)) for name in known.operators}
+        names = {name for id in workers if (known := lists.get(id)) for name in known.operators}
         return meant(operator, names)
 
 
@@ -396,14 +229,16 @@ class BundleCatalog:
     _workers: Catalog
 
     @property
-    def revision(self) -> int:
-        """That of the workers' catalog."""
-        return self._workers.revision
+    def offers(self) -> Offers:
+        """The workers' offers, whose revision says how long an answer holds."""
+        return self._workers.offers
 
     @remembered
     def modern(self, workers: Places) -> Places:
         """Return the workers that can execute this code."""
-        able = self._workers.with_runners if self.manifest and self.manifest.app else self._workers.engines
+        able = (
+            self._workers.offers.with_runners if self.manifest and self.manifest.app else self._workers.offers.engines
+        )
         declared = self._workers.declared
         # A `dida worker` only finishes the runs of former deployments. It is about to be refused if one is current.
         excluded = declared.declarations if self.code == declared.current else ()
@@ -415,7 +250,7 @@ class BundleCatalog:
         found, spec = self.manifest, self._workers.declared.spec(operator, self.code)
         workers = self._workers.with_label(spec.label, self.modern(workers))
         if spec.engine:
-            return among(workers, lambda id: spec.engine in self._workers.engines[id])
+            return among(workers, lambda id: spec.engine in self._workers.offers.engines[id])
         return workers if found is None or operator in found.operators or operator in found.classes else {}
 
     def all_found(self, operators: Collection[str], workers: Places) -> bool:

@@ -1,6 +1,6 @@
 """What the code declares, whichever worker has it: the specs of its tasks, and its queues and schedules.
 
-A version is a deployment's id, or empty for the workers' own code. `dida.scheduler.runs.catalog` has what the workers
+A version is a deployment's id, or empty for the workers' own code. `dida.scheduler.runs.offers` has what the workers
 offer.
 """
 
@@ -39,7 +39,7 @@ class OwnCode(NamedTuple):
 
 
 class DeclaredCode:
-    """`on_change` is called whenever a spec may have changed."""
+    """`on_change` is called whenever a spec may have changed. Only `Offers` passes on what workers report."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
@@ -60,9 +60,11 @@ class DeclaredCode:
         """Each is True once any spec has had that property. Until then, runs skip all that is about it."""
         self.needed: frozenset[str] = frozenset()
         """The operators of the workers' own code whose incomplete specs some run has asked about."""
-        self.declarations: dict[str, Declaration] = {}
+        self._declarations: dict[str, Declaration] = {}
+        self.declarations: Mapping[str, Declaration] = self._declarations
         """The queues and schedules of each `dida worker`."""
-        self.periodic: dict[str, Periodic] = {}
+        self._periodic: dict[str, Periodic] = {}
+        self.periodic: Mapping[str, Periodic] = self._periodic
         """The periodic tasks of each worker that has imported an application of its own."""
         self.declaration_changes = 0
         """It grows whenever those two change."""
@@ -104,12 +106,12 @@ class DeclaredCode:
         if (declaration, periodic) == (self.declarations.get(worker), self.periodic.get(worker)):
             return
         self.declaration_changes += 1
-        self.declarations.pop(worker, None)
-        self.periodic.pop(worker, None)
+        self._declarations.pop(worker, None)
+        self._periodic.pop(worker, None)
         if declaration is not None:
-            self.declarations[worker] = declaration
+            self._declarations[worker] = declaration
         if periodic is not None:
-            self.periodic[worker] = periodic
+            self._periodic[worker] = periodic
 
     def _on_specs(self, specs: Specs) -> None:
         for spec in specs.values():

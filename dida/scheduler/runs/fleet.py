@@ -18,7 +18,7 @@ MAX_ANSWERS = 256
 class Fleet(dict[str, tuple[str, int]]):
     """Workers with their hosts and ports. Nobody may change a fleet, or an answer about it.
 
-    The answers hold for one `Catalog.revision`.
+    The answers hold for one `Offers.revision`.
     """
 
     __slots__ = ("answers", "revision")
@@ -37,8 +37,8 @@ def remembered(question: F) -> F:
         workers = arguments[-1]
         if type(workers) is not Fleet:
             return question(catalog, *arguments)
-        if workers.revision != catalog.revision or len(workers.answers) > MAX_ANSWERS:
-            workers.revision = catalog.revision
+        if workers.revision != catalog.offers.revision or len(workers.answers) > MAX_ANSWERS:
+            workers.revision = catalog.offers.revision
             workers.answers.clear()
         key = question, catalog.code, arguments[:-1]
         answer = workers.answers.get(key)

@@ -107,12 +107,14 @@ def _without_full_general(runs: Runs, run: RunRecord, operator: str, workers: Pl
         return workers
     able = runs.catalog.of(run.code).able(operator, workers)
     free = {id: place for id, place in able.items() if _has_free_thread(runs, id)}
-    return free or {id: place for id, place in able.items() if id in runs.catalog.reservations.queues} or workers
+    return free or {id: place for id, place in able.items() if id in runs.catalog.offers.reservations.queues} or workers
 
 
 def _has_free_thread(runs: Runs, worker: str) -> bool:
     load = runs.policy.loads.get(worker)
-    return load is not None and load.executing - runs.pools.taken_at(worker) < runs.catalog.threads.get(worker, 0)
+    return load is not None and load.executing - runs.pools.taken_at(worker) < runs.catalog.offers.threads.get(
+        worker, 0
+    )
 
 
 def withdraw(runs: Runs, run: RunRecord) -> None:
@@ -306,7 +308,7 @@ def current_request(
         call=run.call,
         failures=failures,
         blobs=runs.catalog.blobs,
-        blobs_paused=bool(runs.catalog.without_blobs),
-        upgraded=not (runs.catalog.outdated_workers or runs.catalog.has_outdated_scheduler),
+        blobs_paused=bool(runs.catalog.offers.without_blobs),
+        upgraded=not (runs.catalog.offers.outdated_workers or runs.catalog.has_outdated_scheduler),
         tags=dict(run.tags),
     )

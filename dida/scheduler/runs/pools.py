@@ -75,15 +75,15 @@ class Pools:
         """Return a worker's free processes, if one process of the worker `own` counts as free."""
         catalog = self._catalog
         free = share - self._taken.get(worker, 0) + (worker == own)
-        if not catalog.pool_groups:
+        if not catalog.offers.pool_groups:
             return free
-        group = catalog.pool_groups.get(worker, "")
+        group = catalog.offers.pool_groups.get(worker, "")
         if limit := catalog.group_limit(worker):  # this includes a draining worker, whose steps still run
-            free = min(free, limit - self._taken_at(catalog.group_members[group], own))
-        stand_ins = catalog.group_members.get(worker, ())  # their group is named after this worker
-        for other in (*stand_ins, group) if group in catalog.processes else stand_ins:
-            pair = catalog.processes.keys() & {worker, other}
-            free = min(free, min((catalog.processes[id] for id in pair), default=0) - self._taken_at(pair, own))
+            free = min(free, limit - self._taken_at(catalog.offers.group_members[group], own))
+        stand_ins = catalog.offers.group_members.get(worker, ())  # their group is named after this worker
+        for other in (*stand_ins, group) if group in catalog.offers.processes else stand_ins:
+            pair = catalog.offers.processes.keys() & {worker, other}
+            free = min(free, min((catalog.offers.processes[id] for id in pair), default=0) - self._taken_at(pair, own))
         return free
 
     def _taken_at(self, workers: Collection[str], own: str) -> int:

@@ -7,7 +7,7 @@ are not reserved. Users' labels cannot begin with that sign.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 UNRESERVED = "@"
 
@@ -16,16 +16,17 @@ class Reservations:
     """The queues of each reserved worker. Any other worker serves all queues."""
 
     def __init__(self) -> None:
-        self.queues: dict[str, frozenset[str]] = {}
+        self._queues: dict[str, frozenset[str]] = {}
+        self.queues: Mapping[str, frozenset[str]] = self._queues
         self._named: frozenset[str] = frozenset()
 
     def set(self, worker: str, queues: Collection[str]) -> bool:
         """Note a worker's queues, or with none that it is not reserved. Return True if that is a change."""
         if frozenset(queues) == self.queues.get(worker, frozenset()):
             return False
-        self.queues[worker] = frozenset(queues)
+        self._queues[worker] = frozenset(queues)
         if not queues:
-            del self.queues[worker]
+            del self._queues[worker]
         self._named = frozenset[str]().union(*self.queues.values())
         return True
 

@@ -125,7 +125,7 @@ class Admission:
         """Return True for a durable run of tasks that workers have had before. An import may outlast any request."""
         catalog = self._runs.catalog
         is_durable = request.durable or catalog.declared.needs_ledger(request.operator, catalog.declared.current)
-        return is_durable and catalog.ever.issuperset(self._needed_now(request))
+        return is_durable and catalog.offers.ever.issuperset(self._needed_now(request))
 
     def _needs_no_reports(self, request: Run) -> bool:
         """Return True if nobody can report any more that the request was received before."""
@@ -210,7 +210,7 @@ class Admission:
                     break
                 await deferLater(self._reactor, IMPORT_POLL)
                 continue
-            is_loading = not catalog.declared.current and not catalog.loading.isdisjoint(self._workers.reachable)
+            is_loading = not catalog.declared.current and not catalog.offers.loading.isdisjoint(self._workers.reachable)
             if not is_loading or self._has_operators(request):
                 break
             if self._may_await_import(request):

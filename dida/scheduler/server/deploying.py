@@ -190,7 +190,7 @@ class Deploying:
             self._installing = dict.fromkeys([*self._installing, version][-MAX_UPLOADS:])
             await self._workers.ask_for_operators()
         deployments.keep(version)
-        ids = [id for id in self._workers.reachable if id in self._runs.catalog.with_runners]
+        ids = [id for id in self._workers.reachable if id in self._runs.catalog.offers.with_runners]
         request = Build(version, self._election.url, afresh, deadline=seconds)
         asked = [self._workers[id].link.ask(request, seconds) for id in ids]
         progress, refusals = dict[str, str](), dict[str, list[str]]()
@@ -227,7 +227,7 @@ class Deploying:
         wants_beat = bool(app and app.beat)
         without_defaults = []
         if APP_FILE in names_in(bundle):
-            old = [id for id in ids if id not in self._runs.catalog.with_runners]
+            old = [id for id in ids if id not in self._runs.catalog.offers.with_runners]
             warnings = [f"{id} is too old for {APP} and gets no runs: upgrade it" for id in old]
             ids = [id for id in ids if id not in old]
         asked = [self._workers[id].link.ask(request, seconds) for id in ids]

@@ -76,7 +76,10 @@ class LateInspections:
     def _store(self, ledger: Ledger, version: str, worker: str, found: Manifest) -> None:
         """A worker of release 0.8 does not say what it has left unimported, so only its labels and engines count."""
         stored = ledger.deployments.bundles[version].manifest
-        labels, engines = ("", *self._catalog.labels.get(worker, ())), ("", *self._catalog.engines.get(worker, ()))
+        labels, engines = (
+            ("", *self._catalog.offers.labels.get(worker, ())),
+            ("", *self._catalog.offers.engines.get(worker, ())),
+        )
         specs = {
             name: replace(
                 spec, problem="", is_complete=spec.is_complete and spec.label in labels and spec.engine in engines

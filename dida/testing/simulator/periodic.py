@@ -74,7 +74,7 @@ class PeriodicClients:
         if self._obstacle == "reserved":
             self._world.reserved_workers = (RESERVED_WORKER,) * self._world.plan.reserved
             for scheduler in self._world.schedulers.values():
-                scheduler.read_reservations()
+                scheduler.read_offers()
         else:
             self._submit(_CHANGES[self._obstacle][1], lambda reply: None, 0.0)
 

@@ -62,21 +62,21 @@ class Scheduler:
         parts = {
             "list": catalog.is_everywhere("a", ""),
             "specs": catalog.declared.listed("a", "").is_pooled,
-            "threads": catalog.threads,
-            "labels": catalog.labels,
-            "engines": catalog.engines,
-            "build": catalog.builds,
-            "runners": catalog.with_runners,
-            "format": catalog.older_formats,
-            "outdated": catalog.outdated_workers,
-            "semantics": catalog.semantics,
-            "blobs": catalog.without_blobs,
-            "reservation": catalog.reservations.queues,
-            "pool": catalog.processes,
-            "group": catalog.group_members,
+            "threads": catalog.offers.threads,
+            "labels": catalog.offers.labels,
+            "engines": catalog.offers.engines,
+            "build": catalog.offers.builds,
+            "runners": catalog.offers.with_runners,
+            "format": catalog.offers.older_formats,
+            "outdated": catalog.offers.outdated_workers,
+            "semantics": catalog.offers.semantics,
+            "blobs": catalog.offers.without_blobs,
+            "reservation": catalog.offers.reservations.queues,
+            "pool": catalog.offers.processes,
+            "group": catalog.offers.group_members,
             "declarations": catalog.declared.declarations,
             "periodic": catalog.declared.periodic,
-            "loading": catalog.loading,
+            "loading": catalog.offers.loading,
         }
         return {name for name, table in parts.items() if table}
 
@@ -132,17 +132,17 @@ def test_a_forgotten_worker_leaves_nothing():
 
 def test_an_equal_offer_keeps_the_revision():
     it = Scheduler()
-    before = it.catalog.revision
+    before = it.catalog.offers.revision
     it.workers.ask_for_operators()
-    assert it.catalog.revision == before
+    assert it.catalog.offers.revision == before
 
 
 def test_an_absence_raises_the_revision_once():
     it = Scheduler()
-    before = it.catalog.revision
+    before = it.catalog.offers.revision
     it.lose_worker(30)
     it.workers.tick()
-    assert it.catalog.revision == before + 1
+    assert it.catalog.offers.revision == before + 1
 
 
 def test_a_task_stays_sensitive_when_its_worker_returns_with_an_older_release():

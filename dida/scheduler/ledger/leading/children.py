@@ -148,12 +148,12 @@ class Children:
             return ""
         worker = self._ledger.turns.holder(job)
         catalog = self._runs.catalog
-        if worker not in workers or worker in catalog.outdated_workers:
+        if worker not in workers or worker in catalog.offers.outdated_workers:
             return ""
         jobs = self._ledger.jobs
         if worker not in catalog.with_label(jobs.labels.of_queue(jobs.all[job.parent]), workers):
             return ""
-        has_thread = self._runs.policy.loads[worker].executing < catalog.threads.get(worker, 0)
+        has_thread = self._runs.policy.loads[worker].executing < catalog.offers.threads.get(worker, 0)
         is_able = catalog.of(job.code or "").all_found((operator,), {worker: workers[worker]})
         is_pooled = catalog.declared.spec(operator, job.code or "").is_pooled
         return worker if has_thread and is_able and not is_pooled else ""
@@ -192,11 +192,13 @@ class Children:
                 placement.begin_again(runs, run, workers, now)
                 yield run
             elif not runs.catalog.of(run.code).missing([name], workers) or (
-                not run.code and runs.catalog.loading & workers.keys()
+                not run.code and runs.catalog.offers.loading & workers.keys()
             ):
                 run.started = now
             elif now >= run.started + (
-                UNKNOWN_CALL if job and job.parent and run.sealed and name not in runs.catalog.ever else runs.deadline
+                UNKNOWN_CALL
+                if job and job.parent and run.sealed and name not in runs.catalog.offers.ever
+                else runs.deadline
             ):
                 labelled = f" with the label {label}" if (label := users_labels(run.label)) else ""
                 hint = runs.catalog.of(run.code).hint(name, workers)

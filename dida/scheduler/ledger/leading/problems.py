@@ -103,7 +103,7 @@ def _is_unserved(ledger: Ledger, queue: str) -> bool:
 
 
 def _unserved_queues(ledger: Ledger) -> list[str]:
-    if not ledger.environment.catalog.reservations.queues:
+    if not ledger.environment.catalog.offers.reservations.queues:
         return []
     load = QueueLoad(ledger.jobs, ledger.turns)
     problems: list[str] = [

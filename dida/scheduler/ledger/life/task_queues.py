@@ -53,8 +53,8 @@ class TaskQueues:
     def tick(self) -> None:
         """Follow a change of the code. Call it before any run starts."""
         catalog = self._jobs.environment.catalog
-        if self._seen != (catalog.declared.current, catalog.label_changes):
-            self._seen = catalog.declared.current, catalog.label_changes
+        if self._seen != (catalog.declared.current, catalog.offers.label_changes):
+            self._seen = catalog.declared.current, catalog.offers.label_changes
             for name in sorted(catalog.declared.named_queues()):
                 self.provide(name)
             self.limit(catalog.declared.limited_queues().values())

@@ -86,7 +86,7 @@ class LabelledSteps:
     def conditions(self) -> object:
         """Return a value that changes whenever `first_need` or `threads_for` may change for an unchanged queue."""
         environment, catalog = self._environment, self._environment.catalog
-        code = self._code(), catalog.revision, catalog.label_changes, environment.expects_images()
+        code = self._code(), catalog.offers.revision, catalog.offers.label_changes, environment.expects_images()
         return code, tuple(environment.workers())
 
     def label_of(self, job: Job) -> str:
@@ -98,14 +98,14 @@ class LabelledSteps:
         """Return what a run's queue needs of a worker."""
         queue = self._queues.get(job.queue)
         on = queue.on if queue else ""
-        reservations = self._environment.catalog.reservations
+        reservations = self._environment.catalog.offers.reservations
         if not (on or reservations.queues) or is_for_any_worker(job):
             return ""
         return f"{on} {reservations.label_for(job.queue)}".strip()
 
     def threads_for(self, queue: str, room: int) -> int:
         """Return the threads of the workers that serve a queue. `room` is those of all workers."""
-        label = self._environment.catalog.reservations.label_for(queue)
+        label = self._environment.catalog.offers.reservations.label_for(queue)
         return self._environment.labelled_threads(label) if label else room
 
     def rate_of(self, job: Job) -> Rate | None:
@@ -159,12 +159,16 @@ class LabelledSteps:
         operator, code = self.operator_for(job), self.code_for(job)
         if self._environment.catalog.is_awaited(operator, job.call, code, self._environment.workers()):
             return (operator,)
-        if job.unset and not code and not self._environment.catalog.loading.isdisjoint(self._environment.workers()):
+        if (
+            job.unset
+            and not code
+            and not self._environment.catalog.offers.loading.isdisjoint(self._environment.workers())
+        ):
             return (operator,)  # its task may turn out to have a queue
 
         if code or not self._environment.expects_images():
             return ()
-        if job.parent and job.operator not in self._environment.catalog.ever:
+        if job.parent and job.operator not in self._environment.catalog.offers.ever:
             return ()  # a flow comes with the operators that it calls, so the name is a mistake
         return (operator,)
 
@@ -202,7 +206,9 @@ class LabelledSteps:
     def _is_missing(self, label: str, operator: str, code: str) -> bool:
         catalog = self._environment.catalog
         workers = catalog.with_label(label, self._environment.workers())
-        has_loaded = any(code or id not in catalog.loading for id in workers)  # until then, a worker's list is short
+        has_loaded = any(
+            code or id not in catalog.offers.loading for id in workers
+        )  # until then, a worker's list is short
         return has_loaded and not catalog.of(code).able(operator, workers)
 
     def need_of(self, job: Job) -> Need | None:

@@ -91,9 +91,9 @@ class Proposals:
         """Return what a worker needs to run ahead in the flow's next turn; None if it must not."""
         jobs, history = self._jobs, self._flows.histories[job.id]
         environment = jobs.environment
-        if not environment.shared_commits or session.worker in environment.catalog.outdated_workers:
+        if not environment.shared_commits or session.worker in environment.catalog.offers.outdated_workers:
             return None
-        if job.id_scheme and environment.catalog.older_formats.get(session.worker, 5) < 5:
+        if job.id_scheme and environment.catalog.offers.older_formats.get(session.worker, 5) < 5:
             return None  # it would compute other ids
         if job.fresh or job.idle_retry or history.spare or len(history.commands) < history.careful_until:
             return None
@@ -101,7 +101,7 @@ class Proposals:
             self._contended and environment.now() < self._contended.get(job.operator, 0.0)
         ):
             return None
-        if not environment.catalog.reservations.serves(session.worker, DEFAULT_QUEUE):  # its calls belong there
+        if not environment.catalog.offers.reservations.serves(session.worker, DEFAULT_QUEUE):  # its calls belong there
             return None
         backlog = jobs.backlogs[DEFAULT_QUEUE]
         is_behind = backlog.queued and job not in backlog.running

@@ -147,7 +147,7 @@ class Turns:
             progress,
             jobs.families.root(job) if job.parent else "",
             jobs.environment.catalog.blobs,
-            bool(jobs.environment.catalog.without_blobs),
+            bool(jobs.environment.catalog.offers.without_blobs),
             job.queue,
             (current is not None and current.has_hidden_error) or jobs.sensitivity.covers(job),
             deadline=DEADLINE,

@@ -85,7 +85,9 @@ class LedgerEnvironment:
 
     def supports(self, format: int) -> bool:
         """Return True if every scheduler and every known worker understands a format, from 5 on."""
-        return self.scheduler_format >= format and all(each >= format for each in self.catalog.older_formats.values())
+        return self.scheduler_format >= format and all(
+            each >= format for each in self.catalog.offers.older_formats.values()
+        )
 
 
 class Launch(Struct, frozen=True):

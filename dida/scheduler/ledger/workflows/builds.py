@@ -134,7 +134,7 @@ class Builds:
 
     def _apply_to(self, job: Job, build: str = NO_BUILD) -> bool:
         has_met_builds = job.build is not None or job.tried_builds is not None
-        return not job.code and bool(build or has_met_builds or self._jobs.environment.catalog.builds)
+        return not job.code and bool(build or has_met_builds or self._jobs.environment.catalog.offers.builds)
 
     def _requirements(self, job: Job) -> _Requirements:
         start = self._histories[job.id].start
