@@ -23,7 +23,7 @@ from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.run_view import summary
 from dida.testing import local_client
-from tests.support.specs import change_spec
+from tests.support.specs import change_spec, offer
 
 RESULTS = """
                 sensitive  inherited  expected  unique   debounce  rate    slow_rate  pause  default_paused  reserved  leader
@@ -349,7 +349,7 @@ def reserved(scene, way):
     """The only worker is reserved for the queues `origin` and `work`."""
     catalog = scene.d.system.catalog
     catalog.with_label = partial(Catalog.with_label, catalog)
-    catalog.on_reservation("w1", ["origin", "work"])
+    offer(catalog, "w1", queues=["origin", "work"])
     way(scene)("a")
     scene.d.advance(5 * MINUTE)
     if scene.words == ["a"]:

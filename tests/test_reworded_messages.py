@@ -46,6 +46,7 @@ from dida.worker.server import registration
 from tests.functions.flows.test_builds import Fleet
 from tests.scheduler.ledger.test_declarations import Leader
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import offer
 
 OTHER_WORDS = "in other words"
 
@@ -198,7 +199,7 @@ def test_runs_that_wait_for_a_restarting_worker_are_no_problem():
 
 def test_a_queue_whose_worker_is_restarting_is_no_problem():
     leader = LeadingScheduler()
-    leader.runs.catalog.on_reservation("w2", ["checkout"])
+    offer(leader.runs.catalog, "w2", queues=["checkout"])
     del leader.workers.reachable["w1"]
     leader.submit("a")
     assert not is_reported_during_restart(unstructure(leader.machine.election.status()))

@@ -8,6 +8,7 @@ import pytest
 import dida
 from dida.blobs import references
 from dida.scheduler.core.blobs import named_blobs, result_blobs
+from tests.support.specs import offer
 
 BYTES = os.urandom(2**20)
 TEXT = "é" * 600_000
@@ -211,7 +212,7 @@ def test_a_failed_compensation_keeps_its_blobs_although_its_flow_has_succeeded(d
 def test_an_older_worker_delays_large_values_but_stored_ones_stay_readable(d):
     run = d.options(delay=5).submit(length, Film("Up", d.blobs.put(b"x"), BYTES))
     (earlier := d.submit(reverse, BYTES)).outcome(fetch=False)
-    d.system.catalog.without_blobs.add("w2")
+    offer(d.system.catalog, "w2", blobs=False)
     assert earlier.value() == BYTES[::-1]
     assert run.value() == 1 + len(BYTES)
     with pytest.raises(dida.DidaError, match="upgrade any older node"):

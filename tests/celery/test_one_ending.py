@@ -22,6 +22,7 @@ from dida.scheduler.ledger.store.rows import Key, OnceRecord
 from dida.scheduler.runs import placement
 from dida.testing import local_client
 from dida.testing.worker import _Died
+from tests.support.specs import offer
 from tests.support.spread import spread
 
 pytestmark = pytest.mark.slow
@@ -301,7 +302,7 @@ def test_a_hook_finds_the_result_stored(shop):
 
 
 def test_nothing_is_decided_beside_a_worker_of_the_last_release(shop):
-    shop.d.system.catalog.set_format("w2", 4)
+    offer(shop.d.system.catalog, "w2", format=4)
     assert shop.send(shop.subject(lambda task: 5)).result == 5
     assert (shop.heard, set(shop.records)) == (["ship"], {BEGUN})
 

@@ -15,6 +15,7 @@ from dida.errors import UserError
 from dida.protocols.wire.deployments import PoolDefaults
 from dida.testing import local_client
 from dida.testing.client import LocalClient, LocalSystem
+from tests.support.specs import offer
 
 pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")  # for a task's own queue
 
@@ -107,7 +108,7 @@ def test_init_finds_the_application(tmp_path, file, text, is_django, expected):
 def test_a_task_is_refused_while_a_worker_is_too_old():
     system = LocalSystem("operators")
     with LocalClient(system) as d, application() as app:
-        system.catalog.outdated_workers.add("w1")
+        offer(system.catalog, "w1", format=3)
         with pytest.raises(OperationalError, match=r"shop\.echo needs a newer release"):
             app.send_task("shop.echo", (1,))
         assert not d.runs().runs

@@ -17,7 +17,7 @@ from dida.scheduler.runs import archived
 from dida.scheduler.runs.catalog import Catalog
 from dida.testing.debugging.failed_step import FailedStep
 from dida.worker.runner.code.sensitive import unmatched
-from tests.support.specs import list_code, specs_in
+from tests.support.specs import list_code, offer, specs_in
 
 
 @dida.operator(sensitive=True)
@@ -59,13 +59,13 @@ def test_a_pattern_that_hides_nothing_gets_a_warning():
 def test_a_pattern_lasts_until_a_worker_of_this_release_has_its_task_without_it():
     catalog = Catalog()
     list_code(catalog, "w1", ["vault.open"], sensitive=["vault.*"])
-    catalog.forget_code("w1")
-    catalog.set_format("old", SENSITIVE_FORMAT - 1)
-    catalog.on_list("old", ["vault.open"])
+    catalog.offers.on_connected("w1")
+    offer(catalog, "old", format=SENSITIVE_FORMAT - 1)
+    list_code(catalog, "old", ["vault.open"])
     assert catalog.declared.is_sensitive(["other", "vault.new"])
     assert catalog.declared.is_sensitive(["other"], CallInfo(carries=("vault.open",)))
     assert not catalog.declared.is_sensitive(["other"])
-    catalog.on_list("w2", ["vault.open"])
+    list_code(catalog, "w2", ["vault.open"])
     assert not catalog.declared.is_sensitive(["vault.open"])
 
 
@@ -78,8 +78,8 @@ def test_a_deployment_counts_without_any_worker():
 
 def test_the_status_names_an_older_worker(dida_client):
     machine = dida_client.system.durable.machine
-    machine.runs.catalog.set_format("hiding", SENSITIVE_FORMAT)
-    machine.runs.catalog.set_format("old", SENSITIVE_FORMAT - 1)
+    offer(machine.runs.catalog, "hiding", format=SENSITIVE_FORMAT)
+    offer(machine.runs.catalog, "old", format=SENSITIVE_FORMAT - 1)
     assert not machine.election.notes
     list_code(machine.runs.catalog, "w1", ["log_in"], sensitive=["log_in"])
     assert "are not hidden by old" in machine.election.notes[0]

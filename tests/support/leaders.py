@@ -60,8 +60,7 @@ class LeadingScheduler:
         self.runs = Runs(LeastActive(), f"life{life}")
         for worker in self.workers.reachable:
             self.runs.policy.on_worker(worker)
-            list_code(self.runs.catalog, worker, ["a", "b", "main"], flows=["main"])
-            self.runs.catalog.threads[worker] = 4
+            list_code(self.runs.catalog, worker, ["a", "b", "main"], flows=["main"], threads=4)
         self.tasks = Tasks(self._perform)
         me, ids = NodeAddress("sc1", Address("sc1", 1)), (f"life{life}.{number}" for number in count())
         storage = FixedStorage([ADDRESS])

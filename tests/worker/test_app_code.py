@@ -10,7 +10,6 @@ from dida.errors import UserError
 from dida.machine.project.config import Project, load, resolved
 from dida.protocols.wire.app import App
 from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.declared_code import OwnCode
 from dida.worker.core.effects import NotLoaded
 from dida.worker.runner.code.app import AppCode
 from dida.worker.runner.code.loading import AmbiguousOperator, NoSuchOperator
@@ -20,6 +19,7 @@ from dida.worker.runner.finding import find_target
 from dida.worker.runner.process.launch import manifest_of
 from dida.worker.server.listing import names_in_manifest
 from tests.support.apps import write
+from tests.support.specs import list_code
 
 OPERATOR = "import dida\n@dida.operator\ndef {}(): ...\n"
 CLASS = "class {}:\n    def configure_storage(self, storage): ...\n    def process_record(self, m, i, p): ...\n"
@@ -167,7 +167,7 @@ def test_a_task_with_an_invalid_declaration_waits_for_its_repair_and_spares_the_
 
     names = names_in_manifest(manifest_of(code, Mock(source=CodeSource(code.path))), (), ())
     catalog, workers = Catalog(), {"w1": 0}
-    catalog.on_list("w1", names.operators, names.classes, names.unable, OwnCode(names.specs))
+    list_code(catalog, "w1", names.operators, classes=names.classes, unable=names.unable, more_specs=names.specs)
     assert catalog.has_operator("good", "", workers)
     assert not catalog.has_operator("bad", "", workers)
     assert why in catalog.import_problem("bad", "", workers)

@@ -12,6 +12,7 @@ from dida.scheduler.ledger.steps.step_times import StepTimes
 from dida.scheduler.ledger.store.rows import Job
 from dida.testing import local_client
 from tests.support.examples import examples
+from tests.support.specs import offer
 
 
 def operators(log):
@@ -122,9 +123,9 @@ def test_otherwise_the_policy_chooses(calm, obstacle):
     if obstacle == "slow steps":
         machine.term.children.times.add("double", 5000)
     elif obstacle == "an older worker":
-        machine.runs.catalog.outdated_workers.add("w1")
+        offer(machine.runs.catalog, "w1", format=3)
     elif obstacle == "no free thread":
-        machine.runs.policy.loads["w1"].executing += machine.runs.catalog.threads["w1"]
+        machine.runs.policy.loads["w1"].executing += machine.runs.catalog.offers.threads["w1"]
     run = calm.submit(thrice, {"deadline": 5} if obstacle == "a deadline" else {})
     assert (run.value(), travelled(calm, run)) == (8, [False] * 3)
 

@@ -62,15 +62,13 @@ class Fleet(StoredLedger):
 
     def scale(self, *workers):
         for id in self.workers:
-            self.catalog.on_build(id, "")
-            self.catalog.on_unknown(id)
+            self.catalog.offers.forget(id)
         self.workers = dict.fromkeys(workers, ("127.0.0.1", 1))
         for id in workers:
             self.sessions.setdefault(id, Sessions())
             self.runs.policy.on_worker(id)
-            self.catalog.threads[id] = 10
-            self.catalog.on_build(id, id.partition("-")[0])
-            list_code(self.catalog, id, ["order", "charge", *["receipt"] * id.startswith("new")], flows=["order"])
+            operators = ["order", "charge", *["receipt"] * id.startswith("new")]
+            list_code(self.catalog, id, operators, flows=["order"], threads=10, build=id.partition("-")[0])
 
     def start(self, steps=10):
         run = self.submit("", ("order",))
@@ -244,7 +242,7 @@ def test_the_status_names_a_flow_that_no_living_build_has():
     fleet = Fleet("new-1")
     run = fleet.start()
     fleet.scale("old-1")
-    fleet.catalog.on_list("old-1", ["charge"])
+    list_code(fleet.catalog, "old-1", ["charge"])
     fleet.signal(run)
     (problem,) = problems_of(fleet.ledger, ())
     assert "waiting for a worker that has order" in problem

@@ -3,6 +3,7 @@
 import pytest
 
 import dida
+from tests.support.specs import offer
 
 SEEN = []
 
@@ -81,9 +82,9 @@ def test_the_key_depends_on_the_operator_and_its_input(d, path):
 
 @pytest.mark.parametrize("path", ["input", "child flow", "undo operator", "on_failure"])
 def test_a_flow_that_was_submitted_before_the_upgrade_keeps_its_keys(d, path):
-    d.system.catalog.set_format("w2", 4)
+    offer(d.system.catalog, "w2", format=4)
     run = d.submit(order, path)
-    d.system.catalog.set_format("w2", 5)
+    offer(d.system.catalog, "w2", format=5)
     ada, bob = keys_after_recoveries(d, run, ["Ada", "Bob"])
     assert ada == bob
 

@@ -13,6 +13,7 @@ from dida.protocols.wire.messages import Ok
 from dida.scheduler.core.effects import AskScheduler, AskWorker, Wait
 from dida.testing import every_crash, run_chain, worker
 from tests.support.flows import do, reason
+from tests.support.specs import offer
 
 
 @dida.operator
@@ -199,7 +200,7 @@ def test_beside_an_older_node_retry_is_refused_and_a_backoff_stays_on_the_worker
     if older == "scheduler":
         add_standby(d, monkeypatch, Ok((), {"format": 3}))
     else:
-        d.system.catalog.outdated_workers.add("w2")
+        offer(d.system.catalog, "w2", format=3)
     assert "needs a newer release" in reason(d.options(durable=True).submit(later))
     assert d.options(durable=True).submit(stumbles).status()["phase"] == "done"
 

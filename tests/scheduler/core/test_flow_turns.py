@@ -15,6 +15,7 @@ from dida.scheduler.core.effects import FenceRun
 from dida.scheduler.ledger.replay.turns import DEADLINE, MAX_LOSSES
 from dida.scheduler.ledger.steps.step_times import StepTimes
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import offer
 
 CALL_A, CALL_B = Command("call", "a"), Command("call", "b")
 
@@ -334,7 +335,7 @@ def test_an_upgrade_does_not_revive_a_flow_that_has_ended_during_its_replay(lead
 
 def test_a_flow_is_replayed_only_by_workers_that_know_its_rules(leader):
     job = leader.submit("main")
-    leader.runs.catalog.semantics.update(w1=SEMANTICS - 1, w2=SEMANTICS)
+    offer(leader.runs.catalog, "w1", semantics=SEMANTICS - 1)
     assert leader.ledger.jobs.flows.builds.candidates(job, leader.workers.reachable) == ["w2"]
 
 

@@ -22,6 +22,7 @@ from dida.scheduler.runs import recovery
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import list_code
 
 LEAVING = Error("unavailable", ("w1 is leaving",))
 
@@ -83,7 +84,7 @@ def refused_step():
     effects, runs, clock = [], Runs(LeastActive(), "test"), Clock()
     for worker, operators in (("w1", ["A"]), ("w2", [])):
         runs.policy.on_worker(worker)
-        runs.catalog.on_list(worker, operators)
+        list_code(runs.catalog, worker, operators)
     workers = SimpleNamespace(reachable={"w1": ("w1", 1)}, has=lambda step: True)
     me, tasks = NodeAddress("sc1", Address("sc1", 1)), Tasks(effects.append)
     machine = SchedulerMachine(Context(me, runs, workers, FixedStorage(), tasks, clock.seconds, float, str))

@@ -9,14 +9,14 @@ from dida.scheduler.core.demand import has_waiting_work
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.life import jobs
 from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool
+from tests.support.specs import add_pool, list_code, offer
 
 SENDER = PERIODIC_SENDER + "shop"
 
 
 def list_operators(leader, *operators):
     for worker in ("w1", "w2"):
-        leader.runs.catalog.on_list(worker, operators)
+        list_code(leader.runs.catalog, worker, operators)
         add_pool(leader.runs.catalog, worker, 1, ["b"])
 
 
@@ -65,7 +65,7 @@ def test_it_is_sent_whatever_holds_up_the_default_queue(leader, change, operator
 
 def test_it_is_sent_while_every_worker_is_reserved(leader):
     for worker in ("w1", "w2"):
-        leader.runs.catalog.on_reservation(worker, ["checkout"])
+        offer(leader.runs.catalog, worker, queues=["checkout"])
     assert_three_times_are_sent(leader)
     assert problems_of(leader.ledger, ()) == []
 

@@ -9,6 +9,7 @@ from dida.protocols.wire.runs import Run
 from dida.scheduler.core.effects import FenceRun, RunEnded, SaveRun
 from dida.scheduler.runs import kept_run, placement, recovery, reported
 from tests.support.leaders import LeadingScheduler
+from tests.support.specs import list_code
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def test_a_queued_step_extends_only_the_default_deadline(leader, deadline, state
 
 
 def test_a_step_stays_with_the_only_worker_that_has_its_operator_while_that_is_silent(leader):
-    leader.runs.catalog.on_list("w2", ["b"])
+    list_code(leader.runs.catalog, "w2", ["b"])
     run, request = running(leader, "a")
     del leader.workers.reachable["w1"]
     leader.workers.lost_at["w1"] = leader.now()
@@ -169,7 +170,7 @@ def test_a_new_execution_is_sent_once_the_offer_of_the_old_one_is_answered(leade
 
 
 def test_an_offer_without_a_reply_is_repeated_only_to_a_silent_worker_that_alone_has_the_operator(leader):
-    leader.runs.catalog.on_list("w2", ["b"])
+    list_code(leader.runs.catalog, "w2", ["b"])
     run, offer = offered(leader)
     del leader.workers.reachable["w1"]
     leader.workers.silent.add("w1")

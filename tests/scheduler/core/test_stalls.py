@@ -8,7 +8,7 @@ from dida.protocols.wire.chains import Execute, Holding
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.runs import Cancel, Run
 from tests.support.leaders import LeadingScheduler
-from tests.support.specs import add_pool
+from tests.support.specs import add_pool, list_code
 
 SENDER = PERIODIC_SENDER + "shop"
 
@@ -20,7 +20,7 @@ class Stalled(LeadingScheduler):
         super().__init__()
         self.without_thread = set()
         for worker in self.workers.reachable:
-            self.runs.catalog.on_list(worker, ["a", "b", SENDER])
+            list_code(self.runs.catalog, worker, ["a", "b", SENDER])
             add_pool(self.runs.catalog, worker, 1, ["b"])
 
     def send(self, operator, is_durable):

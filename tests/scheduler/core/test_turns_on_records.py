@@ -10,6 +10,7 @@ from dida.scheduler.ledger.steps.record_lines import TURN_MARGIN
 from tests.scheduler.core.test_running_ahead import run_ahead
 from tests.scheduler.core.test_slow_steps import executions, wait
 from tests.support.leaders import LeadingScheduler, failure_of
+from tests.support.specs import list_code
 
 
 class Contended(LeadingScheduler):
@@ -64,7 +65,7 @@ def test_a_step_without_a_worker_passes_its_turn_on(leader):
     for job in (first, stranded, last):
         leader.conflict(job)
     for worker in leader.workers.reachable:
-        leader.runs.catalog.on_list(worker, ["a"])
+        list_code(leader.runs.catalog, worker, ["a"])
     leader.end(leader.reply(leader.request_of(first)))
     leader.tick()
     assert leader.request_of(last).request.parent.held_keys == ("key",)

@@ -6,6 +6,7 @@ from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger.store.effects import Acknowledge, Changed, Launch, Release, ResultStored
 from dida.scheduler.ledger.store.rows import DONE, Job
 from dida.testing import local_client
+from tests.support.specs import offer
 
 POOLED = Job("r1", "", ("pooled",))
 
@@ -29,7 +30,7 @@ def test_what_is_urgent(effect, is_pool_busy, expected):
     with local_client() as client:
         machine, ledger = client.system.durable.machine, client.system.durable.ledger
         machine.runs.pools._catalog = machine.runs.catalog
-        machine.runs.catalog.on_pool("w1", 1)
+        offer(machine.runs.catalog, "w1", processes=1)
         machine.runs.catalog._specs["pooled"] = TaskSpec(is_pooled=True)
         machine.runs.pools.waiting["another run"] = None
         machine.runs.pools._taken["w1"] = int(is_pool_busy)

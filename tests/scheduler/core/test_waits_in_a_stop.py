@@ -6,6 +6,7 @@ from dida.protocols.wire.chains import HOPELESS, Execute, Holding, RunWait
 from dida.protocols.wire.flows import Turn
 from dida.protocols.wire.runs import CallInfo, Run
 from tests.scheduler.core.test_waits import Waiting
+from tests.support.specs import offer
 
 
 class Stopping(Waiting):
@@ -13,7 +14,7 @@ class Stopping(Waiting):
 
     def __init__(self):
         super().__init__()
-        self.runs.catalog.on_reservation("w2", ["urgent"])
+        offer(self.runs.catalog, "w2", queues=["urgent"])
         self.parent = self.submit("a")
         self.workers.reachable = {"w2": ("w2", 1)}
 

@@ -13,7 +13,7 @@ from dida.scheduler.runs import endings
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.ledgers import StoredLedger
-from tests.support.specs import list_code
+from tests.support.specs import list_code, offer
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 
@@ -21,8 +21,7 @@ WORKERS = {"w1": ("127.0.0.1", 1)}
 def test_a_run_whose_operator_is_missing_says_so_and_shields_the_backlog():
     """It keeps its slot, or all runs behind it would fail with it after the same 120 s."""
     stored, runs = StoredLedger(), Runs(LeastActive(), "test")
-    runs.catalog.on_list("w1", ["other"])
-    runs.catalog.threads["w1"] = 1
+    list_code(runs.catalog, "w1", ["other"], threads=1)
     children, views = Children(stored.ledger, runs), Views(stored.ledger, runs)
     stored.answer(ChangeQueue("set", "q", concurrency=1))
     ids = [stored.submit(operators=("gone",), queue="q") for _ in range(2)]
@@ -42,8 +41,7 @@ def test_a_flow_that_is_listed_while_its_launch_is_committed_is_not_sent_as_a_st
     children = Children(stored.ledger, runs)
     id = stored.submit(operators=("order",))
     stored.advance()
-    list_code(runs.catalog, "w1", ["order"], flows=["order"])
-    runs.catalog.threads["w1"] = 1
+    list_code(runs.catalog, "w1", ["order"], flows=["order"], threads=1)
     assert children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS).unassigned
     assert not list(children.resume(WORKERS))
     assert id in stored.jobs.flows.histories
@@ -53,19 +51,18 @@ def test_a_flow_needs_the_ledger_until_a_worker_lists_it_as_something_else():
     """A restarted worker has no list at first, and a plain run of a flow would fail."""
     catalog = Runs(LeastActive(), "test").catalog
     list_code(catalog, "w1", ["order"], flows=["order"])
-    catalog.on_unknown("w1")
+    catalog.offers.on_no_reply("w1")
     assert catalog.declared.needs_ledger(["order"], "")
-    catalog.on_list("w1", [])
+    list_code(catalog, "w1", [])
     assert catalog.declared.needs_ledger(["order"], "")
-    catalog.on_list("w1", ["order"])
+    list_code(catalog, "w1", ["order"])
     assert not catalog.declared.needs_ledger(["order"], "")
 
 
 def test_a_step_does_not_fail_while_a_worker_is_importing_its_application():
     stored, runs = StoredLedger(), Runs(LeastActive(), "test")
-    runs.catalog.on_list("w1", [])
-    runs.catalog.threads["w1"] = 1
-    runs.catalog.loading.add("w1")
+    list_code(runs.catalog, "w1", [], threads=1)
+    offer(runs.catalog, "w1", loading=True)
     children = Children(stored.ledger, runs)
     stored.submit()
     stored.advance()
@@ -78,8 +75,7 @@ def test_a_step_does_not_fail_while_a_worker_is_importing_its_application():
 def test_a_step_runs_again_if_the_attempt_that_has_won_is_superseded_in_the_stream(cancelled):
     stored, runs = StoredLedger(), Runs(LeastActive(), "test")
     runs.policy.on_worker("w1")
-    runs.catalog.on_list("w1", ["a"])
-    runs.catalog.threads["w1"] = 1
+    list_code(runs.catalog, "w1", ["a"], threads=1)
     children, job = Children(stored.ledger, runs), stored.jobs.all[stored.submit()]
     stored.advance()
     run = children.launch(next(each for each in stored.effects if isinstance(each, Launch)), WORKERS)

@@ -1,6 +1,7 @@
 """What the leader makes of the queues and schedules that workers declare."""
 
 import pytest
+from msgspec import UNSET
 
 from dida.client.admin.declared import Declared
 from dida.errors import BadRequest, UserError
@@ -11,6 +12,7 @@ from dida.scheduler.ledger.declared.declarations import MAX_UNDECLARED
 from dida.scheduler.ledger.leading.problems import problems_of
 from dida.scheduler.ledger.store.rows import DeclaredSchedule, Queue, Schedule
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import offer
 
 
 def image(number, **options):
@@ -27,8 +29,7 @@ class Leader(StoredLedger):
     def live(self, seconds, **workers):
         """Let exactly these workers live for so long, and return the queue's and the schedule's numbers."""
         for id in {*self.workers, *workers}:
-            self.environment.catalog.declared.on_declarations(id, workers.get(id), None)
-            self.environment.catalog.on_list(id, ["a"])
+            offer(self.environment.catalog, id, operators=["a"], declares=workers.get(id) or UNSET)
         self.workers = workers
         self.started = self.advance() + self.advance(seconds)
         queue, schedule = self.ledger.table[Queue].get("mail"), self.ledger.table[Schedule].get("report")

@@ -19,6 +19,7 @@ from dida.scheduler.runs import placement
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import offer
 
 
 @pytest.fixture
@@ -108,7 +109,8 @@ def test_pinned_runs_go_only_to_workers_that_announce_support():
     runs.catalog.declared.on_deployed("v1", 1.0)
     with pytest.raises(Unavailable, match="upgrade"):
         placement.start_run(runs, "", ["a"], {}, workers, 0.0)
-    runs.catalog.engines.update(new=[], dask=["dask"])
+    offer(runs.catalog, "new")
+    offer(runs.catalog, "dask", engines=["dask"])
     steps = [step for name in "aaaabbbb" for step in placement.start_run(runs, "", [name], {}, workers, 0.0).chain]
     assert {(step.operator, step.worker) for step in steps} == {("a", "new"), ("a", "dask"), ("b", "dask")}
 

@@ -15,7 +15,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
-from tests.support.specs import add_labels, add_pool
+from tests.support.specs import add_labels, add_pool, list_code, offer
 
 CPU, GPU = {"w1": ("127.0.0.1", 1)}, {"g1": ("127.0.0.1", 2)}
 
@@ -26,9 +26,9 @@ class Labelled(StoredLedger):
         catalog = self.runs.catalog
         for id, operators, labels in (("w1", ["cpu"], ()), ("g1", ["cpu", "gpu"], ["gpu"])):
             self.runs.policy.on_worker(id)
-            catalog.on_list(id, operators)
+            list_code(catalog, id, operators)
             add_labels(catalog, id, labels, {"gpu": "gpu"})
-            catalog.threads[id] = 2
+            offer(catalog, id, threads=2, deployable=False)
         super().__init__(room=4, catalog=catalog, labelled_threads=lambda label: self.gpu_threads)
 
     def waiting_for(self, id):
@@ -212,11 +212,11 @@ def test_a_run_awaits_its_operator_without_a_slot_until_a_reload_or_a_deployment
     assert stored.advance(10_000) == []
     assert stored.waiting_for(run) == "a worker that has shop.new"
     if code:
-        catalog.engines["w1"] = ()
+        offer(catalog, "w1", deployable=True)
         catalog.declared.on_bundle(code, Manifest({"shop.new": "shop.py"}))
         stored.jobs.code = code
     else:
-        catalog.on_list("w1", ["shop.new"])
+        list_code(catalog, "w1", ["shop.new"])
     assert stored.advance() == [run]
     assert stored.jobs.all[run].code == code
 
@@ -227,11 +227,11 @@ def test_a_launched_step_whose_operator_vanishes_moves_to_a_deployment_that_has_
     stored.ledger.environment.workers = lambda: CPU
     stored.submit(operators=("cpu",), call=CallInfo(awaits_operator=True))
     stored.advance()
-    catalog.on_list("w1", [])
+    list_code(catalog, "w1", [])
     children, (child,) = launched(stored, CPU)
     stored.advance(10_000)
     assert not list(children.resume(CPU)) and not stored.jobs.backlogs["default"].running
-    catalog.engines["w1"] = ()
+    offer(catalog, "w1", deployable=True)
     catalog.declared.on_bundle("v2", Manifest({"cpu": "cpu.py"}))
     stored.jobs.code = "v2"
     assert list(children.resume(CPU)) == [child] and child.code == "v2"
@@ -269,11 +269,11 @@ def test_a_launched_step_counts_as_stranded_while_its_operator_is_gone():
     stored.answer(ChangeQueue("set", "q", concurrency=1))
     first, _ = (stored.submit(operators=("cpu",), queue="q") for _ in range(2))
     assert stored.advance() == [first]
-    stored.runs.catalog.on_list("w1", ["other"])
+    list_code(stored.runs.catalog, "w1", ["other"])
     children, (child,) = launched(stored, CPU)
     assert not list(children.resume(CPU))
     assert stored.advance() == []
-    stored.runs.catalog.on_list("w1", ["cpu"])
+    list_code(stored.runs.catalog, "w1", ["cpu"])
     assert list(children.resume(CPU)) == [child]
     assert not stored.jobs.labels.stranded_in("q")
 
@@ -285,11 +285,11 @@ def test_a_step_takes_no_thread_of_its_label_while_it_awaits_its_operator():
     patient = stored.submit(operators=("cpu",), queue="q", call=CallInfo(awaits_operator=True))
     second, _ = (stored.submit(operators=("gpu",), queue="q") for _ in range(2))
     assert stored.advance() == [patient]
-    stored.runs.catalog.on_list("g1", ["gpu"])
+    list_code(stored.runs.catalog, "g1", ["gpu"])
     children, (child,) = launched(stored, GPU)
     assert not list(children.resume(GPU))
     assert stored.advance() == [second]
     stored.finish(second)
-    stored.runs.catalog.on_list("g1", ["cpu", "gpu"])
+    list_code(stored.runs.catalog, "g1", ["cpu", "gpu"])
     assert list(children.resume(GPU)) == [child]
     assert stored.advance() == []

@@ -1,6 +1,7 @@
 """What the leader makes of the periodic tasks that the workers' code declares."""
 
 import pytest
+from msgspec import UNSET
 
 from dida.base.adapters import PERIODIC_SENDER
 from dida.errors import BadRequest
@@ -11,6 +12,7 @@ from dida.protocols.wire.periodic import Periodic
 from dida.scheduler.ledger.queueing.epilogues import is_for_any_worker
 from dida.scheduler.ledger.store.rows import Schedule
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import offer
 
 
 def code(application="shop", **hours):
@@ -29,8 +31,8 @@ class Leader(StoredLedger):
     def live(self, seconds, **workers):
         """Let exactly these workers live for so long, and return the hours of each schedule."""
         for id in {*self.workers, *workers}:
-            declaration = Declaration() if self.images and id in workers else None
-            self.environment.catalog.declared.on_declarations(id, declaration, workers.get(id))
+            declaration = Declaration() if self.images and id in workers else UNSET
+            offer(self.environment.catalog, id, declares=declaration, periodic=workers.get(id) or UNSET)
         self.workers = workers
         self.advance()
         self.advance(seconds)

@@ -18,7 +18,7 @@ from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.examples import examples
 from tests.support.ledgers import StoredLedger
-from tests.support.specs import add_labels, add_pool, list_code
+from tests.support.specs import add_labels, add_pool, list_code, offer
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 
@@ -30,10 +30,10 @@ class Busy(StoredLedger):
         self.runs = Runs(LeastActive(), "test")
         self.runs.policy.on_worker("w1")
         catalog = self.runs.catalog
-        catalog.on_list("w1", operators)
+        list_code(catalog, "w1", operators)
         add_labels(catalog, "w1", ["gpu"], {"gpu": "gpu"})
         add_pool(catalog, "w1", places, ["pooled"])
-        catalog.threads["w1"] = 4
+        offer(catalog, "w1", threads=4, deployable=False)
         super().__init__(
             room=4,
             catalog=catalog,
@@ -139,7 +139,7 @@ def test_runs_of_an_operator_that_returns_keep_to_the_limit_of_their_queue():
     it.answer(ChangeQueue("set", "default", concurrency=1))
     runs = [it.submit(operators=(name,)) for name in ("gone", "gone", "plain")]
     assert [operator for _ in range(2) for operator in it.dispatch()] == ["plain"]
-    it.runs.catalog.on_list("w1", ["plain", "gone"])
+    list_code(it.runs.catalog, "w1", ["plain", "gone"])
     for run in (runs[2], runs[0]):
         assert it.dispatch() == []
         it.finish(run)
@@ -151,11 +151,11 @@ def test_runs_keep_their_order_while_the_only_worker_loads_its_code():
     it = Busy()
     running, first = (it.submit(operators=("pooled",)) for _ in range(2))
     assert it.advance() == [running]
-    it.runs.catalog.loading.add("w1")
-    it.runs.catalog.on_list("w1", [])
+    offer(it.runs.catalog, "w1", loading=True)
+    list_code(it.runs.catalog, "w1", [])
     it.submit(operators=("pooled",))
     assert it.advance() == []
-    it.runs.catalog.loading.clear()
+    offer(it.runs.catalog, "w1", loading=False)
     list_code(it.runs.catalog, "w1", ["pooled"], pooled=["pooled"])
     it.finish(running)
     assert it.advance(1) == [first]
@@ -233,7 +233,7 @@ def test_a_run_finds_its_task_under_a_new_name(sent_as, listed, runs_as, expects
 
 def test_a_run_is_stranded_if_its_deployment_lacks_an_operator_that_all_workers_have_in_their_own_code():
     busy = Busy()
-    busy.runs.catalog.engines["w1"] = ()
+    offer(busy.runs.catalog, "w1", deployable=True)
     busy.runs.catalog.declared.on_bundle("v1", Manifest({"other": "other.py"}))
     job = busy.jobs.all[busy.submit(operators=("plain",))]
     assert busy.jobs.labels.stranded(job) is None

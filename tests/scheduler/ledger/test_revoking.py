@@ -9,14 +9,14 @@ from dida.scheduler.ledger.store.effects import Launch
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import LeastActive
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import list_code
 
 
 def executing():
     """Return a ledger, and the job of its task `t`, which has been sent to a worker."""
     stored, runs = StoredLedger(may_postpone=True), Runs(LeastActive(), "test")
     runs.policy.on_worker("w1")
-    runs.catalog.on_list("w1", ["a"])
-    runs.catalog.threads["w1"] = 1
+    list_code(runs.catalog, "w1", ["a"], threads=1)
     job = stored.jobs.all[stored.submit(tags={TASK_ID: "t"})]
     stored.advance()
     launch = next(each for each in stored.effects if isinstance(each, Launch))

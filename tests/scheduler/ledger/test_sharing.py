@@ -369,9 +369,9 @@ def test_the_catalog_has_the_lowest_rate_and_keeps_it_while_no_worker_lists_the_
     list_code(catalog, "w2", ["mail"], rates={"mail": 5.0})
     assert (catalog.declared.spec("mail", "").rate, catalog.declared.needs_ledger(["mail"], "")) == (2.0, True)
     for worker in ("w1", "w2"):
-        catalog.forget_code(worker)
+        catalog.offers.on_connected(worker)
     assert catalog.declared.spec("mail", "").rate == 5.0
-    catalog.on_list("w1", ["mail"])
+    list_code(catalog, "w1", ["mail"])
     assert (catalog.declared.spec("mail", "").rate, catalog.declared.needs_ledger(["mail"], "")) == (0.0, False)
     catalog.declared.on_bundle("code", Manifest({"mail": "mail.py"}, rates={"mail": 3.0}))
     assert (catalog.declared.spec("mail", "code").rate, catalog.declared.needs_ledger(["mail"], "code")) == (3.0, True)

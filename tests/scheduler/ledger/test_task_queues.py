@@ -13,7 +13,6 @@ from dida.protocols.wire.runs import Cancel
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.ledger import ledger
 from dida.scheduler.ledger.store.rows import Format, Queue
-from dida.scheduler.runs.declared_code import OwnCode
 from tests.support.ledgers import StoredLedger
 from tests.support.specs import list_code
 
@@ -80,7 +79,7 @@ def test_a_stored_run_keeps_its_queue_when_the_code_changes(it, first, kept):
 def test_a_debounced_run_is_joined_while_no_worker_lists_its_task(it):
     declare(it, "mail", None)
     first = it.submit(unique="key", debounce=5)
-    it.environment.catalog.forget_code("w1")
+    it.environment.catalog.offers.on_connected("w1")
     assert it.submit(unique="key", debounce=5) == first
 
 
@@ -120,29 +119,29 @@ def test_the_newest_declaration_counts_while_workers_differ(it):
 
 def test_a_slow_worker_still_decides_the_queue(it):
     declare(it, "mail", 5)
-    it.environment.catalog.on_unknown("w1")
+    it.environment.catalog.offers.on_no_reply("w1")
     assert place(it, it.submit()) == ("mail", 5)
 
 
 def test_a_new_queue_has_the_limits_that_came_with_the_code_before_its_first_run(it):
     it.room = 10
     catalog = it.environment.catalog
-    catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(is_complete=False)}))
+    list_code(catalog, "w1", ["a"], more_specs={"a": TaskSpec(is_complete=False)})
     runs = [it.submit() for _ in range(3)]
     assert it.advance() == []
 
     limits = ChangeQueue("set", "mail", concurrency=1)
-    catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(queue="mail")}, queues=(limits,)))
+    list_code(catalog, "w1", ["a"], more_specs={"a": TaskSpec(queue="mail")}, named_queues=(limits,))
     assert it.advance() == runs[:1]
 
 
 def test_a_queue_that_the_code_names_takes_runs_at_once_and_keeps_later_limits(it):
     catalog = it.environment.catalog
-    catalog.on_list("w1", ["a"], code=OwnCode({}, queues=(ChangeQueue("set", "reports", concurrency=1),)))
+    list_code(catalog, "w1", ["a"], named_queues=(ChangeQueue("set", "reports", concurrency=1),))
     assert place(it, it.submit(queue="reports")) == ("reports", 0)
 
     it.answer(ChangeQueue("set", "reports", concurrency=7))
-    catalog.on_list("w2", ["a"], code=OwnCode({}, queues=(ChangeQueue("set", "reports", concurrency=1),)))
+    list_code(catalog, "w2", ["a"], named_queues=(ChangeQueue("set", "reports", concurrency=1),))
     it.advance()
     assert it.jobs.backlogs["reports"].settings.concurrency == 7
 
@@ -153,7 +152,7 @@ def test_a_queue_that_a_sender_has_created_releases_its_runs_once_the_code_names
     assert it.advance() == []
 
     limits = ChangeQueue("set", "mail", concurrency=1)
-    it.environment.catalog.on_list("w1", ["a"], code=OwnCode({}, queues=(limits,)))
+    list_code(it.environment.catalog, "w1", ["a"], named_queues=(limits,))
     assert it.advance() == runs[:1]
 
 
@@ -161,7 +160,7 @@ MAIL = ChangeQueue("set", "mail", concurrency=1)
 
 
 def release(it, worker="w1", **queues):
-    it.environment.catalog.on_list(worker, ["a"], code=OwnCode({}, **queues))
+    list_code(it.environment.catalog, worker, ["a"], **queues)
 
 
 def concurrency(it):
@@ -169,7 +168,7 @@ def concurrency(it):
     return it.jobs.backlogs["mail"].settings.concurrency
 
 
-@pytest.mark.parametrize("member", ["queues", "other_queues"])
+@pytest.mark.parametrize("member", ["named_queues", "other_queues"])
 @pytest.mark.parametrize("is_declared", [False, True])
 def test_a_queue_that_never_had_limits_gets_those_of_new_code_before_it_starts(it, member, is_declared):
     it.room = 10
@@ -177,7 +176,7 @@ def test_a_queue_that_never_had_limits_gets_those_of_new_code_before_it_starts(i
     it.advance()
     runs = [it.submit(queue="mail") for _ in range(4)]
     release(it, **{member: (MAIL,)})
-    release(it, "old", queues=(ChangeQueue("set", "mail"),))
+    release(it, "old", named_queues=(ChangeQueue("set", "mail"),))
     assert it.advance() == runs[:1]
 
 
@@ -195,7 +194,7 @@ def test_a_table_that_no_code_names_creates_no_queue_but_limits_the_one_that_a_s
 def test_any_limit_of_new_code_reaches_the_queue_also_if_it_is_the_only_one(it, name, value):
     it.ledger.table.put(Format("ledger", LEDGER_FORMAT))
     it.answer(ChangeQueue("set", "mail"))
-    release(it, queues=(ChangeQueue("set", "mail", **{name: value}),))
+    release(it, named_queues=(ChangeQueue("set", "mail", **{name: value}),))
     it.advance()
     assert getattr(it.jobs.backlogs["mail"].settings, name) == value
 
@@ -204,7 +203,7 @@ def test_the_limits_beside_a_workers_own_code_do_not_apply_while_a_deployment_is
     declared = it.environment.catalog.declared
     declared.on_bundle("v1", Manifest({"a": "a.py"}))
     declared.on_deployed("v1", 0.0)
-    release(it, queues=(MAIL,))
+    release(it, named_queues=(MAIL,))
     it.answer(ChangeQueue("set", "mail"))
     assert concurrency(it) == 0
 
@@ -213,7 +212,7 @@ def test_a_limit_that_somebody_has_removed_does_not_return_with_new_code(it):
     it.answer(ChangeQueue("set", "mail", rate=5.0))
     it.answer(ChangeQueue("set", "mail", rate=0.0))
     it.advance()
-    release(it, queues=(MAIL,))
+    release(it, named_queues=(MAIL,))
     it.answer(ChangeQueue("set", "mail"))
     assert concurrency(it) == 0
 

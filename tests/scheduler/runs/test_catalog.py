@@ -5,7 +5,7 @@ import pytest
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.runs import placement, recovery, reported
 from dida.scheduler.runs.catalog import MAX_NAMES, Catalog, meant
-from dida.scheduler.runs.declared_code import UNLISTED, OwnCode
+from dida.scheduler.runs.declared_code import UNLISTED
 from dida.scheduler.runs.runs import Runs
 from dida.scheduler.runs.scheduling import POLICIES
 from tests.support.specs import list_code
@@ -16,8 +16,8 @@ WORKERS = {f"w{n}": ("localhost", 4000 + n) for n in (1, 2, 3)}
 def catalog() -> Catalog:
     """w1 has A, w2 has B, w3 has said nothing."""
     made = Catalog()
-    made.on_list("w1", ["A"], ["Helper"])
-    made.on_list("w2", ["B"])
+    list_code(made, "w1", ["A"], classes=["Helper"])
+    list_code(made, "w2", ["B"])
     return made
 
 
@@ -32,9 +32,9 @@ def test_who_may_have_an_operator() -> None:
     assert lists.missing(["A", "B", "C", "D"], two) == "C"
     assert lists.missing(["C"], {}) is None, "nobody has said anything"
     assert (lists.all_found(["A", "B"], two), lists.all_found(["A", "C"], WORKERS)) == (True, False)
-    lists.on_unknown("w2")
+    lists.offers.on_no_reply("w2")
     assert lists.missing(["C"], two) is None
-    lists.on_list("w2", [f"C{n}" for n in range(MAX_NAMES + 1)])
+    list_code(lists, "w2", [f"C{n}" for n in range(MAX_NAMES + 1)])
     assert lists.missing(["C"], two) is None, "too many to be kept"
 
 
@@ -66,8 +66,8 @@ def test_what_was_meant_of_nothing_and_of_much() -> None:
 def test_an_operator_whose_engine_is_lacking() -> None:
     """It goes to the workers that have the engine; if none has, the hint names it."""
     catalog = Catalog()
-    catalog.on_list("w1", ["A"], unable={"B": "it needs the engine dask"})
-    catalog.on_list("w2", ["A", "B"])
+    list_code(catalog, "w1", ["A"], unable={"B": "it needs the engine dask"})
+    list_code(catalog, "w2", ["A", "B"])
     assert set(catalog.able("B", {id: WORKERS[id] for id in ("w1", "w2")})) == {"w2"}
     alone = {"w1": WORKERS["w1"]}
     assert catalog.missing(["A", "B"], alone) == "B"
@@ -80,9 +80,9 @@ def test_a_step_goes_to_who_has_its_operator(policy: type) -> None:
     runs = Runs(policy(), "x")
     for worker in WORKERS:
         runs.policy.on_worker(worker)
-    runs.catalog.on_list("w1", ["A"])
-    runs.catalog.on_list("w2", ["A", "B"])
-    runs.catalog.on_list("w3", ["B"])
+    list_code(runs.catalog, "w1", ["A"])
+    list_code(runs.catalog, "w2", ["A", "B"])
+    list_code(runs.catalog, "w3", ["B"])
     for _ in range(6):
         run = placement.start_run(runs, "13", ["A", "B", "A"], {}, WORKERS, 0.0)
         assert all(step.worker in {"A": ("w1", "w2"), "B": ("w2", "w3")}[step.operator] for step in run.chain)
@@ -97,8 +97,8 @@ def test_a_step_whose_only_worker_is_gone() -> None:
     runs = Runs(POLICIES["least-active"](), "x")
     for worker in ("w1", "w2", "w3"):
         runs.policy.on_worker(worker)
-    runs.catalog.on_list("w1", ["A"])
-    runs.catalog.on_list("w2", ["B"])
+    list_code(runs.catalog, "w1", ["A"])
+    list_code(runs.catalog, "w2", ["B"])
     run = placement.start_run(runs, "13", ["B"], {}, {id: WORKERS[id] for id in ("w1", "w2")}, 0.0)
     left = {"w1": WORKERS["w1"]}
     assert recovery.on_lost(runs, run, left, 1.0) is None
@@ -116,7 +116,7 @@ def test_answers_follow_the_lists():
     assert lists.all_found(["A"], WORKERS)
     assert not lists.all_found(["A"], {"w2": WORKERS["w2"]})
     assert lists.declared.needs_ledger(["checkout"], "")
-    lists.forget_code("w1")
+    lists.offers.on_connected("w1")
     assert lists.declared.listed("checkout", "") is UNLISTED
 
 
@@ -129,15 +129,15 @@ def test_a_hint_names_the_users_tasks_before_those_of_celery():
 def test_a_worker_that_has_not_imported_a_task_leaves_its_complete_spec_alone(order):
     lists, specs = Catalog(), {"w1": TaskSpec(queue="mail", rate=2.0), "w2": TaskSpec(is_complete=False)}
     for worker in order:
-        lists.on_list(worker, ["A"], code=OwnCode({"A": specs[worker]}))
+        list_code(lists, worker, ["A"], more_specs={"A": specs[worker]})
     assert lists.declared.listed("A", "") == specs["w1"]
 
 
 def test_a_task_stays_sensitive_until_a_worker_has_imported_it_without_that_option():
     lists = Catalog()
     list_code(lists, "w1", ["A"], sensitive=["A"])
-    lists.forget_code("w1")
-    lists.on_list("w1", ["A"], code=OwnCode({"A": TaskSpec(is_complete=False)}))
+    lists.offers.on_connected("w1")
+    list_code(lists, "w1", ["A"], more_specs={"A": TaskSpec(is_complete=False)})
     assert lists.declared.is_sensitive(["A"])
     list_code(lists, "w1", ["A"])
     assert not lists.declared.is_sensitive(["A"])

@@ -10,7 +10,7 @@ from dida.scheduler.runs.catalog import Catalog
 from dida.scheduler.runs.fleet import MAX_ANSWERS, Fleet
 from dida.scheduler.runs.pools import Pools
 from dida.scheduler.runs.scheduling import POLICIES, LeastActive, RoundRobin
-from tests.support.specs import add_labels, add_pool
+from tests.support.specs import add_labels, add_pool, offer
 
 IDS = [f"w{number}" for number in range(12)]
 
@@ -52,12 +52,14 @@ def free_by_scan(catalog, taken, workers):
     free = {id: share - taken[id] for id, share in catalog.pool_shares(workers).items()}
     for id in free:
         if limit := catalog.group_limit(id):
-            mates = [other for other, group in catalog.pool_groups.items() if group == catalog.pool_groups[id]]
+            mates = [
+                other for other, group in catalog.offers.pool_groups.items() if group == catalog.offers.pool_groups[id]
+            ]
             free[id] = min(free[id], limit - sum(taken[mate] for mate in mates))
-    for stand_in, worker in catalog.pool_groups.items():
-        if worker in catalog.processes:
-            pair = catalog.processes.keys() & {stand_in, worker}
-            left = min(catalog.processes[id] for id in pair) - sum(taken[id] for id in pair)
+    for stand_in, worker in catalog.offers.pool_groups.items():
+        if worker in catalog.offers.processes:
+            pair = catalog.offers.processes.keys() & {stand_in, worker}
+            left = min(catalog.offers.processes[id] for id in pair) - sum(taken[id] for id in pair)
             free.update({id: min(free[id], left) for id in pair if id in free})
     return {id: count for id, count in free.items() if count > 0}
 
@@ -67,7 +69,8 @@ def test_free_processes_are_those_that_a_scan_finds():
     pools, run = Pools(catalog), object()
     for _ in range(1000):
         add_pool(catalog, rng.choice(ids), rng.randrange(5), ["a"])
-        catalog.on_pool_group(rng.choice(ids), rng.choice(["", "", "host1", "host2", *ids[:2]]), rng.randrange(7))
+        worker, group = rng.choice(ids), rng.choice(["", "", "host1", "host2", *ids[:2]])
+        offer(catalog, worker, pool_group=group, concurrency=rng.randrange(7))
         pools._taken = Counter(rng.choices(ids, k=rng.randint(1, 10)))
         pools.workers[run] = own = rng.choice(list(pools._taken))
         workers = fleet_of(rng.sample(ids, rng.randint(1, len(ids))))
@@ -94,9 +97,9 @@ def test_a_fleet_keeps_a_bounded_number_of_answers():
 
 def test_the_answers_follow_the_deployments():
     catalog, fleet = Catalog(), fleet_of(["w1"])
-    catalog.engines["w1"] = ()
+    offer(catalog, "w1", deployable=True)
     add_pool(catalog, "w1", 4, ["a"])
-    catalog.on_pool_group("w1", "host", 2)
+    offer(catalog, "w1", pool_group="host", concurrency=2)
     catalog.declared.on_bundle("v1", Manifest(operators={"a": "a.py"}))
     assert catalog.of("v2").able("a", fleet), "a deployment that is not loaded may have any operator"
     catalog.declared.on_bundle("v2", Manifest(operators={"b": "b.py"}))

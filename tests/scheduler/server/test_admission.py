@@ -177,7 +177,7 @@ async def test_a_plain_run_waits_for_a_worker_that_is_not_reserved(system: Syste
     reserved, late = Telling("A"), Telling("A")
     reserved.queues = ("checkout",)
     scheduler = system.start(0, (system.node("w1", reserved),))
-    await until(lambda: scheduler.runs.catalog.reservations.queues and scheduler.workers.ready)
+    await until(lambda: scheduler.runs.catalog.offers.reservations.queues and scheduler.workers.ready)
     replies: list[Reply] = []
     system.ask("run 13 A").addCallback(replies.append)
     for _ in range(3):

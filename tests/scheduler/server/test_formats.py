@@ -13,18 +13,19 @@ from dida.scheduler.core.election import CHECK_INTERVAL, NotLeading
 from dida.scheduler.ledger.store.rows import NO_LIMITS
 from dida.testing import local_client
 from dida.testing.ledger import LocalScheduler
+from tests.support.specs import offer
 
 
 def test_an_older_worker_holds_a_format_back_until_it_is_upgraded_or_gone(dida_client):
     environment = dida_client.system.durable.ledger.environment
     catalog = environment.catalog
     assert environment.supports(5)
-    catalog.set_format("w2", 4)
-    catalog.set_format("w3", 4)
-    assert not catalog.outdated_workers, "the features of format 4 stay available"
-    catalog.set_format("w2", 5)
+    offer(catalog, "w2", format=4)
+    offer(catalog, "w3", format=4)
+    assert not catalog.offers.outdated_workers, "the features of format 4 stay available"
+    offer(catalog, "w2", format=5)
     assert not environment.supports(5)
-    catalog.forget_format("w3")
+    catalog.offers.on_absent("w3")
     assert environment.supports(5)
 
 
@@ -173,7 +174,7 @@ def test_outside_a_cluster_a_stopped_scheduler_is_forgotten(servers):
 
 def test_a_scheduler_of_format_6_holds_packs_back_and_a_worker_does_not(servers):
     servers.record(format=6)
-    servers.environment.catalog.set_format("w2", 6)
+    offer(servers.environment.catalog, "w2", format=6)
     servers.running = {SC2: 6}
     servers.look()
     assert (servers.environment.scheduler_format, servers.status) == (6, (6, ["sc2"]))
@@ -193,7 +194,7 @@ def test_an_older_scheduler_that_comes_late_lowers_no_format_and_is_reported(ser
 
 
 def test_the_status_names_the_workers_that_hold_the_format_back(servers):
-    servers.environment.catalog.set_format("w2", 4)
+    offer(servers.environment.catalog, "w2", format=4)
     assert servers.status == (4, ["w2"])
 
 

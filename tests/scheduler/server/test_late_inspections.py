@@ -12,6 +12,7 @@ from dida.protocols.wire.messages import Ok
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.server.late_inspections import LateInspections
 from tests.support.ledgers import StoredLedger
+from tests.support.specs import offer
 
 WORKERS = {"w1": ("127.0.0.1", 1)}
 UNREAD = TaskSpec(is_complete=False, label="gpu")
@@ -28,7 +29,7 @@ class Leader(StoredLedger):
     def __init__(self):
         super().__init__(labelled_threads=lambda label: 100, workers=lambda: WORKERS)
         self.catalog = catalog = self.environment.catalog
-        catalog.threads["w1"], catalog.labels["w1"], catalog.engines["w1"] = 100, ["gpu"], ()
+        offer(catalog, "w1", threads=100, labels=["gpu"])
 
     def deploy(self, code, **specs):
         self.ledger.deployments.upload(version := version_of(code), 0, code)

@@ -85,7 +85,7 @@ async def test_a_worker_reports_its_build(system: System) -> None:
     here = refused()
     system.worker("w1", schedulers=[here], build="v2")
     scheduler = system.start(0, here=here)
-    await until(lambda: scheduler.runs.catalog.builds)
+    await until(lambda: scheduler.runs.catalog.offers.builds)
     assert (await system.ask("workers")).object["workers"][0]["build"] == "v2"
     assert (await system.ask("status", system.link_to("w1"))).object["build"] == "v2"
 
@@ -232,7 +232,7 @@ async def test_a_dead_worker_of_an_older_release_does_not_hold_back_large_values
 
     scheduler = system.start(1, (system.node("old", Older()),), timing=evolve(TIMING, gone_for=0.3))
     catalog = scheduler.runs.catalog
-    await until(lambda: catalog.without_blobs == {"old"} and catalog.common_semantics() == 0)
+    await until(lambda: catalog.offers.without_blobs == {"old"} and catalog.common_semantics() == 0)
     await system.ports.pop("old").close()
-    await until(lambda: not catalog.without_blobs and catalog.common_semantics() > 0)
+    await until(lambda: not catalog.offers.without_blobs and catalog.common_semantics() > 0)
     assert await listed(system) == {"w1": True, "old": False}

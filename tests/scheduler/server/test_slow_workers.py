@@ -13,9 +13,9 @@ from dida.protocols.wire.messages import Ok, Ping
 from dida.protocols.wire.runs import ListOperators
 from dida.protocols.wire.specs import TaskSpec
 from dida.scheduler.runs.catalog import Catalog
-from dida.scheduler.runs.declared_code import OwnCode
 from dida.scheduler.runs.scheduling import LeastActive
 from dida.scheduler.server import workers as module
+from tests.support.specs import list_code
 
 LEADING = ReportTo("sc1:1", term=1)
 NEVER = 1e6
@@ -156,7 +156,7 @@ def test_a_worker_is_asked_at_once_for_a_spec_that_a_run_needs_and_only_once(sch
     scheduler.wait(0.25)
     worker.link.ask = ask = Mock(wraps=worker.link.ask)
     worker.link.delays[ListOperators] = 0.75
-    scheduler.catalog.on_list("w1", ["a"], code=OwnCode({"a": TaskSpec(is_complete=False)}))
+    list_code(scheduler.catalog, "w1", ["a"], more_specs={"a": TaskSpec(is_complete=False)})
     assert scheduler.catalog.declared.is_pending("a", "")
 
     scheduler.wait(2)
