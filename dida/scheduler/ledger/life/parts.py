@@ -85,7 +85,7 @@ class JobParts(ABC):
         self.retention = Retention(table, environment, self.packed)
         self.crowding = Crowding(self.retention, environment)
         self.backlogs: dict[str, Backlog] = {}
-        self.active = ActiveQueues(self.labels)
+        self.active = ActiveQueues[Backlog](self.labels)
         for queue in {DEFAULT_QUEUE: Queue(DEFAULT_QUEUE), **table[Queue]}.values():
             self.add_queue(queue, environment.now())
         self.timers = SortedSet()

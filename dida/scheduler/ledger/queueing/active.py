@@ -7,17 +7,16 @@ start in the same order as if every tick visited every queue, and waking a queue
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Iterator
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from sortedcontainers import SortedList
 
 from dida.scheduler.ledger.queueing.labels import LabelledSteps, Need
-
-if TYPE_CHECKING:
-    from dida.scheduler.ledger.queueing.queues import Backlog
+from dida.scheduler.ledger.store.rows import Job
 
 FEW = 4
 """Visiting so many queues costs less than letting them rest."""
@@ -32,46 +31,56 @@ class Rest(NamedTuple):
     """Its position among the queues that wait for that need."""
 
 
-class ActiveQueues:
+class _Queue(Protocol):
+    """See `dida.scheduler.ledger.queueing.queues.Backlog`."""
+
+    is_awake: bool
+    running: set[Job]
+
+    def may_start_runs(self) -> bool: ...
+    def rest(self, room: int, now: float) -> Rest | None: ...
+
+
+Q = TypeVar("Q", bound=_Queue)
+
+
+class ActiveQueues(Generic[Q]):
     """Iterating gives all of them, in the order in which they stopped being idle."""
 
     def __init__(self, labels: LabelledSteps) -> None:
-        self.numbers: dict[Backlog, int] = {}
+        self.numbers: dict[Q, int] = {}
         """Each queue's position in that order."""
-        self.resting: dict[Backlog, tuple[Rest, int]] = {}
+        self.awake: list[Q] = []
+        """Those that do not rest, in the same order. Copy it for a loop that may change a queue."""
+        self.resting: dict[Q, tuple[Rest, int]] = {}
         """Each with the number of its running runs."""
-        self.resting_with_runs: set[Backlog] = set()
+        self.resting_with_runs: set[Q] = set()
         """The resting queues of which not all runs have started."""
         self.running_at_rest = 0
         self._labels = labels
         self._next_number = count()
-        self._awake: list[Backlog] = []
         self._timers = SortedList()
         self._lines: dict[Need, SortedList] = {}
         self._conditions: object = None
 
-    def __iter__(self) -> Iterator[Backlog]:
+    def __iter__(self) -> Iterator[Q]:
         return iter(self.numbers)
 
-    def awake(self) -> list[Backlog]:
-        """Return the queues that do not rest, in the same order."""
-        return sorted(self._awake, key=self.numbers.__getitem__)
-
-    def add(self, backlog: Backlog) -> None:
+    def add(self, backlog: Q) -> None:
         """Let the next tick visit a queue that was idle or resting."""
         if backlog in self.resting:
             self._end_rest(backlog)
         else:
             self.numbers[backlog] = next(self._next_number)
         backlog.is_awake = True
-        self._awake.append(backlog)
+        insort(self.awake, backlog, key=self.numbers.__getitem__)
 
-    def discard(self, backlog: Backlog) -> None:
+    def discard(self, backlog: Q) -> None:
         """Forget a queue that is idle or deleted."""
         if backlog in self.resting:
             self._end_rest(backlog)
         elif backlog.is_awake:
-            self._awake.remove(backlog)
+            self.awake.remove(backlog)
         backlog.is_awake = False
         self.numbers.pop(backlog, None)
 
@@ -94,22 +103,22 @@ class ActiveQueues:
         """The kinds of places for which resting queues are in line."""
         return list(self._lines)
 
-    def wake_next_for(self, need: Need) -> Backlog | None:
+    def wake_next_for(self, need: Need) -> Q | None:
         """If such a place is free, wake and return the resting queue whose turn comes first."""
         if need not in self._lines or self._labels.free(need) <= 0:
             return None
-        backlog: Backlog = self._lines[need][0][-1]
+        backlog: Q = self._lines[need][0][-1]
         self.add(backlog)
         return backlog
 
     def let_rest(self, room: int, now: float) -> None:
         """Stop visiting the queues that have nothing to do. `room` is the threads of all workers."""
-        for backlog in self._awake:
+        for backlog in self.awake:
             if (rest := backlog.rest(room, now)) is not None:
                 self._begin_rest(backlog, rest)
-        self._awake = [backlog for backlog in self._awake if backlog.is_awake]
+        self.awake = [backlog for backlog in self.awake if backlog.is_awake]
 
-    def _begin_rest(self, backlog: Backlog, rest: Rest) -> None:
+    def _begin_rest(self, backlog: Q, rest: Rest) -> None:
         backlog.is_awake = False
         self.resting[backlog] = rest, len(backlog.running)
         self.running_at_rest += len(backlog.running)
@@ -123,7 +132,7 @@ class ActiveQueues:
         elif rest.until < inf:
             self._timers.add((rest.until, self.numbers[backlog], backlog))
 
-    def _end_rest(self, backlog: Backlog) -> None:
+    def _end_rest(self, backlog: Q) -> None:
         rest, running = self.resting.pop(backlog)
         self.running_at_rest -= running
         self.resting_with_runs.discard(backlog)

@@ -36,7 +36,7 @@ def _keys(job: Job) -> list[tuple[bool, str]]:
 class Backlog:
     """The runs of one queue. It adds itself to `active` whenever a tick may have something to do here."""
 
-    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues) -> None:
+    def __init__(self, settings: Queue, now: float, labels: LabelledSteps, active: ActiveQueues[Backlog]) -> None:
         self.settings = settings
         """A change must be followed by `on_change` or `reorder`."""
         self.is_awake = False

@@ -31,13 +31,13 @@ class Rotation:
                 backlog.start(now)
                 yield job
 
-    def take(self, active: ActiveQueues, room: int, now: float) -> Iterator[Job]:
+    def take(self, active: ActiveQueues[Backlog], room: int, now: float) -> Iterator[Job]:
         """Yield the runs that start now. The caller must launch each before it asks for the next.
 
         `room` is the threads of all workers.
         """
         ready = []
-        for backlog in active.awake():
+        for backlog in list(active.awake):
             backlog.wake(room, now)
             if job := backlog.next_to_start(room, now):
                 ready.append((backlog, job))
@@ -53,7 +53,7 @@ class Rotation:
                 job = only.next_to_start(room, now)
 
     def _take_in_turns(
-        self, ready: Iterable[tuple[Backlog, Job]], active: ActiveQueues, room: int, now: float
+        self, ready: Iterable[tuple[Backlog, Job]], active: ActiveQueues[Backlog], room: int, now: float
     ) -> Iterator[Job]:
         """Of the queues that rest in line for a free place, only the first competes. The next follows its turn."""
         waiting = sorted((self._place(backlog, job), backlog, job) for backlog, job in ready)
