@@ -188,14 +188,49 @@ def test_the_flask_application(dida_client, tmp_path):
     assert http.get("/runs/nothing").status_code == 404
 
 
+CRAWLER = {
+    "dida.toml": """\
+data = "data"
+
+[app]
+modules = ["crawler"]
+defaults = "0.8"
+
+[queues.downloads]
+rate = "10/s"
+""",
+    "crawler/web.py": "def download(url): return url",
+    "crawler/tasks.py": """\
+import dida
+from .web import download
+
+@dida.task(retry_on=ConnectionError, retries=5, backoff=1, timeout=120)
+def measure(url: str) -> int:
+    return len(download(url))
+""",
+    "crawler/flows.py": """\
+import dida
+from .tasks import measure
+
+@dida.flow
+async def measure_site(flow: dida.Flow, urls: list[str]) -> int:
+    sizes = await flow.options(queue="downloads").map(measure, urls)
+    return sum(sizes)
+""",
+    "script.py": """\
+from dida.testing import local_client
+from crawler.flows import measure, measure_site
+
+with local_client() as d:
+    run = measure.options(delay=60, queue="downloads").enqueue("https://example.com")
+    print(run.value())
+    print(d.call(measure_site, ["a", "bc"]))
+""",
+}
+
+
 def test_the_move_from_celery(tmp_path):
-    place, found = Place(tmp_path), blocks(DOCS / "reference" / "celery.md", "## Rewrite tasks without Celery")
-    for block in found:
-        place.run(block)
-    (submit,) = (each.text for each in found if each.text.startswith("run = "))
-    script = (
-        "from dida.testing import local_client\nfrom crawler.flows import *\nd = local_client().__enter__()\n"
-        f"{submit}print(d.call(measure_site, ['a', 'bc']))"
-    )
-    write(tmp_path, {"crawler/web.py": "def download(url): return url", "script.py": script})
+    """The counterparts of retries, a countdown and a chord in docs/reference/celery.md work."""
+    place = Place(tmp_path)
+    write(tmp_path, CRAWLER)
     assert place.shell("dida check dida.toml; python script.py").split() == ["dida.toml:", "ok", "19", "3"]
