@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
@@ -184,3 +185,8 @@ def _gateway_store(gateway: Address, access: Access, token: str | None) -> BlobS
 def is_debugging() -> bool:
     """Return True in the process of `dida debug`."""
     return Driver.stand_in is not None
+
+
+def open_test_client() -> Any:
+    """Return the innermost `LocalClient` whose `with` block is running, or None."""
+    return next(reversed(getattr(sys.modules.get("dida.testing.client"), "entered", ())), None)

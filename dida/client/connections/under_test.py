@@ -28,17 +28,12 @@ class Session:
 session = Session()
 
 
-def open_test_client() -> Any:
-    """Return the innermost `LocalClient` whose `with` block is running, or None."""
-    return next(reversed(getattr(sys.modules.get("dida.testing.client"), "entered", ())), None)
-
-
 def redirected_client(urls: Sequence[str]) -> Any:
     """Return the `LocalClient` whose system the calling `connect` must use, or None if it may use a real one.
 
     Raises UserError if it must use a test system, and none is open.
     """
-    from dida.client.connections.driver import is_debugging  # the pytest plugin does without
+    from dida.client.connections.driver import is_debugging, open_test_client  # the pytest plugin does without
 
     if is_debugging():  # `dida debug` answers every client itself
         return None

@@ -30,7 +30,6 @@ from dida.protocols.wire.messages import (
     System,
     expect_ok,
 )
-from dida.protocols.wire.offers import EMPTY_OFFER, offer_in
 from dida.protocols.wire.runs import (
     Cancel,
     ListOperators,
@@ -157,7 +156,9 @@ class LeaderCalls(Discovery):
 
         One that no worker can execute has a `problem` instead of a file.
         """
-        from dida.protocols.wire.deployments import ListDeployments  # a sender does without
+        # A sender does without these.
+        from dida.protocols.wire.deployments import ListDeployments
+        from dida.protocols.wire.offers import EMPTY_OFFER, offer_in
 
         having: dict[str, dict[str, Any]] = {}
         unable: dict[str, str] = {}

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import msgspec
 
 from dida.base.addresses import Address, is_loopback
+from dida.client.connections.driver import open_test_client
 from dida.client.connections.project_system import StopWatcher, following, locate_running
 from dida.client.connections.sockets import SILENT_NODE
 from dida.client.connections.sync_driver import Driver
-from dida.client.connections.under_test import open_test_client
 from dida.client.effects import Ask, Call, UseBlobs
 from dida.client.lowlevel import ask_leader
 from dida.client.outcomes import may_have_begun
