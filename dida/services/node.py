@@ -37,7 +37,7 @@ from dida.services.account import account_of, acting_as, has_files_of_root, prov
 from dida.services.logs import log_format
 from dida.services.metrics import OWN_PORT, MetricsPort, SharedPort, metrics_address
 from dida.services.own_process import OwnProcess, is_daemon, is_twist, shared_reactor
-from dida.services.ports import bind, bound_accepts, fail
+from dida.services.ports import bind, bound_accepts, fail, throttle_accept_errors
 from dida.services.rundir import RunDirectory
 
 _log = Logger()
@@ -370,6 +370,7 @@ class Port(Service):
         factory = secured(self._reactor, self.factory)
         self._port = self._reactor.adoptStreamPort(self._socket.fileno(), self._socket.family, factory)
         bound_accepts(self._port)
+        throttle_accept_errors(self._port, self._reactor)
         security.warn_if_insecure()
         self._socket.close()
 

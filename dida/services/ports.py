@@ -8,8 +8,12 @@ import socket
 import sys
 from typing import Any, NoReturn
 
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import LogEvent, Logger, globalLogPublisher
+
 from dida.base.addresses import Address
 from dida.protocols import tls
+from dida.protocols.refusals import LOG_INTERVAL
 from dida.services import security
 
 
@@ -80,3 +84,19 @@ def bound_accepts(port: Any) -> None:
         accept()
 
     port.doRead = accept_some
+
+
+def throttle_accept_errors(port: Any, clock: IReactorTime) -> None:
+    """Make a listening port log at most one failed accept in `LOG_INTERVAL`.
+
+    A process that has no descriptor left would otherwise log three lines for each connection, until its disk is full.
+    """
+    quiet_until = clock.seconds()
+
+    def observe(event: LogEvent) -> None:
+        nonlocal quiet_until
+        if clock.seconds() >= quiet_until:
+            quiet_until = clock.seconds() + LOG_INTERVAL
+            globalLogPublisher(event)
+
+    port._logger = Logger(namespace="twisted.internet.tcp.Port", observer=observe)  # type: ignore[arg-type]

@@ -14,7 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 import pytest_twisted
+from twisted.internet import tcp
+from twisted.internet.protocol import Factory
+from twisted.internet.task import Clock
 from twisted.internet.threads import deferToThread
+from twisted.logger import capturedLogs, formatEvent
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress
@@ -333,3 +337,17 @@ def test_connections_are_accepted_a_few_at_a_time() -> None:
         port.doRead()
     assert port.taken[0] == 1
     assert max(port.taken) == ports.MAX_ACCEPTS
+
+
+def test_a_port_without_descriptors_logs_one_line_a_minute():
+    clock = Clock()
+    port = tcp.Port(0, Factory(), reactor=clock)
+    port.numberAccepts = 1
+    port.socket = Mock(**{"accept.side_effect": OSError(errno.ENFILE, "too many open files")})
+    ports.throttle_accept_errors(port, clock)
+
+    with capturedLogs() as events:
+        for _ in range(90):
+            port.doRead()
+            clock.advance(1)
+    assert [formatEvent(event) for event in events] == ["Could not accept new connection (ENFILE)"] * 2
