@@ -121,6 +121,14 @@ def test_the_reference_has_exactly_the_public_names():
     assert documented - exported == not_starred | of_sql | returned
 
 
+def test_every_public_name_has_a_summary_without_sphinx():
+    page = with_tables(PYTHON.read_text())
+    summaries = dict(re.findall(r"(?m)^\| `(dida\.\S+)` \| (.+\.) \|$", page))
+    assert list(summaries) == re.findall(r"(?m)^\.\. \S+:: (.+)", page)
+    assert summaries["dida.task"] == "Make a function a task, which the workers run."
+    assert summaries["dida.testing.Records"] == "A storage, or the records of a new one."
+
+
 @pytest.mark.parametrize("path", [CLIENT, PACKAGE], ids=lambda path: path.name)
 def test_the_run_options_and_the_typed_imports_are_current(path):
     assert with_tables(path.read_text()) == path.read_text(), "run: python -m tools.doc_tables"

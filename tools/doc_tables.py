@@ -10,6 +10,7 @@ import types
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from inspect import isclass, isfunction, ismodule
+from pkgutil import resolve_name
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import attrs
@@ -403,6 +404,24 @@ def directives(section: str) -> list[str]:
     return lines
 
 
+def name_table(page: str) -> list[str]:
+    """The names that a page's directives describe, for readers without Sphinx."""
+    lines = [row("name", "summary"), "| --- | --- |"]
+    for kind, name in re.findall(r"(?m)^\.\. (\S+):: (.+)", page):
+        about = about_alias(name) if kind == "py:type" else about_of(resolve_name(name))
+        first_sentence = re.split(r"(?<=\.) ", about)[0]
+        lines.append(row(f"`{name}`", first_sentence.replace("``", "`")))
+    return lines
+
+
+def about_alias(name: str) -> str:
+    """The docstring of a type alias, which exists only in the source of its package."""
+    package, _, alias = name.rpartition(".")
+    source = "".join(path.read_text() for path in ROOT.joinpath(*package.split(".")).glob("*.py"))
+    [about] = re.findall(rf'(?m)^{alias} = .+\n"""(.+)"""$', source)
+    return str(about)
+
+
 def public_imports() -> list[str]:
     """The imports through which type checkers and editors see the public names."""
     pairs = sorted((f"dida.{module}".rstrip("."), name) for name, module in dida._MODULES.items())
@@ -431,6 +450,7 @@ def with_tables(text: str) -> str:
             "routes": route_table,
             "run_options": run_option_table,
             "names": lambda: ["```{eval-rst}", *directives(match[3]), "```"],
+            "summaries": lambda: name_table(_TABLE.sub(table, text.replace(match[0], ""))),
             "imports": public_imports,
             "variables": lambda: variable_table(old),
             "transitions": transition_table,

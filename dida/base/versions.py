@@ -20,7 +20,7 @@ _FORM = re.compile(r"([0-9]{1,16})\.([0-9]{1,10})")
 
 @stored_as("dida.versions")
 class Version:
-    """(number, replica); immutable, hashable, ordered: `a > b` if a is newer than b."""
+    """A record's version, made of a number and a replica. It is immutable and hashable, and `a > b` if a is newer."""
 
     __slots__ = ("_key", "number", "replica")
     number: int

@@ -74,7 +74,7 @@ class Storage(AsyncListableStorage):
 
 
 class Run(BaseRun[R], Awaited):
-    """A run."""
+    """A handle for a run, whose methods you await."""
 
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it.

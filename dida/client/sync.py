@@ -85,7 +85,7 @@ class Storage(ListableStorage):
 
 
 class Run(BaseRun[R], driver.Blocking):
-    """A run."""
+    """A handle for a run, with which you wait for its result, inspect it or cancel it."""
 
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Run[R]:
         """Continue a failed, cancelled or parked run, and return it.

@@ -87,7 +87,7 @@ class Options(NodeOptions):
             "operator-timeout",
             None,
             None,
-            f"timeout for one operator, in s, or inf (default: {DEFAULT_TIMEOUT:g}, and none for Django's tasks)",
+            f"timeout for one operator, in s, or inf (default: {DEFAULT_TIMEOUT:g}, and none for tasks)",
             _seconds_or_inf,
         ],
         [
@@ -104,7 +104,9 @@ class Options(NodeOptions):
             "maximum unfinished steps; more go to other workers",
             number(1, 1_000_000, "operators"),
         ],
-        drain_option("finish its work", None, f' (default: {DRAIN:g}, and {LONG_DRAIN:g} with defaults = "0.7")'),
+        drain_option(
+            "finish its work", None, f' (default: {DRAIN:g}, and {LONG_DRAIN:g} with defaults = "0.7" or later)'
+        ),
         [
             "operator-memory",
             None,

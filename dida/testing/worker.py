@@ -45,8 +45,10 @@ Meanwhile = Callable[[MemoryStorage], object] | None
 
 @frozen
 class Crash:
-    """The worker of the step at `position` dies once: right after its storage call number `call` (from 1), or its
-    update number `update` (reads do not count), or else at its end.
+    """The worker of the step at `position` dies once.
+
+    It dies right after its storage call number `call` (from 1), or its update number `update` (reads do not count),
+    or else at its end.
 
     What the step has done by then stays, but its outcome is lost; another worker executes it again.
     """
