@@ -58,6 +58,7 @@ from tools.doc_tables import (
     SHAPES,
     STATUS,
     TELNET,
+    VERB_TABLES,
     cells,
     with_tables,
 )
@@ -84,9 +85,13 @@ def test_the_verbs_in_protocol_md_are_those_of_the_code() -> None:
     tables = {(match[2], match[3]) for match in _TABLE.finditer(text)}
     assert tables == {
         ("types", ""),
-        *(("verbs", n) for n in ("every node", *NODES, "peers")),
+        *(("verbs", n) for n in VERB_TABLES),
         *(("shapes", n) for n in SHAPES),
     }
+
+    listed = [kind for kinds in VERB_TABLES.values() for kind in kinds]
+    for vocabulary in NODES.values():
+        assert [verb for verb, kind in vocabulary.items() if listed.count(kind) != 1] == []
 
 
 def test_the_options_are_those_of_the_code() -> None:

@@ -111,14 +111,32 @@ SHAPES: dict[str, tuple[type[Any], ...]] = {
 }
 
 
-def verbs(table: str) -> list[type[Request]]:
-    """The requests of a table: of every node, of one kind of node beyond that, or between storage nodes."""
-    if table == "every node":
-        return list(NODE)
-    if table == "peers":
-        return [*INTRODUCTIONS, *PEER]
-    peers = {*NODE, *INTRODUCTIONS, *PEER}
-    return [kind for kind in NODES[table].values() if kind not in peers]
+def nodes_serving(kind: type[Request]) -> list[str]:
+    """Return the kinds of node that have this verb."""
+    return [node for node, vocabulary in NODES.items() if kind in vocabulary.values()]
+
+
+def group_verbs() -> dict[str, list[type[Request]]]:
+    """Assign each verb to exactly one table, and return the tables by name."""
+    tables: dict[str, list[type[Request]]] = {"every node": [*NODE], "peers": [*INTRODUCTIONS, *PEER]}
+    listed = {*NODE, *INTRODUCTIONS, *PEER}
+
+    for node, vocabulary in NODES.items():
+        for kind in vocabulary.values():
+            if kind in listed:
+                continue
+            if len(nodes_serving(kind)) > 1:
+                name = "shared"
+            elif kind.permission == messages.Permission.NODE and node in ("storage", "scheduler", "worker"):
+                name = f"{node} internal"
+            else:
+                name = node
+            tables.setdefault(name, []).append(kind)
+            listed.add(kind)
+    return tables
+
+
+VERB_TABLES = group_verbs()
 
 
 def said(hint: Any) -> str:
@@ -212,13 +230,13 @@ UPDATE_FIELDS = common_fields(messages.Update, messages.Write)
 PEER_FIELDS = common_fields(PeerMessage, Heartbeat)
 
 
-def argument_cell(kind: type[Request], table: Iterable[type[Request]]) -> str:
+def argument_cell(kind: type[Request]) -> str:
     """A verb's arguments. It refers to another row for those that it inherits unchanged."""
     arguments = arguments_of(kind)
     if issubclass(kind, PeerMessage):
         return "; ".join(each for each in arguments if each not in PEER_FIELDS)
     parent = kind.__mro__[1]
-    if parent in table:
+    if any(parent in NODES[node].values() for node in nodes_serving(kind)):
         reference, inherited = f"those of `{form_of(parent).usage.split()[0]}`", arguments_of(parent)
     else:
         reference, inherited = "*Update*", UPDATE_FIELDS
@@ -240,14 +258,28 @@ def row(*texts: str) -> str:
 def verb_table(name: str, old: Iterable[str]) -> list[str]:
     """A table of verbs. The last column is written in the page, and kept."""
     texts = {found[0]: found[-1].replace("\\|", "|") for found in map(cells, old) if len(found) > 2}
-    lines = [row("line", "permission", "arguments", "effect and reply"), "| --- " * 4 + "|"]
-    kinds = verbs(name)
+    kinds = VERB_TABLES[name]
+    columns = ["line", "nodes", "permission", "arguments", "effect and reply"]
+    if name != "shared":
+        columns.remove("nodes")
+    if all(kind.permission == messages.Permission.NODE for kind in kinds):
+        columns.remove("permission")
+
+    def verb_row(kind: type[Request], line: str, arguments: str) -> str:
+        content = {
+            "line": line,
+            "nodes": ", ".join(nodes_serving(kind)),
+            "permission": kind.permission,
+            "arguments": arguments,
+            "effect and reply": texts.get(line, ""),
+        }
+        return row(*(content[column] for column in columns))
+
+    lines = [row(*columns), "| --- " * len(columns) + "|"]
     for kind in kinds:
         if kind is PEER[0]:
-            line = "all of the following"
-            lines.append(row(line, kind.permission, "; ".join(PEER_FIELDS), texts.get(line, "")))
-        line = f"`{form_of(kind).usage}`"
-        lines.append(row(line, kind.permission, argument_cell(kind, kinds), texts.get(line, "")))
+            lines.append(verb_row(kind, "all of the following", "; ".join(PEER_FIELDS)))
+        lines.append(verb_row(kind, f"`{form_of(kind).usage}`", argument_cell(kind)))
     return lines
 
 
