@@ -200,6 +200,10 @@ def test_a_client_says_when_it_waits_for_a_run():
         ("0.6", None, None, DRAIN),
         ("0.7", None, Drain(), LONG_DRAIN),
         ("0.7", None, Drain(within=45), 45),
+        ("0.7", 7200, Drain(), 7200),
+        ("0.6", 7200, Drain(), 7200),
+        ("0.7", 45, Drain(), 120),
+        ("0.7", 7200, Drain(within=45), 45),
     ],
 )
 @pytest_twisted.ensureDeferred
