@@ -1,1 +1,1 @@
-"""Measurements of DIDA beside bare Twisted and comparable systems: see docs/reference/performance.md."""
+"""Measurements of DIDA beside bare Twisted and comparable systems: see docs/contributors/benchmarks.md."""

@@ -1,4 +1,4 @@
-"""A system that an earlier release has started is upgraded as docs/reference/upgrading.md says."""
+"""A system that an earlier release has started is upgraded as docs/guide/operations.md says."""
 
 import shutil
 import subprocess
