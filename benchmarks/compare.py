@@ -6,6 +6,7 @@ the machine does. Both systems stay up and take short turns, so that a change in
 The row `leader` has Celery's tasks at saturation with simulated workers, and counts only the scheduler's CPU time.
 The row `packing` is the same with the default retention, once the leader is packing the tasks that have ended.
 AGE in the environment sets the number of tasks that come before its turns.
+The row `map` is `task.map` with one storage node, where the other durable rows have three. It counts the sender too.
 A ratio is new by old: the median over the pairs of turns.
 """
 
@@ -37,8 +38,8 @@ CHAINS = {
     "chain-state": (4, "ReadWriteOperator", 500),
 }
 """Rows of chains of three: storage nodes, operator, number of runs for each second of `--seconds`."""
-DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing": 2000}
-"""Rows of durable runs on three storage nodes, each with its number of runs for each second of `--seconds`."""
+DURABLE = {"jobs": 2000, "flows": 400, "celery": 300, "leader": 2000, "packing": 2000, "map": 2000}
+"""Rows of durable runs, each with its number of runs for each second of `--seconds`."""
 ROWS = (*REQUESTS, *CHAINS, *DURABLE, "calls")
 CELERY_SENDERS = 4
 TASKS_BEFORE_PACKING = int(os.environ.get("AGE", "3000"))
@@ -112,6 +113,11 @@ def durably_loaded(row: str, runs: int) -> Iterator[Callable[[], Turn]]:
             for sent in range(0, TASKS_BEFORE_PACKING, 10_000):  # each call has a deadline
                 simulated.cost(min(10_000, TASKS_BEFORE_PACKING - sent))
             yield lambda: Turn((cost := simulated.cost(runs)).rate, 100 * cost.leader)
+    elif row == "map":
+        from benchmarks import native
+
+        with native.running("dida") as running:
+            yield partial(measure, partial(running.measure, "fan_out", runs), [os.getpid()])
     elif row == "celery":
         with celery_systems.on_dida(celery_systems.Setup(slots=4), "--storage-nodes", "3") as project:
             each = max(1, runs // CELERY_SENDERS)
