@@ -17,6 +17,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
@@ -827,6 +828,11 @@ def test_the_fields_that_the_verdict_reads_are_explained():
         re.findall(r'"(\w+)" (?:not )?in node\b', source)
     )
     assert {"stalls", "stopping", "is_open"} <= read <= set(re.findall(r"`(\w+)`", STATUS.read_text()))
+
+
+def test_the_summary_of_the_package_is_the_first_sentence_of_the_readme():
+    summary = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["description"]
+    assert README.read_text().lower().startswith(f"# dida\n\ndida is {summary.lower()}. ")
 
 
 def test_nothing_installs_dida_by_name():
