@@ -74,9 +74,10 @@ class LinkWatch:
             self._examinations[address] = Deferred.fromCoroutine(self._examine(address))
             self._examinations[address].addBoth(self._forget, address)
 
-    def release(self, address: Address) -> None:
-        """Stop examining an address that is no longer needed after its next round, unless a node lives there."""
+    def release(self, address: Address, link: ReconnectingClient) -> None:
+        """Stop examining an address after its next round, unless a node lives there that `link` does not reach."""
         if address in self._suspects:
+            self._suspects[address].links.add(link)
             self._suspects[address].outage.failed_at = -inf
 
     def on_failure(self, link: ReconnectingClient) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 from dida.base.addresses import Address, NodeAddress
 from dida.client.storage.storage_client import StorageClient
 from dida.protocols.link_watch import LinkWatch
+from dida.protocols.links import ReconnectingClient
 from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire.reach import BrokenLink
 from dida.scheduler.core.demand import has_waiting_work
@@ -32,20 +33,20 @@ class SchedulerLinks:
         self._machine = machine
         self._workers = workers
         self._storage = storage
-        self._missing: set[Address] = set()
-        """The addresses of the workers that did not answer at the last tick."""
+        self._missing: dict[Address, ReconnectingClient] = {}
+        """The links to the workers that did not answer at the last tick."""
         storage.on_failure = self.watch.on_failure
         storage.on_delay = self._on_storage_delay
 
     def tick(self) -> None:
         """Examine the workers that do not answer. A silent one keeps its connection, and with that its steps."""
-        before, self._missing = self._missing, set()
+        before, self._missing = self._missing, {}
         for worker in self._workers:
             if worker.silent or (worker.link.client is None and not worker.left):
                 self.watch.suspect(worker.address)
-                self._missing.add(worker.address)
-        for address in before - self._missing:
-            self.watch.release(address)
+                self._missing[worker.address] = worker.link
+        for address in before.keys() - self._missing.keys():
+            self.watch.release(address, before[address])
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status`."""

@@ -6,13 +6,12 @@ from twisted.internet.task import deferLater
 from twisted.logger import formatEvent, globalLogPublisher
 
 from dida.client.scheduler_client import SchedulerClient
-from dida.protocols import links
 from dida.protocols.wire.durable import ListQueues
 from dida.protocols.wire.live import LEDGER_FORMAT
 from dida.protocols.wire.messages import No, Ok, Ping
 from dida.protocols.wire.reach import TryReach
 from dida.protocols.wire.runs import Cancel, Run
-from tests.support.linked_nodes import Host, LinkedNodes, address_of
+from tests.support.linked_nodes import FaultyEndpoint, Host, LinkedNodes, address_of
 
 pytestmark = pytest.mark.slow
 
@@ -159,19 +158,19 @@ def test_every_node_is_a_witness(system):
         assert system.ask(id, TryReach("no address")).code == "bad-request"
 
 
-def test_a_worker_whose_new_connections_are_slow_is_kept(system, monkeypatch):
-    def slow_endpoint(reactor, host, port, original=links.endpoint, **options):
-        endpoint = original(reactor, host, port, **options)
-        if endpoint.link == ("w1", "sc1"):
-            connect = endpoint.connect
-            endpoint.connect = lambda factory: deferLater(system, 5, connect, factory)
-        return endpoint
+@pytest.mark.parametrize("ends", [("w1", "sc1"), ("sc1", "w1"), ("sc2", "w1"), ("sc1", "s1"), ("w1", "s1")], ids=str)
+def test_a_connected_link_is_not_broken_although_new_connections_are_slow(system, monkeypatch, ends):
+    def connect(endpoint, factory, original=FaultyEndpoint.connect):
+        if endpoint.link == ends:
+            return deferLater(system, 5, original, endpoint, factory)
+        return original(endpoint, factory)
 
-    monkeypatch.setattr(links, "endpoint", slow_endpoint)
-    for connection in list(system.ports[address_of("sc1")].connections):
+    monkeypatch.setattr(FaultyEndpoint, "connect", connect)
+    for connection in list(system.ports[address_of(ends[1])].connections):
         connection.transport.abortConnection()
     system.run(25)
     assert system.nodes["sc1"].workers.there == {"w1", "w2"}
+    assert (system.health().reasons, system.health().notes) == ((), ())
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
