@@ -466,6 +466,29 @@ def test_inputs_that_have_been_sent_make_room_for_more(monkeypatch):
     assert list(length.map(["x" * 20] * 3)) == [20] * 3
 
 
+def test_a_map_finds_a_progress_bar_behind_a_proxy(dida_client):
+    class Proxy:
+        def __getattr__(self, name):
+            if name != "iterable":
+                raise AttributeError(name)
+            return iter([2, 3])
+
+        def __iter__(self):
+            return self.iterable
+
+        def __len__(self):
+            raise NotImplementedError
+
+    assert list(square.map(Proxy())) == [4, 9]
+
+
+def test_a_map_takes_a_list_whose_attributes_raise_any_error(dida_client):
+    class Row(list):
+        __getattr__ = list.__getitem__
+
+    assert list(square.map(Row([2, 3]))) == [4, 9]
+
+
 class DottedDict(dict):
     __getattr__ = dict.__getitem__
 

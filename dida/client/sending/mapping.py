@@ -18,7 +18,6 @@ from collections.abc import (
 from contextlib import closing
 from contextvars import copy_context
 from functools import partial
-from inspect import getattr_static
 from threading import Lock, Timer, current_thread
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from weakref import finalize
@@ -175,13 +174,20 @@ def results_class(method: str, iterables: Sequence[Any]) -> type[_Map]:
     return Results if method == "map" else AsyncResults
 
 
+def _is_progress_bar(items: object) -> bool:
+    if isinstance(items, Mapping):  # its `__getattr__` might add an item
+        return False
+    try:
+        return hasattr(items, "iterable")  # what tqdm wraps
+    except Exception:  # noqa: BLE001 - a `__getattr__` might raise anything
+        return False
+
+
 def _has_length(items: object) -> bool:
     """Only a progress bar is asked, which is `Sized` even around a generator. Others may query or consume to count."""
     if not isinstance(items, Sized):
         return False
-    try:
-        getattr_static(items, "iterable")  # what tqdm wraps; a `__getattr__` might raise anything, or add an item
-    except AttributeError:
+    if not _is_progress_bar(items):
         return True
     try:
         len(items)
