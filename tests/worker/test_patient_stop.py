@@ -204,6 +204,7 @@ def test_a_client_says_when_it_waits_for_a_run():
         ("0.6", 7200, Drain(), 7200),
         ("0.7", 45, Drain(), 120),
         ("0.7", 7200, Drain(within=45), 45),
+        ("0.7", 7200, Drain(within=120), 120),
     ],
 )
 @pytest_twisted.ensureDeferred

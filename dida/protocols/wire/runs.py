@@ -325,9 +325,14 @@ class FindBlobs(Request, frozen=True):
 class Drain(Request, frozen=True):
     usage: ClassVar[str] = "drain"
     about: ClassVar[str] = "finish the accepted steps, accept no more, then shut down; {within: seconds}"
-    within: Seconds = 120.0
-    """Time after which unfinished steps are left to other workers, in seconds."""
+    within: Seconds | None = None
+    """Time after which unfinished steps are left to other workers, in seconds. Without it, the worker chooses."""
     permission: ClassVar[Permission] = Permission.ADMIN
+
+    @property
+    def seconds(self) -> float:
+        """The least time that every step gets."""
+        return 120.0 if self.within is None else self.within
 
 
 class ListOperators(Request, frozen=True):

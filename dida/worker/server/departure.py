@@ -172,10 +172,10 @@ class Draining:
         self._waiting.append(answer)
         if not self.begun:
             self.begun = True
-            self._within = request.within
+            self._within = request.seconds
             self._began = self._reactor.seconds()
-            self._ends = self._began + request.within
-            self._late = self._reactor.callLater(request.within, self._on_late)
+            self._ends = self._began + request.seconds
+            self._late = self._reactor.callLater(request.seconds, self._on_late)
             _log.info("draining: {count} active steps", count=self._in_hand())
             if self._awaits_tasks():
                 limit = "" if self.finishes_all else f" for up to {LONG_DRAIN:g} s"
@@ -187,8 +187,8 @@ class Draining:
         if self.finishes_all and self._late is not None and not self._deadlocked:
             self._late.cancel()
             self._on_late(has_waited=True)
-        elif ends and self._late is not None and self._late.getTime() > self._reactor.seconds() + request.within:
-            self._late.reset(request.within)
+        elif ends and self._late is not None and self._late.getTime() > self._reactor.seconds() + request.seconds:
+            self._late.reset(request.seconds)
             self._ends = self._late.getTime()
         if ends:
             return answer
