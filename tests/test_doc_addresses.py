@@ -11,8 +11,10 @@ from tools.doc_tables import DOCS
 
 SITE = runpy.run_path(str(DOCS / "conf.py"))
 PUBLISHED = {
-    "contributors": "architecture chains decisions disks extend ledger protocol replication testing",
-    "daemons": "console how-it-works index keep-records operator-classes puppetmaster start-by-hand telnet tls",
+    "contributors": "architecture benchmarks chains decisions disks extend index ledger protocol replication testing",
+    "daemons": """
+        console experiments how-it-works index keep-records operator-classes puppetmaster start-by-hand telnet tls
+        """,
     "explanation": """
         alternatives architecture chains concepts control decisions disks ledger performance reliability replication
         security test-results
@@ -36,7 +38,7 @@ PUBLISHED = {
         """,
     "tutorial": "puppetmaster telnet web-shop",
 }
-"""The pages of all releases up to 0.10.0, by folder."""
+"""The pages of all releases up to 0.11.0, by folder."""
 
 
 def test_a_published_page_exists_or_redirects():

@@ -19,8 +19,8 @@ from tools.harness.nodes import ROOT, free_port, until
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 Release = namedtuple("Release", "commit version format")
-PREVIOUS = Release("4cc3a09e", "0.9.0", 7)
-OLDER = Release("3f2452b8", "0.8.0", 7)
+PREVIOUS = Release("b201ddc5", "0.10.0", 7)
+OLDER = Release("4cc3a09e", "0.9.0", 7)
 """The release before the previous one, from which test_aged_upgrade.py does not start."""
 OLDEST = Release("2460b0fb", "0.6.0", 6)
 PROJECT = ROOT / "tests/support/upgrade"
