@@ -223,3 +223,12 @@ kept = Spool().write("last")
 """
     done = subprocess.run([sys.executable, "-W", "error", "-c", program], capture_output=True, text=True, timeout=200)
     assert (done.stdout, done.stderr) == ("last\n", "")
+
+
+def test_without_room_a_map_says_nothing_while_it_is_far_from_being_held_up(dida_client, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(map_notices, "log_warning", warnings.append)
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 500_000)
+    monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=0))
+    assert list(late.map(DELAYS)) == [text_for(each, 10_000) for each in DELAYS]
+    assert warnings == []

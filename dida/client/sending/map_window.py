@@ -114,7 +114,7 @@ class MapWindow:
         self._unread_size = 0
         self._failures = FetchedFailures(name)
         self._spool = Spool()
-        self._has_spool_failed = False
+        self._has_logged_no_spool = False
         self._count = 0
         self._has_input = True
         self._read_at = self._reads_until = -inf
@@ -366,9 +366,10 @@ class MapWindow:
         try:
             item.spooled = self._spool.write([item.output, fields])
         except OSError as problem:
-            if not self._has_spool_failed:
+            may_be_held_up_soon = self._unread_size >= MAX_UNREAD_SIZE // 2
+            if may_be_held_up_soon and not self._has_logged_no_spool:
                 log_no_spool(self._name, problem)
-            self._has_spool_failed = True
+                self._has_logged_no_spool = True
             return False
         item.output = item.run.outcome = None
         return True
