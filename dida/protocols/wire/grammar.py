@@ -72,6 +72,7 @@ SURROGATES = "half a surrogate pair: text that can't be encoded as UTF-8"
 _WORDLESS = re.compile(rb"(?:#([\x21-\x7e]{1,64}) )?([a-z-]+) (?=\{)")
 """A verb with an object and no words, as between nodes."""
 
+_LEDGER_COMMIT = re.compile(rb"(#\S+ )?ledger-commit ")
 _CR = ord("\r")
 """`in` finds a number in a short line several times faster than it finds a bytes object."""
 
@@ -82,7 +83,7 @@ class LineBuffer:
     """Bytes to lines, whatever pieces the bytes come in.
 
     It holds no more than one unfinished line of `limit` bytes. When a line is longer, `overlong` is True, and that line
-    and all that follows is dropped.
+    and all that follows is dropped. A `ledger-commit` may always have `MAX_LINE` bytes.
     """
 
     def __init__(self, limit: int) -> None:
@@ -114,14 +115,20 @@ class LineBuffer:
                 lines = [line.removesuffix(b"\r") for line in lines]
             if len(whole) > self.limit:
                 for place, line in enumerate(lines):
-                    if len(line) > self.limit:
+                    if self._is_too_long(line):
                         self.overlong = True
                         return lines[:place]
         self._begun += data
-        if len(self._begun) > self.limit and len(self._begun.removesuffix(b"\r")) > self.limit:
+        if len(self._begun) > self.limit and self._is_too_long(self._begun.removesuffix(b"\r")):
             self.overlong = True
             self._begun.clear()
         return lines
+
+    def _is_too_long(self, line: bytes | bytearray) -> bool:
+        # A scheduler sizes its commits for the default limit, and would repeat a refused one for ever.
+        if len(line) <= MAX_LINE and _LEDGER_COMMIT.match(line):
+            return False
+        return len(line) > self.limit
 
 
 def _say(value: Any) -> Any:

@@ -500,3 +500,21 @@ def test_a_line_with_many_quoted_words_is_not_read_again_for_each(monkeypatch, w
     line = f'verb {word * 100}"{"x" * 10_000}" last'.encode()
     assert len(grammar._split(line)[1]) == 103
     assert sum(lengths) < 2 * len(line)
+
+
+@pytest.mark.parametrize("piece", [700, 2**21])
+@pytest.mark.parametrize(
+    ("start", "size", "is_taken"),
+    [
+        (b"#7 ledger-commit ", grammar.MAX_LINE, True),
+        (b"ledger-commit ", 5000, True),
+        (b"#7 ledger-commit ", grammar.MAX_LINE + 1, False),
+        (b"#7 commit ", 1025, False),
+        (b"write ledger-commit ", 1025, False),
+    ],
+)
+def test_a_lowered_limit_does_not_apply_to_the_commits_of_the_ledger(start, size, is_taken, piece):
+    buffer, line = grammar.LineBuffer(1024), start.ljust(size, b"x")
+    data = line + b"\r\n"
+    lines = [each for at in range(0, len(data), piece) for each in buffer.take(data[at : at + piece])]
+    assert (lines == [line], buffer.overlong) == (is_taken, not is_taken)
