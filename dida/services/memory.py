@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from math import ceil
 from pathlib import Path
 
+from dida.base.cgroups import CGROUPS, OWN_GROUPS, groups, limits
 from dida.errors import UserError
 
 MIB = 2**20
@@ -19,8 +19,6 @@ BUFFERS = 8 * MIB
 SHARE_OF_OWN = 0.75
 """Largest share of the limit that a node's own memory counts for: so a small limit leaves room for some records."""
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
-_CGROUPS = "/sys/fs/cgroup"
-_OWN_GROUPS = "/proc/self/cgroup"
 
 
 def memory_size(text: str) -> int:
@@ -38,40 +36,16 @@ def half_of_memory() -> int:
     return min([machine, *limits()]) // 2
 
 
-def cores(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> int:
+def cores(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
     """Return the number of cores that this process may use, within the quotas of its control groups."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    for group in (Path(root), *_groups("cpu", root, of_process)):
+    for group in (Path(root), *groups("cpu", root, of_process)):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):
                 quota, period = (int(word) for name in names for word in (group / name).read_bytes().split())
                 if quota > 0:  # without a quota it is "max" or -1
                     count = min(count, ceil(quota / period))
     return count
-
-
-def limits(root: str = _CGROUPS, of_process: str = _OWN_GROUPS) -> Iterator[int]:
-    """Return the memory limits of this process's control groups, of version 2 or 1."""
-    for group in _groups("memory", root, of_process):
-        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-            with suppress(OSError, ValueError):  # without a limit it is "max"
-                yield int((group / name).read_bytes())
-
-
-def _groups(controller: str, root: str, of_process: str) -> Iterator[Path]:
-    """Yield the directories of this process's control group and its ancestors. In a container, some do not exist."""
-    try:
-        lines = Path(of_process).read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if controllers and controller not in controllers.split(","):
-            continue
-        top = Path(root, controller) if controllers else Path(root)
-        parts = path.strip("/").split("/")
-        for depth in range(len(parts) + 1):
-            yield top.joinpath(*parts[:depth])
 
 
 def own_memory(most: int) -> int:

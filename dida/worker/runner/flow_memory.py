@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable
 from math import inf
 
+from dida.base import cgroups
 from dida.worker.runner.process.table import resident_memory
 
 MAX_RESIDENT_BYTES = 256 * 2**20
@@ -22,7 +23,9 @@ class FlowMemory:
 
     def __init__(self, now: Callable[[], float], max_memory: int) -> None:
         self._now = now
-        self._bound = MAX_RESIDENT_BYTES
+        # Several runners and nodes share a small machine or container, so each stops at an eighth of its memory.
+        machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        self._bound = min(MAX_RESIDENT_BYTES, min([machine, *cgroups.limits()]) // 8)
         if max_memory:
             # Extra flows must not get the runner replaced, since all its flows would then replay.
             self._bound = min(self._bound, max_memory // 2)

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from twisted.internet.task import Clock
 
+from dida.base import cgroups
 from dida.functions.flows.sessions import MAX_FLOWS
 from dida.protocols.wire.flows import Turn, Turned
 from dida.worker.runner import flow_memory
@@ -21,6 +22,7 @@ MIB = 2**20
 def resident(monkeypatch):
     measure = Mock(return_value=MIB)
     monkeypatch.setattr(flow_memory, "resident_memory", measure)
+    monkeypatch.setattr(cgroups, "limits", list)
     return measure
 
 
@@ -31,6 +33,13 @@ def resident(monkeypatch):
 def test_memory_must_be_known_and_below_both_bounds(resident, limit, used, has_room):
     resident.return_value = used * MIB
     assert FlowMemory(Clock().seconds, limit * MIB).has_room() == has_room
+
+
+@pytest.mark.parametrize(("container", "used", "has_room"), [(256, 60, False), (1024, 127, True), (1024, 128, False)])
+def test_a_runner_leaves_most_of_a_small_container_free(resident, monkeypatch, container, used, has_room):
+    monkeypatch.setattr(cgroups, "limits", lambda: [container * MIB])
+    resident.return_value = used * MIB
+    assert FlowMemory(Clock().seconds, 0).has_room() == has_room
 
 
 def test_turns_in_quick_succession_share_a_measurement(resident):
