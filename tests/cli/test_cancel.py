@@ -16,7 +16,7 @@ from dida.protocols.wire.runs import EPILOGUE, CallInfo, Cancel
 from dida.scheduler.ledger.leading.views import Views
 from dida.scheduler.runs.run_view import summary
 from tests.support.ledgers import StoredLedger
-from tests.system.test_at_the_limits import Daemons
+from tests.support.release_daemons import Daemons
 from tools.harness.nodes import ROOT, until
 
 TAGS = {"batch": "b"}
