@@ -30,7 +30,7 @@ from dida.protocols.replication.views import Ballot, Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Timestamp
 from dida.storage.disk.folder import sync_folder
-from dida.storage.disk.log import Found, Rot, path_of, read, segments, survey
+from dida.storage.disk.log import Found, Rot, Survey, path_of, read, segments, survey, truncate
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import (
     Began,
@@ -250,6 +250,8 @@ class Checkpoint:
         if self._ends_in_copy(upto):
             return False
         found = read(self._folder, self.position, upto)
+        if upto not in segments(self._folder):  # the node's next life has dropped an unfinished copy
+            return False
         entries = list(entries_of(found.content + found.beyond, self._folder))
         del found
         keys, names = self._touched(entries)
@@ -391,8 +393,11 @@ def loaded(file: Path, config: Config, me: Member, now: float) -> Iterator[Check
         yield checkpoint
 
 
-def recover(folder: Path, config: Config, me: Member, now: float) -> tuple[Recovered, Found]:
+def recover(folder: Path, config: Config, me: Member, now: float, is_starting: bool = False) -> tuple[Recovered, Found]:
     """Return the former life of the node that has written into a folder, and how its log ends.
+
+    `is_starting`: the caller is that node, so an unfinished snapshot is removed from the end of the log. A losing node
+    that has no room for its backup exits before the last part, and each further start would otherwise add a snapshot.
 
     Raises Rot if something is damaged that was synced; OSError or sqlite3.Error if the system does not let it be read.
     """
@@ -402,7 +407,25 @@ def recover(folder: Path, config: Config, me: Member, now: float) -> tuple[Recov
         for part in chain(log.synced(), [found.beyond]):
             for entry in entries_of(part, folder):
                 checkpoint.recovery.take(entry)
+
+        if is_starting and checkpoint.recovery.has_unfinished_copy:
+            _drop_unfinished_copy(log)
+            log = survey(folder, checkpoint.position)
+            found = Found(beyond=log.beyond(), mark=log.mark, end=log.end)
     return checkpoint.recovery.end(), found
+
+
+def _drop_unfinished_copy(log: Survey) -> None:
+    """Remove the parts of a snapshot that nothing else follows. Without the last one, a replay ignores them."""
+    position = None
+    for frame in log.newest_first():
+        if not all(isinstance(entry, Copied) and not entry.view for entry in entries_of(frame.content, log.folder)):
+            break
+        if frame.content:
+            position = frame.position
+
+    if position is not None:
+        truncate(log.folder, position)
 
 
 def take_in(folder: Path, upto: int) -> None:

@@ -149,6 +149,12 @@ class Survey(NamedTuple):
         found = frames(path_of(self.folder, start).read_bytes(), start, start)
         return b"".join(frame.content for frame in found if since <= frame.position < upto)
 
+    def newest_first(self) -> Iterator[Frame]:
+        """Yield the frames that count, from the end of the log."""
+        for start, end in reversed(self.ends.items()):
+            found = frames(path_of(self.folder, start).read_bytes(), start, start)
+            yield from reversed([frame for frame in found if frame.position < end])
+
     def synced(self) -> Iterator[bytes]:
         """Yield what each segment has below the mark."""
         return (self.content(start, upto=self.mark) for start in self.ends)
@@ -204,6 +210,24 @@ def read(folder: Path, since: int = 0, upto: int | None = None) -> Found:
     """Return all that `survey` finds at once. Raises Rot."""
     found = survey(folder, since, upto)
     return Found(b"".join(found.synced()), found.beyond(), found.mark, found.end)
+
+
+def truncate(folder: Path, position: int) -> None:
+    """Remove the frame at `position` and all later ones from a log that nobody writes to. Raises OSError.
+
+    It works from the end, so a crash leaves the log as it was at some earlier time.
+    """
+    (folder / NEWEST).unlink(missing_ok=True)
+    sync_folder(folder)
+
+    starts = segments(folder)
+    while starts[-1] > position:
+        path_of(folder, starts.pop()).unlink()
+        sync_folder(folder)
+
+    with open(path_of(folder, starts[-1]), "r+b", opener=private) as last:
+        last.truncate(position - starts[-1])
+        sync_file(last.fileno())
 
 
 class Log:

@@ -58,7 +58,7 @@ from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.base.durable import FOREVER, Durable, says_nothing
 from dida.storage.replication.base.entries import Began, Complete, Noted
-from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW, Answer, FlushRequested, Left, Output
+from dida.storage.replication.base.outputs import CHANGING, OTHER_VIEW, Answer, Discarded, FlushRequested, Left, Output
 from dida.storage.replication.base.streams import replica_of
 from dida.storage.replication.clients.directory import Directory
 from dida.storage.replication.clients.requests import Requests
@@ -581,7 +581,12 @@ class Replica:
             disk.complete = self.context.view_name
             disk.put(Complete(disk.complete))
         persist = disk.end_turn(self.state.log.have, self.state.value_ts)
-        return [persist, *out] if persist is not None else out
+        if persist is None:
+            return out
+        if self.context.view is None:
+            # If the backup fails, the snapshot must stay unfinished in the log, so that the next start can drop it.
+            return sorted([persist, *out], key=lambda output: not isinstance(output, Discarded))
+        return [persist, *out]
 
     def flush(self, now: float) -> list[Output]:
         """Send what was gathered for other storage nodes; `FlushRequested` has asked for it."""

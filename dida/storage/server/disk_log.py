@@ -43,7 +43,7 @@ from dida.storage.disk.folder import (
     write_synced,
 )
 from dida.storage.disk.log import SEGMENT, Found, Rot, backlog, segments
-from dida.storage.disk.needed_room import check_room, require_room
+from dida.storage.disk.needed_room import describe_shortage
 from dida.storage.disk.writer import FAILED, HEADER, ignored_signals
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import GATHER, SYNCED_AT_ONCE
@@ -135,7 +135,7 @@ class DiskLog:
     def recover(self, config: Config, me: Member, now: float) -> Recovered:
         """Return the node's former life. Raises Rot, OSError or sqlite3.Error if what was synced can't be read."""
         self._day = config.day
-        recovered, self._found = recover(self._folder.path, config, me, now)
+        recovered, self._found = recover(self._folder.path, config, me, now, is_starting=True)
         return recovered
 
     def start(self) -> None:
@@ -170,10 +170,10 @@ class DiskLog:
     def fail_to_save(self, problem: str, needed_bytes: int = 0) -> None:
         """End this process before it enters a view that would replace updates of which it has saved no copy.
 
-        If the disk lacks `needed_bytes`, the node does not start again until they are free.
+        If the disk lacks `needed_bytes`, the message says so.
         """
         remedy = "They are still in its data directory"
-        if needed_bytes and (shortage := require_room(self.path, needed_bytes)):
+        if needed_bytes and (shortage := describe_shortage(self.path, needed_bytes)):
             remedy += f", and {shortage}"
         remedy += ": make room there, and start it again"
         self.fail(f"it cannot save the updates that its group lacks ({problem}). {remedy}")
@@ -374,7 +374,6 @@ def open_log(
     folder = _open_folder(path, me, config, shards.label(me.replica), replaces)
     log = DiskLog(reactor, folder, delay, longest)
     try:
-        check_room(folder.path)
         return log, log.recover(config, me, reactor.seconds())
     except UserError:
         folder.close()

@@ -1,18 +1,24 @@
-"""A losing node that has no room for its backup says how much it needs, and writes nothing until that is free."""
+"""A losing node that has no room for its backup says how much it needs, and its attempts do not add up."""
 
 import os
 import re
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from twisted.internet.task import Clock
 
 from dida.base.placement import Shards
-from dida.errors import UserError
+from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Write
 from dida.storage.disk import archive
+from dida.storage.disk.checkpoint import recover, take_in
+from dida.storage.disk.log import Log, read, segments
 from dida.storage.disk.writer import FAILED
 from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Began, Copied, Promised
+from dida.storage.replication.base.outputs import Discarded, Persist
+from dida.storage.replication.state.snapshot import parts_of
 from dida.storage.server import disk_log
 from tests.storage.server.test_bad_disks import ME, machine  # noqa: F401
 from tests.storage.server.test_discarded import Diskless, full_disk  # noqa: F401
@@ -46,42 +52,93 @@ def start(machine, tmp_path, monkeypatch):  # noqa: F811
     def open_and_close():
         log, _ = disk_log.open_log(Clock(), str(tmp_path), ME, Config(), Shards({1}, 1), 0.0, 10.0)
         log._folder.close()
+        return log._found
 
     return open_and_close
 
 
 def mebibytes(text):
-    return int(re.search(r"needs (\d+) MiB free", text)[1])
+    return int(re.search(r"needs up to (\d+) MiB free", text)[1])
 
 
-def test_starts_change_nothing_until_the_named_room_is_free(lose, start, space, tmp_path):
-    needed = mebibytes(lose())
-    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
-    space.f_bavail = needed - 1
-    for _ in range(2):
-        with pytest.raises(UserError, match=f"needs {needed} MiB free .* has {needed - 1} MiB"):
-            start()
-    assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
+@pytest.fixture
+def attempt(start, tmp_path):
+    """Start, and log some entries in small segments."""
 
-    space.f_bavail = needed
+    def write(*entries):
+        log = Log(tmp_path, start(), segment=25_000)
+        for entry in (Began(ME.component, 10), *entries):
+            log.write(grammar.encode_lines([entry]))
+            log.sync()
+            log.write(b"")
+        log.close()
+
+    return write
+
+
+@pytest.fixture
+def parts():
+    """The entries of a snapshot that lacks its last part."""
+    node = Diskless().node
+    node.cmd_write(Write("key", "v" * 10_000))
+    part = max(parts_of(node.replica.state, 0.0), key=lambda each: len(grammar.encode_object(each)))
+    return [Copied(part, (), number == 0, "") for number in range(10)]
+
+
+def test_a_node_may_start_with_less_room_than_it_named(lose, start):
+    assert mebibytes(lose()) > 0
     start()
-    space.f_bavail = 0
+
+
+def test_each_start_frees_the_snapshot_of_the_attempt_before_it(attempt, parts, start, tmp_path):
+    for _ in range(3):
+        attempt(*parts)
     start()
+    assert sum(file.stat().st_size for file in tmp_path.glob("log-*")) < 2000
 
 
-def test_the_refusal_says_how_to_start_anyway(lose, start):
-    lose()
-    with pytest.raises(UserError) as refusal:
-        start()
-    os.unlink(re.search(r"delete (\S+)", str(refusal.value))[1])
+def test_an_entry_between_the_parts_is_kept(attempt, parts, tmp_path):
+    attempt(*parts[:5], Promised(7, "2:life"), *parts[5:])
+    attempt()
+    assert recover(tmp_path, Config(), ME, 0.0)[0].promised.number == 7
+
+
+def test_a_whole_snapshot_before_the_unfinished_one_is_kept(attempt, parts, tmp_path):
+    *earlier, last = parts_of(Diskless().node.replica.state, 0.0)
+    attempt(*(Copied(part, (), False, "") for part in earlier), Copied(last, (), False, "view"), *parts)
+    attempt()
+    assert recover(tmp_path, Config(), ME, 0.0)[0].copied == "view"
+
+
+def test_reading_a_directory_frees_nothing(attempt, parts, tmp_path):
+    attempt(*parts)
+    before = read(tmp_path)
+    recover(tmp_path, Config(), ME, 0.0)
+    assert read(tmp_path) == before
+
+
+def test_a_late_checkpoint_of_the_former_life_does_not_pass_the_new_end(attempt, parts, start, tmp_path):
+    attempt(Promised(7, "2:life"), *parts)
+    upto = segments(tmp_path)[-1]
     start()
+    take_in(tmp_path, upto)
+    assert recover(tmp_path, Config(), ME, 0.0)[0].promised.number == 7
 
 
-def test_a_failure_with_enough_room_prevents_no_start(lose, start, space):
+@pytest.mark.parametrize("steps", range(4))
+def test_a_crash_while_the_snapshot_is_freed_loses_nothing(steps, attempt, parts, start, tmp_path, monkeypatch):
+    attempt(Promised(7, "2:life"), *parts)
+    with monkeypatch.context() as patch:
+        patch.setattr("dida.storage.disk.log.sync_folder", Mock(side_effect=[*[None] * steps, SystemExit]))
+        with pytest.raises(SystemExit):
+            recover(tmp_path, Config(), ME, 0.0, is_starting=True)
+    attempt()
+    assert recover(tmp_path, Config(), ME, 0.0)[0].promised.number == 7
+
+
+def test_a_failure_with_enough_room_names_no_amount(lose, space):
     space.f_bavail = 700
     assert "MiB" not in lose()
-    space.f_bavail = 0
-    start()
 
 
 def test_the_room_includes_a_reserve_that_has_been_used(lose, tmp_path):
@@ -109,3 +166,12 @@ def test_the_room_includes_the_snapshot_and_checkpoint_of_a_larger_group(lose, t
     monkeypatch.setattr(archive, "sizes_of", lambda state, now: small if state is lost else large)
     (tmp_path / "reserve").touch()
     assert mebibytes(lose(lost)) == 30
+
+
+def test_the_backup_comes_before_the_last_part_is_logged(machine):  # noqa: F811
+    machine.serve()
+    replica = machine.node.replica
+    replica.context.view = None
+    replica.context.disk.put(Copied({}, (), False, "view"))
+    outputs = replica._persisted([Discarded(replica.state)])
+    assert [type(output) for output in outputs] == [Discarded, Persist]

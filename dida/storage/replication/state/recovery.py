@@ -88,6 +88,11 @@ class Recovery:
         """True while there is a copy of others' state, or a part of it, that no view has begun with."""
         return self._coming is not None or self._copy is not None or self.recovered.copy is not None
 
+    @property
+    def has_unfinished_copy(self) -> bool:
+        """True if the latest life has logged a snapshot without its last part."""
+        return self._coming is not None
+
     def go_on(self) -> None:
         """Go on in the recovered view."""
         view = self.recovered.view
