@@ -409,23 +409,27 @@ def recover(folder: Path, config: Config, me: Member, now: float, is_starting: b
                 checkpoint.recovery.take(entry)
 
         if is_starting and checkpoint.recovery.has_unfinished_copy:
-            _drop_unfinished_copy(log)
-            log = survey(folder, checkpoint.position)
+            log = _drop_unfinished_copy(log, checkpoint.position)
             found = Found(beyond=log.beyond(), mark=log.mark, end=log.end)
     return checkpoint.recovery.end(), found
 
 
-def _drop_unfinished_copy(log: Survey) -> None:
-    """Remove the parts of a snapshot that nothing else follows. Without the last one, a replay ignores them."""
-    position = None
+def _drop_unfinished_copy(log: Survey, since: int) -> Survey:
+    """Remove the parts of a snapshot that nothing else follows, which a replay ignores. Return what is left."""
+    first = None
     for frame in log.newest_first():
         if not all(isinstance(entry, Copied) and not entry.view for entry in entries_of(frame.content, log.folder)):
             break
         if frame.content:
-            position = frame.position
+            first = frame
 
-    if position is not None:
-        truncate(log.folder, position)
+    if first is None:
+        return log
+
+    truncate(log.folder, first.position)
+    left = survey(log.folder, since)
+    # With a lower mark the node would log entries again that a late checkpoint of its former life may take in.
+    return left._replace(mark=max(left.mark, first.mark))
 
 
 def take_in(folder: Path, upto: int) -> None:
