@@ -225,9 +225,9 @@ def truncate(folder: Path, position: int) -> None:
         path_of(folder, starts.pop()).unlink()
         sync_folder(folder)
 
-    with open(path_of(folder, starts[-1]), "r+b", opener=private) as last:
-        last.truncate(position - starts[-1])
-        sync_file(last.fileno())
+    with open(path_of(folder, starts[-1]), "r+b", opener=private) as segment:
+        segment.truncate(position - starts[-1])
+        sync_file(segment.fileno())
 
 
 class Log:
