@@ -342,6 +342,8 @@ class Detection:
             peer = member.component
             theirs = rank(peer)
             goes_before = theirs < mine or (theirs == mine and member.replica < number)
+            if peer not in self._listens and member.url in self.reach.unreached and self._is_hub_waiting(now):
+                continue  # its silence counts only once the hub follows this node's change
             if goes_before and not self.is_gone(peer, now) and self._silence(peer, now) <= timeout:
                 return False
         return True
@@ -436,10 +438,30 @@ class Detection:
             self._look_for_hub(now)
         if not self.links.is_idle:
             self._review_links(now)
-        for incarnation in (*self._listens, *self.gone):  # only a heartbeat can show that a refusal was no death
+        # Only a heartbeat can show that a refusal was no death.
+        for incarnation in (*self._listens, *self.gone, *self._in_doubt(now)):
             member = self.context.member(incarnation)
             if member is not None and now - self._beat.get(incarnation, -FOREVER) >= self.context.config.ping_interval:
                 self._heartbeat(member, now)
+
+    def _in_doubt(self, now: float) -> list[str]:
+        """Return the members of a large view that get heartbeats although this node does not judge their silence.
+
+        One that has failed a request is asked until it answers, so that separate failures do not add up to an outage.
+        """
+        if not self.follows:
+            return []
+        if self._is_hub_waiting(now):
+            return [member.component for member in self.context.others()]
+        if failing := self.reach.failing:
+            return [member.component for member in self.context.others() if member.url in failing]
+        return []
+
+    def _is_hub_waiting(self, now: float) -> bool:
+        """Return True if the hub has asked to stop a while ago. The member that should take over may be gone."""
+        if self._hub is None or not self.follows:
+            return False
+        return now - self.context.stops.get(self._hub.component, now) > self.context.config.ping_timeout
 
     def next_due(self, now: float) -> float:
         """Return when a heartbeat is next due, a silent member becomes a suspect, or the lease ends."""

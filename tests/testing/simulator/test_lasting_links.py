@@ -45,3 +45,14 @@ def test_a_voter_with_a_broken_link_is_not_taken_in_again_and_again():
 @pytest.mark.slow
 def test_a_member_takes_over_from_a_leader_whose_stop_cannot_reach_it():
     assert Simulation(2700610).run() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [4686232848091, 4686232848097], ids=["stopping hub", "first view"])
+def test_nobody_waits_for_a_lower_node_that_cannot_lead(seed):
+    assert Simulation(seed).run() == []
+
+
+@pytest.mark.slow
+def test_one_failed_request_and_a_later_restart_are_no_broken_link():
+    assert Simulation(4686232848037).run() == []

@@ -10,7 +10,7 @@ All this outlives views and incarnations. Otherwise a node that has left for a b
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 
 from attrs import Factory, define
@@ -46,6 +46,11 @@ class Reach:
     """The part of `unreached` whose nodes are alive."""
     _outages: dict[str, _Outage] = Factory(dict)
     _answered_at: dict[str, float] = Factory(dict)
+
+    @property
+    def failing(self) -> Collection[str]:
+        """The addresses that have not answered since a request to them failed."""
+        return self._outages.keys()
 
     def on_reply(self, url: str, now: float) -> bool:
         """Note that an address has answered, however late. Return True if it was unreached."""

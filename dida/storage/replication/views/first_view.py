@@ -80,6 +80,8 @@ class FirstView:
             self._outranked = now
         elif not config.majority:  # the node with the newer view may only be restarting
             waited = min(waited, now - self._outranked)
+        if config.majority:
+            others = [each for each in others if not self._leads_in_vain(each, others)]
         if self._recovered_view is None:
             return self._new_group(others, waited, fenced)
         requests = [self.joining.request(), *others]
@@ -102,6 +104,22 @@ class FirstView:
         if any(each.counts is not None for each in others):
             others = _contenders([self.joining.request(), *others])
         return any(mine is None or view.rank > mine.rank for view in _views_of(others))
+
+    def _leads_in_vain(self, other: Join, others: Sequence[Join]) -> bool:
+        """Return True if this node would wait for another to lead, which reports that it reaches no quorum.
+
+        It then counts as absent. That is safe under `majority`, since its requests might as well have been lost.
+        """
+        view = self._recovered_view
+        if not other.unreached or other.member.replica > self.context.me.replica:
+            return False
+
+        reached = [each for each in (self.joining.request(), *others) if each.member.url not in other.unreached]
+        if view is None:
+            has_state = other.recovered is not None or other.has_unloaded_state
+            return not has_state and not is_quorum(votes_of(each.member for each in reached), self.voters())
+        witnesses = [each.member for each in _witnesses_of(view, reached)]
+        return bool(_holders_of(view, [other])) and not _has_quorum(view, reached, witnesses)
 
     # --- a new group ----------------------------------------------------------------------------
 

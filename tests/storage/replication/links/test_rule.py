@@ -189,3 +189,29 @@ def test_a_new_hub_leaves_if_the_members_that_it_reaches_are_no_quorum():
     trial.break_links()
     cluster.start(s1)
     assert settles(trial)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["drop", "refuse", "drop>"])
+@pytest.mark.parametrize("store", ["memory", "disk"])
+def test_a_group_starts_although_its_lowest_node_reaches_no_quorum(store, kind):
+    trial, cluster, nodes = group(f"6 majority {store} {kind} 1-4,1-5,1-6")
+    for node in nodes:
+        cluster.crash(node)
+    trial.break_links()
+    for node in nodes:
+        cluster.start(node)
+    cluster.run(cluster.now + cluster.config.start_deadline + 5)
+    trial.probes.prepare(nodes[1])
+    trial.wait(1)
+    assert trial.probes.round()
+
+
+@pytest.mark.parametrize("membership", ["available", "majority"])
+def test_a_member_leads_if_the_hub_stops_and_the_next_in_line_is_silent(membership):
+    trial, cluster, (s1, *_) = group(f"6 {membership} memory drop 2-1,2-3,2-4,2-5,2-6")
+    trial.break_links()
+    cluster.stop(s1, 100.0)
+    trial.wait(20)
+    assert s1.replica is None
+    assert trial.probes.round()
