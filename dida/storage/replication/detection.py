@@ -314,7 +314,8 @@ class Detection:
             living = (m for m in behind if m.component not in suspects and m.component not in dead)
             witnesses = list(islice(living, WITNESSES if large else None))
             agreed = all(suspicion.silent.get(m.component, 0) >= least for m in witnesses) or self.links.shuns(member)
-            if silence[peer] > config.ping_timeout and (agreed or silence[peer] > self._longest_silence(member)):
+            is_overdue = silence[peer] > self._longest_silence(member, len(suspects))
+            if silence[peer] > config.ping_timeout and (agreed or is_overdue):
                 dead.add(peer)
             elif now - suspicion.asked >= SUSPECT_AGAIN:
                 suspicion.asked = now
@@ -322,17 +323,25 @@ class Detection:
                     self.context.send(witness, Suspect(**self.context.stamp(), component=peer))
         return dead
 
-    def _longest_silence(self, member: Member) -> float:
+    def _longest_silence(self, member: Member, suspects: int) -> float:
         """Return the seconds after which a silent member is removed although others hear it.
 
-        Under `majority`, the lower of two that miss each other acts first. The loser of two rival changes would report
-        the records that only its own view has committed as lost.
+        The lower of two that miss each other acts first. Under `majority`, the loser of two rival changes would report
+        the records that only its own view has committed as lost. Under `available`, they would make two sides.
         """
-        config = self.context.config
-        seconds = 4 * config.ping_timeout
-        if config.majority and member.replica < self.context.me.replica:
-            seconds += 2 * config.ping_interval
-        return seconds
+        config, me = self.context.config, self.context.me
+        seconds, head_start = 4 * config.ping_timeout, 2 * config.ping_interval
+        if config.majority:
+            return seconds + head_start if member.replica < me.replica else seconds
+        if suspects > 1:  # a rival that misses only this node keeps more members
+            return seconds + 2 * head_start
+        if member != self.context.others()[0]:
+            return seconds
+
+        # Both rivals shift their time, since the other may have a release that does not.
+        if member.replica < me.replica:
+            return seconds + head_start
+        return seconds - min(head_start, config.ping_timeout)
 
     def leads(self, now: float) -> bool:
         """Return True if this node is the lowest member that is not suspected, of those that are most to stay."""
@@ -413,6 +422,8 @@ class Detection:
             self.links.review(heard, self.context.me, now)
         elif self._hub not in heard:  # without their hub, all listen to all
             self.links.review(heard, None, now)
+        elif self._is_hub_waiting(now) and self._hub.url in self.reach.unreached:  # no `flush` can halt it
+            self.links.review(heard, self.context.me, now)
         elif self.links.needs_earlier_voters:  # the hub's own report may show that it has to leave
             self.links.review(dict.fromkeys(self.unsuspected(now), heard[self._hub]), self._hub, now)
         else:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dida.storage.replication.detection import Detection
 from tools.broken_links.cases import Case
 from tools.broken_links.trial import Trial
 
@@ -215,3 +216,32 @@ def test_a_member_leads_if_the_hub_stops_and_the_next_in_line_is_silent(membersh
     trial.wait(20)
     assert s1.replica is None
     assert trial.probes.round()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("link", ["1-2", "2-1", "3-1"])
+@pytest.mark.parametrize("kind", ["lose>", "drop>"])
+@pytest.mark.parametrize("membership", ["available", "majority"])
+def test_a_large_view_goes_on_if_its_hub_stops_as_one_of_its_links_breaks(membership, kind, link):
+    trial, cluster, (s1, *_) = group(f"6 {membership} memory {kind} {link}")
+    trial.break_links()
+    cluster.stop(s1, 100.0)
+    assert settles(trial)
+
+
+@pytest.mark.parametrize("earlier_release", [None, "s1", "s2"])
+@pytest.mark.parametrize("size", [3, 5])
+def test_the_two_lowest_members_do_not_remove_each_other_at_once(size, earlier_release, monkeypatch):
+    def longest_silence(detection, *arguments, original=Detection._longest_silence):
+        if detection.context.me.id == earlier_release:
+            return 4 * detection.context.config.ping_timeout
+        return original(detection, *arguments)
+
+    monkeypatch.setattr(Detection, "_longest_silence", longest_silence)
+    trial, cluster, (s1, s2, *_) = group(f"{size} available memory drop 1-2")
+    trial.break_links()
+    trial.wait(0.1)
+    for node, other in ((s1, s2), (s2, s1)):  # under load, both hear each other until the same moment
+        node.replica.detection.hear(other.replica.context.incarnation, cluster.time(node))
+    trial.wait(12)
+    assert (len(cluster.views), set(trial.serving().values()), trial.saved_files) == (2, {"2@1:1"}, 0)
