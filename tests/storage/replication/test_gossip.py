@@ -757,3 +757,16 @@ def test_a_commit_of_the_ledger_is_gossiped_only_if_it_stays_unconfirmed():
     for tick in range(12, 30):
         made.tick(0.02 * tick)
     assert len(sent(made)) == 1
+
+
+def test_a_stream_that_only_a_rival_view_has_ended_counts_with_its_later_updates():
+    made, stream = state(), commit_stream(THERE)
+    accept(made, update(stream, 1))
+    made.install_view({stream: 1}, (), [HERE, THIRD], [HERE, THIRD], 0.0)
+    made.install_view({stream: 1}, (), [HERE, THERE], [HERE], 0.0)
+    accept(made, update(stream, 2))
+    made.prepared.by_key["a"] = prepared(THERE, update(stream, 0, key="a", number=1, id="s:7"), None, 7)
+
+    found = (PreparedId(THERE, 7, 1),)
+    assert made.stands_at({stream: 3}, found)
+    assert not made.stands_at({stream: 2}, found)

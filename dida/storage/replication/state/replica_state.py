@@ -442,7 +442,8 @@ class ReplicaState:
         """Return True if the log, together with the prepared records that are `found`, has exactly `base`.
 
         Two simultaneous changes of one view may both be installed. The first, which nobody serves, may have ended
-        streams that are still alive in the second. Their records are here nevertheless, so they count.
+        streams that are still alive in the second. Their records are here nevertheless, so they count. Once the
+        second is installed, such a stream grows again, so the log has its true length.
         """
         if not set(self.prepared.ids()).issuperset(found):
             return False
@@ -450,7 +451,7 @@ class ReplicaState:
         final_counts = self.stream_ends.final_counts
         streams = [commit_stream(each.home) for each in found]
         ended = {stream: final_counts[stream] for stream in streams if stream in final_counts}
-        have = with_found({**self.log.have, **ended}, found)
+        have = with_found({**ended, **self.log.have}, found)
         cut = {s: n for s, n in base.items() if s not in have and final_counts.get(s) == n}
         return {**have, **cut} == base
 
