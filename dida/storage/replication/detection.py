@@ -38,6 +38,8 @@ WITNESSES = 3
 """Members of a large view that are asked about a suspect; in a small view all are."""
 ASK_AGAIN = 0.05
 """Time after which a member of a large view asks again for the lease that it lacks, in seconds."""
+SUCCESSION_TIMEOUTS = 7
+"""The timeouts that the next in line gets to replace a stopping hub. That suffices to remove a silent member too."""
 STALL = 0.4
 """Time between two ticks that makes a node doubt itself, not the others, in seconds."""
 FOREVER = float("inf")
@@ -351,7 +353,8 @@ class Detection:
             peer = member.component
             theirs = rank(peer)
             goes_before = theirs < mine or (theirs == mine and member.replica < number)
-            if peer not in self._listens and member.url in self.reach.unreached and self._is_hub_waiting(now):
+            is_missing = peer not in self._listens and member.url in self.reach.unreached
+            if is_missing and self._is_hub_waiting(now, SUCCESSION_TIMEOUTS):
                 continue  # its silence counts only once the hub follows this node's change
             if goes_before and not self.is_gone(peer, now) and self._silence(peer, now) <= timeout:
                 return False
@@ -468,11 +471,11 @@ class Detection:
             return [member.component for member in self.context.others() if member.url in failing]
         return []
 
-    def _is_hub_waiting(self, now: float) -> bool:
-        """Return True if the hub has asked to stop a while ago. The member that should take over may be gone."""
+    def _is_hub_waiting(self, now: float, timeouts: int = 1) -> bool:
+        """Return True if the hub has asked to stop that many timeouts ago. Its successor may be gone."""
         if self._hub is None or not self.follows:
             return False
-        return now - self.context.stops.get(self._hub.component, now) > self.context.config.ping_timeout
+        return now - self.context.stops.get(self._hub.component, now) > timeouts * self.context.config.ping_timeout
 
     def next_due(self, now: float) -> float:
         """Return when a heartbeat is next due, a silent member becomes a suspect, or the lease ends."""

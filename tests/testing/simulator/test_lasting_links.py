@@ -56,3 +56,8 @@ def test_nobody_waits_for_a_lower_node_that_cannot_lead(seed):
 @pytest.mark.slow
 def test_one_failed_request_and_a_later_restart_are_no_broken_link():
     assert Simulation(4686232848037).run() == []
+
+
+@pytest.mark.slow
+def test_the_last_of_a_stopping_group_hands_over_although_it_cannot_reach_one_that_has_restarted():
+    assert Simulation(4686232849366).run() == []

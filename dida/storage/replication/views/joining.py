@@ -437,6 +437,7 @@ class Joining:
         if member.url in reach.unreached - reach.broken and now - self._probed >= JOIN_AGAIN:
             self.probe_at_once()  # it may only have been down
         is_barred = self.detection.links.bars(member, request.unreached, self.detection.heard_members(now))
+        is_barred |= member.url in reach.broken  # even a leader that is leaving must reach it
         # A returning voter may be needed for a quorum, but it can vote only if this node reaches it.
         is_voter = returns and former_self is not None and member.url not in reach.broken
         must_wait = (request.full or is_barred or self._is_too_slow(request, view)) and not is_voter

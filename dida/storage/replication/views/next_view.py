@@ -51,6 +51,8 @@ class NextView:
             return None  # it takes writes until its lease ends, and a stopped view would refuse their gossip
         if self.context.leaves and self.context.disk is not None:
             back = {m.vote for m in returning}
+            if ready:  # one that runs behind a broken link is back too, although it cannot join
+                back |= {m.vote for m in view.members if m.url in self.detection.reach.broken}
             missing = [m for m in view.members if m not in living and m.vote not in back]
             if missing and not (ready and all(map(self.leaving.stays, missing))):
                 return None  # what it has is on its disk: after a restart all go on from this view, or from a later one

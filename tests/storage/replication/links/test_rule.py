@@ -213,7 +213,7 @@ def test_a_member_leads_if_the_hub_stops_and_the_next_in_line_is_silent(membersh
     trial, cluster, (s1, *_) = group(f"6 {membership} memory drop 2-1,2-3,2-4,2-5,2-6")
     trial.break_links()
     cluster.stop(s1, 100.0)
-    trial.wait(20)
+    trial.wait(25)  # by default, it would give up after 30 seconds
     assert s1.replica is None
     assert trial.probes.round()
 
@@ -231,7 +231,7 @@ def test_a_large_view_goes_on_if_its_hub_stops_as_one_of_its_links_breaks(member
 
 @pytest.mark.parametrize("earlier_release", [None, "s1", "s2"])
 @pytest.mark.parametrize("size", [3, 5])
-def test_the_two_lowest_members_do_not_remove_each_other_at_once(size, earlier_release, monkeypatch):
+def test_a_dropped_link_between_the_two_lowest_members_makes_no_second_side(size, earlier_release, monkeypatch):
     def longest_silence(detection, *arguments, original=Detection._longest_silence):
         if detection.context.me.id == earlier_release:
             return 4 * detection.context.config.ping_timeout
