@@ -56,7 +56,7 @@ def test_a_peer_that_cannot_connect_back_is_unreached_whenever_its_refusals_come
 def test_only_the_connection_of_a_broken_link_is_replaced(node):
     node.ask(LATE, 10)
     assert not node.link.client.close.called
-    for _ in range(3):
+    for _ in range(4):
         node.reach.on_sign_of_life(URL, node.clock.seconds())
         node.ask(LATE)
     assert node.link.client.close.called

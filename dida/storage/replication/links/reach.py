@@ -32,6 +32,8 @@ class _Outage:
     alive_since: float = -inf
     """When the latest uninterrupted series of signs of life began."""
     alive_at: float = -inf
+    longest_silence: float = 0.0
+    """The most seconds between two signs of that series. The node may have been down for that long."""
 
 
 @define
@@ -78,10 +80,13 @@ class Reach:
             return
         if at - outage.alive_at > self._longest_gap:
             outage.alive_since = at
+            outage.longest_silence = 0.0
+        outage.longest_silence = max(outage.longest_silence, at - max(outage.alive_at, outage.alive_since))
         outage.alive_at = at
+        alive_for = at - outage.alive_since - outage.longest_silence
 
         # A node that has just been started or resumed answers within this time.
-        is_overdue = at - outage.alive_since >= self.context.reply_time + 2 * RETRY_INTERVAL
+        is_overdue = alive_for >= self.context.reply_time + 2 * RETRY_INTERVAL
         if is_overdue and url in self.unreached and url not in self.broken:
             self.broken.add(url)
             self.context.note(f"{self._link_to(url)} is broken: that node is running, but {url} does not answer here")
@@ -101,6 +106,7 @@ class Reach:
         self._outages = {url: outage for url, outage in self._outages.items() if url in self.unreached}
         for outage in self._outages.values():
             outage.last_failure = outage.alive_since = now
+            outage.longest_silence = 0.0
 
     def tick(self, now: float) -> None:
         """Forget the addresses to which nothing is sent any more, and the links to nodes that have stopped."""
