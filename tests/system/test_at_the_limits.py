@@ -66,6 +66,7 @@ result = sum(map(succeeds, oldest))
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("code", "small_disk"), [("0.9.0", "1g")], indirect=True)
 def test_an_upgrade_on_a_small_disk_keeps_every_result_until_a_lower_limit_frees_it(daemons, small_disk, tmp_path):
     (tmp_path / "site/sitecustomize.py").unlink()  # this program runs at the real limits
