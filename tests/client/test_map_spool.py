@@ -232,3 +232,13 @@ def test_without_room_a_map_says_nothing_while_it_is_far_from_being_held_up(dida
     monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=0))
     assert list(late.map(DELAYS)) == [text_for(each, 10_000) for each in DELAYS]
     assert warnings == []
+
+
+def test_without_room_a_map_that_said_nothing_at_first_warns_before_it_is_held_up(dida_client, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(map_notices, "log_warning", warnings.append)
+    monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 150_000)
+    monkeypatch.setattr(spool, "disk_usage", lambda path: SimpleNamespace(free=0))
+    assert list(late.map(DELAYS)) == [text_for(each, 10_000) for each in DELAYS]
+    [warning] = warnings
+    assert "TMPDIR" in warning

@@ -73,3 +73,10 @@ def test_a_worker_that_finishes_all_steps_has_time_to_report_even_without_a_drai
     answer = draining.begin(Drain(within=0), ends=True)
     clock.advance(1)
     assert not answer.called
+
+
+@pytest.mark.parametrize(("within", "seconds"), [(0, 0), (45, 45), (None, 120)])
+def test_only_a_drain_that_names_no_time_gets_the_default(within, seconds):
+    draining = Draining(Clock(), "w1", None, lambda: False, lambda: 1, lambda: None)
+    draining.begin(Drain(within=within))
+    assert draining.time_left == seconds

@@ -1,5 +1,6 @@
 """A runner keeps further flows only while its measured memory allows that."""
 
+import os
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -38,6 +39,16 @@ def test_memory_must_be_known_and_below_both_bounds(resident, limit, used, has_r
 @pytest.mark.parametrize(("container", "used", "has_room"), [(256, 60, False), (1024, 127, True), (1024, 128, False)])
 def test_a_runner_leaves_most_of_a_small_container_free(resident, monkeypatch, container, used, has_room):
     monkeypatch.setattr(cgroups, "limits", lambda: [container * MIB])
+    resident.return_value = used * MIB
+    assert FlowMemory(Clock().seconds, 0).has_room() == has_room
+
+
+@pytest.mark.parametrize("limits", [[], [2**63 - 4096]], ids=["no limit", "no limit in cgroup v1"])
+@pytest.mark.parametrize(("used", "has_room"), [(127, True), (128, False)])
+def test_a_runner_leaves_most_of_a_small_machine_free(resident, monkeypatch, limits, used, has_room):
+    machine = {"SC_PHYS_PAGES": 1024, "SC_PAGE_SIZE": MIB}
+    monkeypatch.setattr(os, "sysconf", lambda name, original=os.sysconf: machine.get(name) or original(name))
+    monkeypatch.setattr(cgroups, "limits", lambda: limits)
     resident.return_value = used * MIB
     assert FlowMemory(Clock().seconds, 0).has_room() == has_room
 

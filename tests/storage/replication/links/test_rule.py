@@ -2,7 +2,9 @@
 
 import pytest
 
+from dida.protocols.replication.views import Join
 from dida.storage.replication.detection import Detection
+from tests.support.lone_replica import in_view, member, view_of
 from tools.broken_links.cases import Case
 from tools.broken_links.trial import Trial
 
@@ -245,3 +247,57 @@ def test_a_dropped_link_between_the_two_lowest_members_makes_no_second_side(size
         node.replica.detection.hear(other.replica.context.incarnation, cluster.time(node))
     trial.wait(12)
     assert (len(cluster.views), set(trial.serving().values()), trial.saved_files) == (2, {"2@1:1"}, 0)
+
+
+def test_a_member_that_misses_two_waits_for_a_rival_that_misses_only_it():
+    """The rival's view keeps more members, and two changes at once would make two sides."""
+
+    def first_removal(number, heard):
+        replica = in_view(number, view_of("12345"))
+        for step in range(200):
+            now = step / 8
+            for other in heard:
+                replica.detection.hear(f"{other}:1", now)
+            if replica.detection.dead(now):
+                return now
+        return None
+
+    assert first_removal(2, heard="345") < first_removal(1, heard="45")
+
+
+def last_of_a_stopping_group():
+    """Return s1, which is stopping. The other two have stopped before it."""
+    replica = in_view(1, view_of("123"))
+    replica.context.complete = True
+    replica.membership.leaving.begin(30.0, 0.0)
+    for other in ("2:1", "3:1"):
+        replica.context.stops[other] = replica.detection.gone[other] = 0.0
+    return replica
+
+
+def restart(replica, number):
+    """Let the second life of a member ask to join, with the view on its disk."""
+    me = member(number, 2)
+    request = Join(cluster="dida", sender=me.component, member=me, recovered=replica.context.view, complete=True)
+    replica.joining.on_join(request, 5.0)
+
+
+def break_link(replica, number):
+    replica.detection.reach.unreached.add(member(number).url)
+    replica.detection.reach.broken.add(member(number).url)
+
+
+def test_a_stopping_leader_takes_in_no_node_behind_a_broken_link():
+    replica = last_of_a_stopping_group()
+    break_link(replica, 3)
+    restart(replica, 2)
+    restart(replica, 3)
+    assert [joiner.member.id for joiner in replica.joining.joiners] == ["s2"]
+
+
+def test_the_last_of_a_stopping_group_does_not_wait_for_a_node_that_runs_behind_a_broken_link():
+    replica = last_of_a_stopping_group()
+    restart(replica, 2)
+    assert replica.membership.next_view.members(False, 5.0) is None
+    break_link(replica, 3)
+    assert member(2, 2) in (replica.membership.next_view.members(False, 5.0) or ())

@@ -190,3 +190,12 @@ def test_a_stale_node_names_the_newest_one_as_the_one_to_force():
     replica = started(member(1, 2), recovered=view_of("123"), majority=True)
     assert chosen(replica, 5.0, asks(3, view_of("23", 6))) == ""
     assert "dida data force on s3" in replica.context.notes[-1]
+
+
+@pytest.mark.parametrize(
+    ("state", "members"), [({}, "23"), ({"recovered": view_of("1")}, ""), ({"has_unloaded_state": True}, "")]
+)
+def test_a_lower_node_that_reaches_no_quorum_is_passed_over_only_if_it_has_no_records(state, members):
+    replica = started(member(2, 2), majority=True, begin=True)
+    lowest = asks(1, unreached=(member(2).url, member(3).url), **state)
+    assert chosen(replica, 1000.0, lowest, asks(3)) == members
