@@ -15,7 +15,7 @@ from dida.client.outcomes import Started
 from dida.client.requests.batches import Awaiter
 from dida.client.requests.conversation import Conversation
 from dida.client.requests.run_calls import RELAY_TIMEOUT
-from dida.client.sending import map_window
+from dida.client.sending import map_window, mapping
 from dida.errors import NO_SUCH_RUN, BadRequest, IdInUse, NoSuchRun, TimedOut, Unavailable
 from dida.protocols.lines import ok
 from dida.protocols.wire.batches import AwaitRuns
@@ -428,7 +428,8 @@ def test_no_more_is_sent_while_too_much_is_unread(dida_client, monkeypatch):
 
 def test_as_many_items_as_the_concurrency_are_sent_however_much_is_unread(dida_client, monkeypatch):
     monkeypatch.setattr(map_window, "MAX_UNREAD_SIZE", 1)
-    monkeypatch.setattr(map_window, "READING_TIME", 0.0)
+    for module in (map_window, mapping):
+        monkeypatch.setattr(module, "READING_TIME", 0.0)
     results = late_text.map([1000] + [0] * 20, concurrency=4)
     assert len(next(results)) == 10_000
     assert len(dida_client.runs().runs) == 4

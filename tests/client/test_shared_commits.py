@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 import dida
 from dida.cli.main import main
+from dida.client.sending import map_window, mapping
 from dida.errors import UnknownVerb
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.scheduler.core.effects import Wait
@@ -65,7 +66,8 @@ def test_runs_that_have_ended_or_gone_since_the_listing_are_told_apart(dida_clie
 
 @pytest.mark.parametrize(("unknown", "expected"), [((), (1, 0)), (("retry-runs",), (1, 10))])
 def test_retrying(dida_client, requests, monkeypatch, unknown, expected):
-    monkeypatch.setattr("dida.client.sending.map_window.READING_TIME", 60)
+    for module in (map_window, mapping):
+        monkeypatch.setattr(module, "READING_TIME", 60)
     requests.unknown = unknown
     keyed = check.options(key="k")
     list(keyed.map("x" * 10, return_exceptions=True))
