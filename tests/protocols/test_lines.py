@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import pytest
 import pytest_twisted
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -19,6 +19,7 @@ from dida.base.permissions import Permission
 from dida.protocols import lines
 from dida.protocols.lines import LineServerFactory, ok
 from dida.protocols.wire.messages import Request, vocabulary
+from dida.protocols.wire.telnet import IAC
 from tests.support.desk import Desk, Listener, Nod, Wire, turn
 from tools.harness.netcat import Netcat
 
@@ -160,13 +161,16 @@ def test_every_place_to_cut(end: str) -> None:
 
 
 @given(st.lists(st.binary(max_size=30), max_size=10))
+@example([b"\xff\xfa"])  # an open subnegotiation
+@example([b"x\xff", b"\xfd"])  # a DO without its option, whose answer is not UTF-8
 def test_no_bytes_disturb_a_connection(chunks: list[bytes]) -> None:
     """Whatever bytes come, the connection answers and stays, and the next proper request is served."""
     server = Server(max_line=1000)
     for chunk in chunks:
         server.connection.dataReceived(chunk)
-    server.connection.dataReceived(b"\n")
-    server.wire.lines()
+    is_telnet = any(IAC in chunk for chunk in chunks)
+    server.connection.dataReceived(b"\r\n" if is_telnet else b"\n")  # inside a telnet command, a bare LF is data
+    server.wire.clear()
     if not server.wire.closed:  # "quit" may have been among them
         assert server.say("read k") == [READ("k")]
 
