@@ -112,7 +112,7 @@ PURE = (
     "protocols.replication",
 )
 """The packages and modules of `dida` that only compute."""
-NOT_PURE = ("console.puppetmaster", "console.stdio", "console.terminal")
+NOT_PURE = ("console.puppetmaster", "console.stdio", "console.terminal", "testing.simulator.checkpoints")
 
 
 def is_core(module: str) -> bool:

@@ -202,7 +202,7 @@ class Checkpoint:
         state.value_ts, state.transactions = rest.value_ts, rest.transactions
         state.stream_ends = StreamEnds(rest.cuts)
         state.tombstones.skip_numbers(rest.highest_deleted, rest.highest_deleted_row, rest.version_floor)
-        state.held.add(rest.held)
+        state.held.review(state.held.add(rest.held), state.value_ts)  # the store is still empty, so nothing is applied
         state.prepared.replace_all(rest.prepared)
 
     def load_all(self) -> None:

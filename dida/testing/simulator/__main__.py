@@ -87,6 +87,8 @@ def play(seeds: Sequence[int], given: Mapping[str, str]) -> Played:
         played.messages += sum(cluster.messages for cluster in simulation.clusters)
         played.fast += simulation.cluster.fast
         played.operations.update(f"{event.verb} {event.outcome}" for event in simulation.clients.history)
+        played.faults["seeds with starts from checkpoints"] += simulation.checkpoints.count > 0
+        played.faults["snapshots compared"] += simulation.transfers.count
         for faults in simulation.faults:
             played.faults.update(faults.happened)
             played.hits.update(faults.hits)

@@ -8,6 +8,7 @@ from random import Random
 
 from dida.protocols.replication.quorums import is_quorum
 from dida.protocols.replication.views import votes_of
+from dida.testing.simulator.links import ONE_WAY
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node, name_of
 from dida.testing.simulator.plan import NEVER, SOON, Armed, Plan
@@ -305,6 +306,8 @@ class Faults:
             return
         if self._would_fork(node):
             self.cluster.at(0.1, lambda: self._halt_one(node))
+        elif self.plan.links and self.plan.link_fault in ONE_WAY:
+            self.cluster.stop(node, SHORT_DRAIN)  # its ends hear each other, but their `stop` is not answered
         else:
             self.cluster.stop(node, self._drain)
 

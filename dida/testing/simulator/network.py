@@ -27,7 +27,7 @@ from dida.base.placement import Shards
 from dida.protocols.replication.keys import stored_key
 from dida.protocols.replication.messages import PEER
 from dida.protocols.replication.peers import PeerMessage
-from dida.protocols.replication.views import Member, View
+from dida.protocols.replication.views import Load, Member, View
 from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Fence, Ok, Read, Reply, Request, Write, verb_of, vocabulary
 from dida.storage.replication.base.config import Config
@@ -46,12 +46,13 @@ from dida.storage.replication.base.outputs import (
 from dida.storage.replication.base.ticks import TICK
 from dida.storage.replication.records.executed import answered
 from dida.storage.replication.replica import Replica
-from dida.storage.replication.state.recovery import replay
+from dida.storage.replication.state.recovery import Recovered, replay
 from dida.storage.replication.state.replica_state import write_answer
 from dida.testing.simulator.events import Events
 from dida.testing.simulator.last_copies import LastCopies
 from dida.testing.simulator.links import BrokenLinks
 from dida.testing.simulator.node import FIRST_PORT, Node, incarnation_name, name_of
+from dida.testing.simulator.transfers import Transfers
 
 MEAN_TURN = 0.001
 """Mean time that a node spends on arriving messages before it sends what it has gathered, in seconds of virtual
@@ -91,6 +92,10 @@ class _Ask:
     send: Send
 
 
+def _replay_whole_log(node: Node, config: Config, me: Member, now: float) -> Recovered:
+    return replay(node.disk, config, me, now)
+
+
 class Cluster(Events):
     """Replicas, the network between them, and the events to come."""
 
@@ -116,6 +121,10 @@ class Cluster(Events):
         self.on_reply: Callable[[Any, Reply, Node], None] = lambda token, reply, node: None
         self.on_output: Callable[[Node, Output], None] | None = None
         """Called for each output of a node, just before it takes effect."""
+        self.transfers: Transfers | None = None
+        """Compares each snapshot with its giver, if it is set before the nodes start."""
+        self.recover: Callable[[Node, Config, Member, float], Recovered] = _replay_whole_log
+        """Returns what a starting node reads from its disk."""
         self.on_start: Callable[[Node], None] = lambda node: None
         self.on_crash: Callable[[Node], None] = lambda node: None
         self.on_left: Callable[[Node, bool], None] = lambda node, kept: None
@@ -168,10 +177,12 @@ class Cluster(Events):
         recovered, config = None, evolve(self.config, day=-node.skew)
         if self.disks and not node.is_diskless:
             member = replace(member, folder=node.folder, lazy=self.network.lazy)
-            recovered = replay(node.disk, config, member, self.time(node))
+            recovered = self.recover(node, config, member, self.time(node))
             node.promised = node.bound
         named = self.named if node.named is None else node.named
         node.replica = Replica(config, member, named, self.time(node), recovered=recovered)
+        if self.transfers is not None:
+            self.transfers.observe(node.replica)
         self.on_start(node)
         self.say(f"{node.name} STARTS as {member.component}")
         self._tick(node, node.timer)
@@ -511,6 +522,8 @@ class Cluster(Events):
         def accept(replica: Replica) -> list[Output]:
             self._replies[token] = (source, number)
             outputs = replica.on_peer(token, message, self.time(target))
+            if self.transfers is not None and isinstance(message, Load):
+                self.transfers.on_part(replica, message)
             if replica.state.held.records:  # rarely, and not for long: the next tick would see little of it
                 self.check(target)
             return outputs

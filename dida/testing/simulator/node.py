@@ -48,6 +48,8 @@ class Node:
     """When its process was started."""
     disk: list[Entry] = Factory(list)
     """The entries that were written here, if it has a disk."""
+    write_ends: list[int] = Factory(list)
+    """How many entries there were after each write. A segment of the log can end only there."""
     forgotten: list[Entry] = Factory(list)
     """The entries that were lost with the power or with a disk."""
     slowness: float = 0.0
@@ -92,6 +94,7 @@ class Node:
             if isinstance(entry, Entered):
                 self.entered.setdefault(entry.view.name, len(self.disk))
             self.disk.append(entry)
+        self.write_ends.append(len(self.disk))
 
     def has_entered(self, view: str) -> bool:
         """Return True if the disk has the view of that name for certain."""
@@ -102,6 +105,7 @@ class Node:
         kept = rng.randint(self.synced, len(self.disk))
         self.forgotten += self.disk[kept:]
         del self.disk[kept:]
+        self.write_ends = [*(end for end in self.write_ends if end < kept), kept]
         self.synced = len(self.disk)
         self.entered = {view: before for view, before in self.entered.items() if before < self.synced}
 
@@ -109,6 +113,7 @@ class Node:
         """Put an empty disk in place of the one that was there."""
         self.forgotten += self.disk
         self.disk = []
+        self.write_ends = []
         self.entered = {}
         self.synced = self.must = 0
         self.disks += 1

@@ -114,6 +114,8 @@ class Plan:
     full: float = _fault("until the disk of a node is full for a while")
     slow: float = _fault("until the disk of a node becomes slow, or quick again")
     deletes: bool = _option("some records are created, replaced and deleted, again and again: yes or no")
+    rewrites: int = _option("number of records that are deleted, and written again by plain writes", 0, 1000)
+    checkpoints: int = _option("most checkpoints from which a node with a disk starts (0: it replays its log)", 0, 100)
     tellers: int = _option("number of clients that run multi-key transactions", 0, 100)
     """The first transaction switches the group to one coordinator."""
     durable: int = _option("number of durable runs, with a leader and a standby, in place of --runs", 0, 1000)
@@ -238,6 +240,8 @@ class Plan:
             full=NEVER,
             slow=NEVER,
             deletes=False,
+            rewrites=0,
+            checkpoints=0,
             tellers=0,
             durable=0,
             tasks=0,
@@ -266,6 +270,14 @@ class Plan:
         if plan.forks or plan.session_ttl < 100 or not rng.choice([0, 5]):
             return plan._with_disks(rng)
         return evolve(plan, runs=5, shards=2 if plan.replicas <= 5 and rng.random() < 0.4 else 1)._with_disks(rng)
+
+    def with_checkpoints_and_rewrites(self, rng: Random) -> Plan:
+        """Return the plan with starts from checkpoints, and perhaps with records that are deleted and written again.
+
+        A tombstone is kept for as long as a session, so all plans whose sessions expire get such records.
+        """
+        has_rewrites = self.session_ttl < NEVER or rng.random() < 0.1
+        return evolve(self, checkpoints=4, rewrites=30 if has_rewrites else 0)
 
     def with_stranding(self) -> Plan:
         """Return a plan whose only fault strands a node. A crash would excuse a loss that nobody reports."""

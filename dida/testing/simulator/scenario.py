@@ -21,6 +21,7 @@ from dida.base.timestamps import covers, merged
 from dida.protocols.wire.messages import Reply
 from dida.storage.replication.replica import Replica
 from dida.testing.simulator.bank import Bank
+from dida.testing.simulator.checkpoints import CheckpointStarts
 from dida.testing.simulator.clients import Clients
 from dida.testing.simulator.durable import DurableRuns
 from dida.testing.simulator.events import Storm
@@ -33,10 +34,12 @@ from dida.testing.simulator.outages import Outages
 from dida.testing.simulator.plan import NEVER, OBSTACLES, Plan
 from dida.testing.simulator.probes import PROBE
 from dida.testing.simulator.refusals import StorageRefusals
+from dida.testing.simulator.rewriters import REWRITE, Rewriters
 from dida.testing.simulator.runs import SimulatedRuns
 from dida.testing.simulator.servers import Admins
 from dida.testing.simulator.slowness import ABSENCE
 from dida.testing.simulator.start_orders import StartOrders
+from dida.testing.simulator.transfers import Transfers
 from dida.testing.simulator.verdict import Verdict, check_note, goes_on, invariants, quiet
 
 START_WITHIN = 10.0
@@ -72,6 +75,8 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     is_rare = rare.random() < RARE_SHARE
     if plan.but(given).rare if "rare" in given else is_rare:
         plan = plan.with_rare_options(rare)
+    if not given:
+        plan = plan.with_checkpoints_and_rewrites(Random(f"{seed} rewriters"))
     strands = not given and plan.forks and Random(f"{seed} strand").random() < STRANDED_SHARE
     if strands or plan.but(given).strand:
         return plan.with_stranding().but(given)
@@ -126,6 +131,10 @@ class Simulation:
         dice, fast = Random(f"{seed} clients"), Random(f"{seed} fast path")
         self.clients = Clients(self.cluster, self.plan, dice, fast, self.wrong)
         self.bank = Bank(self.cluster, self.plan, Random(f"{seed} bank"))
+        rewritten = self.bank.keys("again", self.plan.rewrites)
+        self.rewriters = Rewriters(self.cluster, rewritten, Random(f"{seed} rewrites"))
+        self.checkpoints = CheckpointStarts(Random(f"{seed} checkpoints"), self.plan.checkpoints, self.wrong)
+        self.transfers = Transfers(self.wrong)
         self.faults = [Faults(self.cluster, self.plan, Random(f"{seed} faults"))]
         self.faults += [Faults(each, self.plan, Random(f"{seed} faults {each.shard}")) for each in beside]
         self.admins = Admins(self.faults[0], Random(f"{seed} servers"))
@@ -146,6 +155,9 @@ class Simulation:
         self._refusals = [StorageRefusals(cluster) for cluster in self.clusters]
         for cluster, refusals in zip(self.clusters, self._refusals, strict=True):
             cluster.disks = self.plan.disks
+            cluster.transfers = self.transfers
+            if self.plan.checkpoints:
+                cluster.recover = self.checkpoints.recover
             cluster.on_request = refusals.on_request
             cluster.on_reply = partial(self._replied, refusals)
             cluster.trace = trace
@@ -179,6 +191,9 @@ class Simulation:
             return
         if token[0] == PROBE:
             self.links.probes.on_reply(token, reply, node)
+            return
+        if token[0] == REWRITE:
+            self.rewriters.on_reply(token, reply)
             return
         asker = self.runs if token[0] == "run" else self.bank if token[0] == "bank" else self.clients
         asker.on_reply(token, reply, node)
@@ -236,6 +251,7 @@ class Simulation:
             return
         clients.begin()
         self.bank.begin()
+        self.rewriters.begin()
         self.runs.begin()
         if self.plan.run_links:
             self.runs.break_links(self._run_links_rng)
@@ -250,6 +266,7 @@ class Simulation:
             self.links.begin()
         cluster.run(cluster.now + self.plan.faults)
         self.bank.stopping = True
+        self.rewriters.stop()
         clients.stop()
         for faults in self.faults:
             faults.calm_down()

@@ -26,6 +26,8 @@ from dida.storage.disk.log import Found, Log, Rot, path_of, read, segments
 from dida.storage.replication.base.config import Config
 from dida.storage.replication.base.entries import Began, Copied, Entered, Forgotten, Held, Logged, Promised, Truncated
 from dida.storage.replication.state.recovery import Recovered, replay
+from dida.testing.simulator.excuses import OF_CHECKPOINTS
+from dida.testing.simulator.state_fields import copy_fields
 from tests.support.examples import examples
 from tests.support.lives import ME, lives, records_of, write
 from tests.support.simnet import Hand
@@ -33,28 +35,9 @@ from tests.support.simnet import Hand
 pytestmark = pytest.mark.slow
 
 
-def all_of(recovered: Recovered) -> dict[str, Any]:
+def all_of(recovered: Recovered) -> Any:
     """What a restarted node has, in a form that can be compared."""
-    state = recovered.state
-    return {
-        "records": records_of(recovered),
-        "replies": sorted(state.executed.dump(0.0)),
-        "expired": sorted(state.executed.expired_sessions),
-        "log": (state.log.have, sorted(state.log.dump(), key=lambda each: each.stream), state.log.size),
-        "held": state.held.records,
-        "prepared": state.prepared.by_key,
-        "applied": state.value_ts,
-        "cuts": state.stream_ends.final_counts,
-        "ledger": (state.transactions, state.tombstones.highest_deleted_row, state.store.ledger_rows, len(state.store)),
-        "view": (
-            recovered.component,
-            recovered.view,
-            recovered.base,
-            recovered.complete,
-            recovered.promised,
-            recovered.noted,
-        ),
-    }
+    return copy_fields(recovered, OF_CHECKPOINTS)
 
 
 @pytest.mark.parametrize(

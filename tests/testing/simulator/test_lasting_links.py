@@ -61,3 +61,8 @@ def test_one_failed_request_and_a_later_restart_are_no_broken_link():
 @pytest.mark.slow
 def test_the_last_of_a_stopping_group_hands_over_although_it_cannot_reach_one_that_has_restarted():
     assert Simulation(4686232849366).run() == []
+
+
+@pytest.mark.slow
+def test_a_group_that_stops_during_a_one_way_link_serves_again_after_its_drain():
+    assert Simulation(30).run() == []

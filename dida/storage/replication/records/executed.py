@@ -77,7 +77,7 @@ def not_applied(words: tuple[str, ...], after: Timestamp) -> No:
     """Return the `no` of an update from its `reply_words`; `no` alone where there was no record."""
     if is_commit_reply(words):
         return No((), {"stale": msgspec.json.decode(words[0]), "after": after})
-    return No(words, {"after": after} if words else {})
+    return No(words, {"after": after} if words or after else {})
 
 
 @define

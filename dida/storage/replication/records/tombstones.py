@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from copy import copy
 from itertools import islice, takewhile
 from math import inf
 
@@ -42,6 +43,13 @@ class Tombstones:
         """The tombstones whose retention is over."""
         self._awaited: Timestamp = {}
         """What the members had when those were chosen. It may include older versions, so it must be applied first."""
+
+    def copy(self) -> Tombstones:
+        """Return an independent copy, for a copy of the store."""
+        made = copy(self)
+        made._deleted = self._deleted.copy()
+        made._candidates = dict(self._candidates)
+        return made
 
     def next_number(self, store: Store, key: str, base: Version | None) -> int:
         """Return the number of the version after `base`, which no version of that key has had before."""

@@ -143,6 +143,7 @@ class Snapshot:
         new = ReplicaState(state.context, self.store, self.executed)
         if self.changed is not None:
             new.store = state.store.copy()
+            new.tombstones = state.tombstones.copy()  # these records lack what was collected here, not at the giver
             new.unsettled = dict(state.unsettled)
         self.install(new, now)
         return new

@@ -1,0 +1,83 @@
+"""Starts simulated nodes from checkpoints, as every real node starts once it has filled a segment of its log.
+
+Invariant: a start from a checkpoint equals the replay of the whole log in every field, except for `OF_CHECKPOINTS`.
+
+The real code writes the node's log into temporary files, folds it into a checkpoint in a few steps, and recovers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+
+from dida.protocols.replication.views import Member
+from dida.protocols.wire import grammar
+from dida.storage.disk.checkpoint import Checkpoint, recover
+from dida.storage.disk.log import Found, Log
+from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Entry
+from dida.storage.replication.state.recovery import Recovered, Recovery
+from dida.testing.simulator.excuses import OF_CHECKPOINTS
+from dida.testing.simulator.node import Node
+from dida.testing.simulator.state_fields import copy_fields, differences
+
+MEMORY_DISK = Path("/dev/shm")  # noqa: S108 - syncs take no time there
+
+
+class CheckpointStarts:
+    """Recovers each starting node through up to `most` checkpoints, each on top of the one before."""
+
+    def __init__(self, rng: Random, most: int, wrong: list[str]) -> None:
+        self.count = 0
+        """The number of starts from a checkpoint so far."""
+        self._rng = rng
+        self._most = most
+        self._wrong = wrong
+
+    def recover(self, node: Node, config: Config, me: Member, now: float) -> Recovered:
+        """Return what a node recovers, and report each field in which the whole log would give another state."""
+        recovery = Recovery(config, me, now)
+        ends_with_held_records = []
+        for begin, end in pairwise([0, *node.write_ends]):
+            for entry in node.disk[begin:end]:
+                recovery.take(entry)
+            if recovery.recovered.state.held.records:
+                ends_with_held_records.append(end)
+        replayed = recovery.end()
+        if not node.disk:
+            return replayed
+
+        ends = self._choose_ends(node.write_ends, ends_with_held_records)
+        recovered = through_checkpoints(node.disk, ends, config, me, now)
+        self.count += 1
+        for field in differences(copy_fields(recovered, OF_CHECKPOINTS), copy_fields(replayed, OF_CHECKPOINTS)):
+            self._wrong.append(f"{node.name} has another {field} after checkpoints at the entries {ends}")
+        return recovered
+
+    def _choose_ends(self, possible: Sequence[int], preferred: Sequence[int]) -> list[int]:
+        """Choose where segments end. Records are seldom held back, so half of the choices are among those places."""
+        ends = set()
+        for _ in range(self._rng.randint(1, self._most)):
+            choices = preferred if preferred and self._rng.random() < 0.5 else possible
+            ends.add(self._rng.choice(choices))
+        return sorted(ends)
+
+
+def through_checkpoints(
+    entries: Sequence[Entry], ends: Sequence[int], config: Config, me: Member, now: float
+) -> Recovered:
+    """Return what a start recovers from a log whose segments end after these numbers of entries."""
+    with TemporaryDirectory(dir=MEMORY_DISK if MEMORY_DISK.is_dir() else None) as name:
+        folder = Path(name)
+        with closing(Log(folder, Found(), segment=1)) as log:  # each sync ends a segment
+            for begin, end in pairwise([0, *ends]):
+                log.write(grammar.encode_lines(entries[begin:end]))
+                log.sync()
+                with closing(Checkpoint(folder, Config(), Member("", 0, "", ""), 0.0)) as checkpoint:
+                    checkpoint.advance(log.start)
+            log.write(grammar.encode_lines(entries[max(ends, default=0) :]))
+        return recover(folder, config, me, now)[0]
