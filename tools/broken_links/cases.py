@@ -23,7 +23,8 @@ class Case(NamedTuple):
     kind: str
     links: tuple[Link, ...]
     then: str = ""
-    """A later event and its node: `crash2`, `restart2`, `stop2`, or `blip2` for a crash after an early repair."""
+    """A later event and its node, such as `crash2`. `stop` is graceful, `restart` ends a crash after a second, and
+    `away` after 45. `blip` is a crash after an early repair."""
 
     def __str__(self) -> str:
         links = ",".join(f"{a}-{b}" for a, b in self.links)
@@ -93,6 +94,10 @@ def partial_partitions() -> list[Case]:
 
 def second_failures() -> list[Case]:
     """Return the cases in which one of three nodes also ends."""
-    events = [("drop", f"{verb}{node}") for verb in ("crash", "restart", "stop") for node in (1, 2, 3)]
-    events.append(("refuse", "blip1"))
-    return [Case(3, *setup, kind, ((2, 3),), then) for kind, then in events for setup in SETUPS]
+    events = [("drop", f"{verb}{node}") for verb in ("crash", "restart", "away", "stop") for node in (1, 2, 3)]
+    cases = []
+    for link in _links(3, "drop"):
+        (middle,) = {1, 2, 3}.difference(link)
+        for kind, then in [*events, ("refuse", f"blip{middle}")]:
+            cases += [Case(3, *setup, kind, (link,), then) for setup in SETUPS]
+    return cases

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import product
 from random import Random
@@ -26,6 +27,8 @@ from tools.broken_links.cases import Case
 WITHIN = 20.0
 """The seconds after which every request must be served."""
 RECOVERY = 45.0
+ABSENCE = 44.0
+"""The seconds, besides one for its restart, for which a node is `away`. The start deadline is shorter."""
 
 
 class Result(NamedTuple):
@@ -36,13 +39,20 @@ class Result(NamedTuple):
     """The verdict just before the repair."""
 
 
-def play(case: Case, trace: Callable[[str], None] | None = None) -> Result:
-    """Play a case. Ticks and joins are rarer than the product's, which saves most of the time."""
+@contextmanager
+def with_rare_ticks(nodes: int) -> Iterator[None]:
+    """Make ticks and joins rarer than the product's, which saves most of the time."""
     with (
-        patch.object(ticks, "TICK", 0.1 if case.nodes == 3 else 0.2),
-        patch.object(joining, "JOIN_AGAIN", 0.1 if case.nodes == 3 else 0.45),
+        patch.object(ticks, "TICK", 0.1 if nodes == 3 else 0.2),
+        patch.object(joining, "JOIN_AGAIN", 0.1 if nodes == 3 else 0.45),
         patch.object(events, "MAX_EVENTS", 5_000_000),
     ):
+        yield
+
+
+def play(case: Case, trace: Callable[[str], None] | None = None) -> Result:
+    """Play a case, and return what went wrong."""
+    with with_rare_ticks(case.nodes):
         return Trial(case, trace).run()
 
 
@@ -63,6 +73,7 @@ class Trial:
         cluster.on_output = self._on_output
         cluster.check = self._check
         self._start()
+        self._first_views = list(cluster.views.values()).count("")
 
     def _check(self, node: Node) -> None:
         try:
@@ -126,13 +137,17 @@ class Trial:
         if verb == "blip":
             self.wait(0.3)
             self.cluster.links.heal()
-        self.wait(WITHIN)
+        self.wait(WITHIN - ROUND)
+        self.probes.round()  # a node that the link keeps out lacks these updates
 
         if verb == "stop":
             self.cluster.stop(node, 10.0)
             self.wait(11, lambda: node.replica is None)
         self.cluster.crash(node)
-        if verb == "restart":
+        if verb == "away":
+            for _ in range(round(ABSENCE / ROUND)):
+                self.probes.round()
+        if verb in ("restart", "away"):
             self.wait(1)
             self.cluster.start(node)
 
@@ -158,6 +173,7 @@ class Trial:
             "healthy": health.verdict == "healthy",
             "flaps": len(self.cluster.views) - views > 2,
             "two sides": sides > 1,
+            "begins anew": list(self.cluster.views.values()).count("") > self._first_views,
             "piles up": self.saved_files > self.case.nodes,
         }
         faults |= self._repair()
@@ -174,7 +190,9 @@ class Trial:
         # A message that a link has held may cause one more change.
         tries = (self.wait(RECOVERY, self.is_whole) and self.probes.round() and self.is_whole() for _ in range(2))
         has_recovered = any(tries) and len({digest(node.replica) for node in self.nodes}) == 1
-        store = self.nodes[0].replica.state.store
+        newest = self.cluster.newest_view()
+        members = (node.replica for node in self.nodes if node.replica.context.view == newest)
+        store = next(members).state.store
         lost = [key for key in self.probes.acknowledged if store.newest(key) is None]
         return {
             "no recovery": not has_recovered,

@@ -242,7 +242,7 @@ class Join(PeerMessage, frozen=True):
     complete: bool = False
     """True if all members are known to have entered that view."""
     noted: View | None = None
-    """The view that began without that life when it shut down in order."""
+    """The view that went on without it when it shut down gracefully, or while a broken link kept it out."""
     copied: str = ""
     """The view of whose state it has a copy on its disk, with which another view may have begun."""
     damaged: bool = False
@@ -272,7 +272,7 @@ class Join(PeerMessage, frozen=True):
     unreached: tuple[str, ...] = ()
     """The addresses that have long left its requests unanswered."""
     view_age: float | None = None
-    """Under `available`, the seconds since it last heard of a view, if it has."""
+    """The seconds since it last heard of a view, if it has."""
 
 
 class Heard(Struct, frozen=True):
@@ -283,7 +283,7 @@ class Heard(Struct, frozen=True):
     stalled: bool = False
     """True if too few members of that view answer for it to be changed."""
     view_age: float | None = None
-    """From a node without a view under `available`, the seconds since it last heard of one, if it has."""
+    """From a node without a view, the seconds since it last heard of one, if it has."""
 
 
 class Load(PeerMessage, frozen=True):

@@ -47,6 +47,7 @@ from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.recovery import Recovered, Recovery
 from dida.storage.replication.state.replica_state import ReplicaState, with_found
 from dida.storage.replication.state.snapshot import Snapshot, parts_of
+from dida.storage.replication.views.exclusion import is_exclusion
 from dida.storage.replication.views.shrinking import UNSHARDED, Copy
 
 NOBODY = Member("", 0, "", "")
@@ -236,7 +237,8 @@ def last_served(folder: Path) -> float:
 
 def _older(recovered: Recovered) -> str:
     if recovered.noted is not None:
-        return f"it has shut down, and {', '.join(m.id for m in recovered.noted.members)} continued without it"
+        cause = "a broken link has kept it out" if is_exclusion(recovered.noted) else "it has shut down"
+        return f"{cause}, and {', '.join(m.id for m in recovered.noted.members)} continued without it"
     return "it has not been a member of a group yet" if recovered.view is None else ""
 
 

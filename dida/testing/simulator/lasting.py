@@ -1,7 +1,8 @@
 """Links between storage nodes that break during the other faults, and stay broken when those have ended.
 
-If enough nodes still reach each other, they must then serve every kind of request, and their view must settle. Only
-after that check are the links repaired, so that the verdict can compare all replicas.
+If enough nodes still reach each other, they must then serve every kind of request, and their view must settle. Under
+`available`, some members are then away for longer than the start deadline, which must lose nothing. Only after that are
+the links repaired, so that the verdict can compare all replicas.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ from random import Random
 
 from dida.protocols.replication.quorums import is_quorum
 from dida.protocols.replication.views import votes_of
+from dida.storage.replication.records.store import Store
 from dida.testing.simulator.faults import Faults
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.outages import Outages
-from dida.testing.simulator.probes import Probes
+from dida.testing.simulator.probes import ROUND, Probes
+from dida.testing.simulator.undisputed import has_one_view
+from dida.testing.simulator.verdict import answers
 
 TIMEOUTS = 30
 """The ping timeouts, beyond the start deadline, within which the storage must serve in a settled view."""
@@ -37,6 +41,8 @@ class LastingLinks:
         self._plan = faults.plan
         self._rng = rng
         self._links: list[tuple[Node, Node]] = []
+        self._safe_keys: list[str] = []
+        """The keys that were written, and gossiped, while the settled view was the only one."""
 
     def begin(self) -> None:
         """Choose the links, and the time at which they break."""
@@ -78,18 +84,46 @@ class LastingLinks:
         deadline = cluster.now + cluster.config.start_deadline + TIMEOUTS * cluster.config.ping_timeout
         good_rounds = 0
         while good_rounds < SETTLED_ROUNDS and (good_rounds or cluster.now < deadline):
-            views = len(cluster.views)
+            views, written = len(cluster.views), len(self.probes.acknowledged)
             is_served = self.probes.round()
             good_rounds = good_rounds + 1 if is_served and len(cluster.views) == views else 0
 
         wrong = []
         if good_rounds:
             self._faults.happened["lasting links survived"] += 1
+            self._take_members_away(self.probes.acknowledged[written:])
         elif self._can_serve():
             wrong.append("enough nodes reach each other, but they do not serve in a settled view")
         cluster.say("--- the links are repaired ---")
         cluster.links.heal()
         return wrong
+
+    def _take_members_away(self, keys: list[str]) -> None:
+        """Crash the members that an excluded node reaches, and go on writing until it could have begun a view."""
+        cluster = self._cluster
+        members = [node for node in cluster.nodes.values() if answers(cluster, node)]
+        outsiders = [node for node in cluster.nodes.values() if node not in members]
+        if self._plan.majority or not outsiders or not has_one_view(cluster):
+            return
+        outsider = self._rng.choice(outsiders)
+        reached = [node for node in members if cluster.links.are_connected((node.url, outsider.url))]
+        if reached == members:
+            return
+
+        self._faults.happened["outsiders left alone"] += 1
+        self._safe_keys = keys
+        for node in reached:
+            cluster.crash(node)
+        returns_at = cluster.now + cluster.config.start_deadline + 2 * ROUND
+        while cluster.now < returns_at:
+            self.probes.round()
+        for node in reached:
+            cluster.start(node)
+
+    def judge(self, store: Store) -> list[str]:
+        """Return a finding if the final records lack a write from before the members were taken away."""
+        lost = [key for key in self._safe_keys if store.newest(key) is None]
+        return [f"written while only one view served, and gone: {', '.join(lost)}"] if lost else []
 
     def _can_serve(self) -> bool:
         """Return True if some nodes that all reach each other may go on by the rules of membership."""

@@ -305,7 +305,9 @@ class Simulation:
         for each in self.clusters[1:]:
             self.wrong += Verdict(each, self.plan, clients).judge_replicas()
         self.wrong += self.runs.judge()
-        self.wrong += self.bank.judge(next(n.replica for n in cluster.nodes.values() if n.replica).state.store)
+        store = next(node.replica for node in cluster.nodes.values() if node.replica).state.store
+        self.wrong += self.bank.judge(store)
+        self.wrong += self.links.judge(store)
 
     def _all_serve(self) -> bool:
         if self.plan.resizes and self.admins.is_changing:

@@ -15,6 +15,7 @@ from dida.testing.simulator.history import Event, Shown
 from dida.testing.simulator.network import Cluster
 from dida.testing.simulator.node import Node
 from dida.testing.simulator.plan import Plan
+from dida.testing.simulator.undisputed import UndisputedCommits
 
 
 class Witness:
@@ -26,6 +27,7 @@ class Witness:
         self._report = report
         self.holders: dict[Shown, list[str]] = {}
         """Acknowledged plain writes to the incarnations that had them when the acknowledgement left."""
+        self.undisputed = UndisputedCommits(cluster)
         cluster.on_fenced = self.check_fenced
 
     def check_fenced(self, fence: Fence, node: Node) -> None:
@@ -81,6 +83,8 @@ class Witness:
                 lacking.append(other.name)
         if event.ordered and lacking and not self.plan.forks:
             self._report(f"{event}: acknowledged, but {' '.join(lacking)} lacks it")
+        if event.ordered and self.plan.links and not self.plan.lazy:
+            self.undisputed.on_acknowledged(Shown(event.key, version, value))
         died = sum(since >= event.invoked for since in self.cluster.ended.values())  # and may have had it
         if len(holders) + died < self.plan.write_concern and event.verb == "write":
             self._report(f"{event}: acknowledged, but only {' '.join(holders)} has it")

@@ -18,8 +18,16 @@ RESTARTS = {
     **dict.fromkeys(("pause", "clog", "cut", "turn", "power", "full", "slow", "outage", "resize"), "100"),
     **dict.fromkeys(("runs", "durable", "tellers", "starts", "max_memory"), "0"),
     **dict.fromkeys(("rare", "partitions"), "no"),
-    "replicas": "3", "membership": "available", "armed": "none", "clients": "1", "disks": "yes", "stop": "0.5",
-    "checkpoints": "4", "rewrites": "30", "session_ttl": "1", "gossip_delay": "0.05",
+    "replicas": "3",
+    "membership": "available",
+    "armed": "none",
+    "clients": "1",
+    "disks": "yes",
+    "stop": "0.5",
+    "checkpoints": "4",
+    "rewrites": "30",
+    "session_ttl": "1",
+    "gossip_delay": "0.05",
 }
 
 

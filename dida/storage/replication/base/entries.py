@@ -105,7 +105,7 @@ class Entered(Struct, frozen=True, tag="view"):
 
 
 class Noted(Struct, frozen=True, tag="left"):
-    """This node has shut down in order, and a view has begun without it that has all that is here."""
+    """A view goes on without this node, which has shut down gracefully or is kept out by a broken link."""
 
     view: View
 

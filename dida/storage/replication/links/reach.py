@@ -91,6 +91,18 @@ class Reach:
             self.broken.add(url)
             self.context.note(f"{self._link_to(url)} is broken: that node is running, but {url} does not answer here")
 
+    def is_running(self, url: str, now: float) -> bool:
+        """Return True if the node at an address has just answered, or keeps showing other signs of life."""
+        outage = self._outages.get(url)
+        if outage is not None:
+            return now - outage.alive_at <= self._longest_gap
+        return now - self._answered_at.get(url, -inf) <= RETRY_INTERVAL / 2
+
+    def is_untested(self, url: str, now: float) -> bool:
+        """Return True unless an address has been unreached for so long that other nodes have said if they reach it."""
+        outage = self._outages.get(url)
+        return outage is None or now - outage.first_failure < (UNREACHED_TIMEOUTS + 1) * self.context.reply_time
+
     def reply_ages(self, urls: Iterable[str], now: float) -> dict[str, float]:
         """Return for a node that does not reach these addresses how many seconds ago each has answered here."""
         ages = {url: now - self._answered_at.get(url, -inf) for url in urls}

@@ -56,7 +56,7 @@ class Recovered:
     """True if all members of that view are known to have entered it."""
     promised: Ballot = NO_BALLOT
     noted: View | None = None
-    """The view that began without it when it shut down in order."""
+    """The view that went on without it when it shut down gracefully, or while a broken link kept it out."""
     copy: ReplicaState | None = None
     """The state of others, with which a view may have begun that this node did not hear of."""
     copied: str = ""

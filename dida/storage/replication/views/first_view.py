@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from attrs import define
 
 from dida.protocols.replication.quorums import Voters, is_quorum
-from dida.protocols.replication.views import Join, Member, View, votes_of
+from dida.protocols.replication.views import NO_VIEW, Join, Member, View, votes_of
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.detection import FOREVER
 from dida.storage.replication.views.joining import Joining
@@ -25,6 +25,8 @@ LOOK_AROUND = 1.0
 """Seconds that a node looks for named nodes that are not there before it begins without them."""
 ON_THEIR_DISKS = "the folders that they had in the last view are missing (lost for good: dida data force on {newest})"
 ON_THEIR_VOLUMES = "they may have the latest records (if their data is gone for good, see dida recover)"
+KEPT_OUT = "they went on while a broken link kept this node out (lost for good: {remedy})"
+BEHIND_LINKS = "a link seems to be broken, since {running} can still be heard: check the network and the firewalls"
 DAMAGED = (
     "its folder was damaged, and it waits for a node that has the records; if there is none, "
     "begin with a backup (dida restore), or without records by removing the new folder"
@@ -45,12 +47,16 @@ class FirstView:
     """That of the view whose members were chosen last."""
     awaited: tuple[str, ...] = ()
     """The ids of the nodes without which this one does not begin yet."""
+    endless_wait: str = ""
+    """For the status: whom an excluded node waits for, and how to go on without them."""
     _holders: tuple[Member, ...] = ()
     """The chosen members that have recovered the view which is changed."""
     _is_complete: bool = False
     """True if one of them knows that this view was complete."""
     _outranked: float = -FOREVER
     """When a node with a newer view on its disk was last present."""
+    _excluded_at: float = -FOREVER
+    """When this node last waited for the members of a view that a broken link had kept it out of."""
 
     def returning(self) -> frozenset[str]:
         """Return the incarnations of the chosen members that were members of the view which is changed."""
@@ -71,11 +77,19 @@ class FirstView:
         """
         config = self.context.config
         self.joining.witnesses = self._holders = ()
+        self.endless_wait = ""
         if now - self.joining.view_met < 2 * config.ping_timeout:
             self.awaited = ()
             return None
         waited = now - max(started, self.joining.view_met)
         others = self.joining.present(now)
+        if excluding := self.joining.exclusion.awaited(others):
+            self._excluded_at = now
+            self._wait_for_excluding(excluding, waited, now)
+            return None
+
+        # A member that has just returned may be about to hear of its view, or of the other members.
+        waited = min(waited, now - self._excluded_at)
         if self._is_outranked(others):
             self._outranked = now
         elif not config.majority:  # the node with the newer view may only be restarting
@@ -178,7 +192,7 @@ class FirstView:
             view, wait, why = self._last_view(nodes)
             if has_stepped_down:
                 wait = min(wait, self._start_wait)
-            if not self._has_waited(view, requests, waited, wait, why):
+            if not self._has_waited(view, requests, waited, wait, why, now):
                 return None
             views.append(view)
 
@@ -222,6 +236,7 @@ class FirstView:
         if not _has_quorum(view, requests, [each.member for each in witnesses]):
             newest = _holders_of(view, requests)[0].member.id
             why = ON_THEIR_DISKS.format(newest=newest) if self.context.servers is None else ON_THEIR_VOLUMES
+            why = self._reason_without_force(_absent_members(view, requests), now) or why
             if full:
                 why = f"{full} cannot step in until there is room on the full disk"
             self._wait_for(_missing(view, requests) or self._absent(requests), why, waited)
@@ -232,7 +247,7 @@ class FirstView:
         wait = config.ping_timeout
         if not any(each.kept_running for each in requests):
             wait = max(wait, config.start_deadline)
-        if not self._has_waited(view, requests, waited, wait, "they were in the last view"):
+        if not self._has_waited(view, requests, waited, wait, "they were in the last view", now):
             return None
         holders = _holders_of(view, requests)
         self.era = view.era
@@ -264,7 +279,9 @@ class FirstView:
         self._holders = members
         return members
 
-    def _has_waited(self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str) -> bool:
+    def _has_waited(
+        self, view: View, requests: Sequence[Join], waited: float, wait: float, why: str, now: float
+    ) -> bool:
         """Return True if this node has waited long enough for the members of a view. If not, report for whom."""
         lacking = _members_without_state(view, requests)
         gone = [member.id for member in lacking if self._cannot_return(member, view, requests)]
@@ -280,8 +297,12 @@ class FirstView:
         if waited >= wait:
             self.awaited = ()
             return True
-        then = f"it begins without them after {wait:g} s" if wait < FOREVER else "lost for good: dida data force"
-        self._wait_for(awaited, f"{why} ({then})", waited)
+        if wait < FOREVER:
+            why = f"{why} (it begins without them after {wait:g} s)"
+        else:
+            absent = _absent_members(view, requests)
+            why = self._reason_without_force(absent, now) or f"{why} (lost for good: dida data force)"
+        self._wait_for(awaited, why, waited)
         return False
 
     def _cannot_return(self, member: Member, view: View, requests: Sequence[Join]) -> bool:
@@ -298,6 +319,28 @@ class FirstView:
         """Return the ids of the named nodes that are not among these."""
         absent = self._others_named - {each.member.replica for each in requests}
         return [named.id for named in self.joining.named if named.replica in absent]
+
+    def _wait_for_excluding(self, members: Sequence[Member], waited: float, now: float) -> None:
+        """Report that this node waits, without a deadline, for one of the members that went on without it."""
+        remedy = "restart this node, which then has no records"
+        if self.context.disk is not None and self.joining.last_view != NO_VIEW:
+            remedy = f"dida data force on {self.context.me.id}"
+
+        ids = [member.id for member in members]
+        why = self._reason_without_force(members, now) or KEPT_OUT.format(remedy=remedy)
+        self._wait_for(ids, why, waited)
+        self.endless_wait = f"{self.context.me.id} waits for {', '.join(ids)}: {why}"
+
+    def _reason_without_force(self, missing: Sequence[Member], now: float) -> str:
+        """Return the reason for a wait while a missing node may be running, so that nobody is told to force a start."""
+        reach = self.joining.detection.reach
+        if running := [member.id for member in missing if reach.is_running(member.url, now)]:
+            return BEHIND_LINKS.format(running=", ".join(running))
+
+        met_by_others = {member.url for request in self.joining.present(now) for member in request.heard}
+        if any(member.url in met_by_others and reach.is_untested(member.url, now) for member in missing):
+            return "they were in the last view"
+        return ""
 
     def _wait_for(self, missing: Sequence[str], why: str, waited: float) -> None:
         """Report which nodes this one waits for, once that takes a while."""
@@ -367,3 +410,9 @@ def _missing(view: View, requests: Sequence[Join]) -> list[str]:
     """Return the ids of the members of a view that are not among these nodes."""
     present = {each.member.vote for each in requests}
     return [member.id for member in view.members if member.vote not in present]
+
+
+def _absent_members(view: View, requests: Sequence[Join]) -> list[Member]:
+    """Return the members of a view from whose address no node asks to join, not even one with another directory."""
+    urls = {each.member.url for each in requests}
+    return [member for member in view.members if member.url not in urls]

@@ -29,7 +29,7 @@ class Copy:
     """The updates that it has of that view's streams."""
     earlier_updates: Timestamp = Factory(dict)
     has_left: bool = False
-    """True if the node shut down while others continued."""
+    """True if others continued after the node had shut down, or while a broken link kept it out."""
     shard: str = UNSHARDED
     is_readable: bool = True
     prepared: frozenset[object] = frozenset()

@@ -125,6 +125,8 @@ class ViewChange:
     def on_fetched(self, peer: str, ranges: tuple[Range, ...], now: float) -> None:
         """Log updates that the leader itself has lacked."""
         self.state.accept(ranges, now)
+        if not covers(self.base or {}, self.state.log.have):
+            self.give_up()  # a higher ballot has levelled that member meanwhile, beyond this change's base
         self.asked.pop(peer, None)
 
     def give_up(self) -> None:

@@ -250,3 +250,12 @@ def test_a_stalled_member_steps_down_for_an_outsider_unless_it_is_shutting_down(
     replica.membership.on_other_view("", None, {}, False, 10.0)
     replica.membership.tick(10.0)
     assert (replica.context.view == OLD) is leaves
+
+
+def test_a_leader_gives_its_change_up_if_it_fetches_updates_beyond_the_base(leader):
+    """A rival with a higher ballot has levelled that member meanwhile. The view would fail an assertion."""
+    message = sent(leader, Flush)[0].message
+    leader.membership.on_flushed("2:1", message, Has({"2:1": 1}), 0.0)
+    leader.membership.on_flushed("3:1", message, Has({"2:1": 1}), 0.0)
+    assert leader.membership.on_fetched("2:1", (write_of("2:1"), write_of("3:1")), 0.0)
+    assert leader.context.view == OLD

@@ -1,0 +1,141 @@
+"""What a node does while a broken link keeps it out, and what it says."""
+
+import pytest
+from attrs import evolve
+
+from dida.storage.disk import archive
+from dida.testing.simulator.checkpoints import through_checkpoints
+from dida.testing.simulator.links import ONE_WAY
+from dida.testing.simulator.network import Network
+from tools.broken_links.cases import Case
+from tools.broken_links.trial import Trial, with_rare_ticks
+
+KEPT_OUT_WITHIN = 16
+BEYOND_THE_START_DEADLINE = 40
+
+
+@pytest.fixture(autouse=True)
+def _rare_ticks():
+    with with_rare_ticks(3):
+        yield
+
+
+def kept_out(case):
+    """Return a group in which one node is kept out, and lacks the updates of the others."""
+    trial = Trial(Case.parse(case))
+    trial.break_links()
+    trial.wait(KEPT_OUT_WITHIN)
+    assert trial.probes.round()
+    return trial
+
+
+@pytest.mark.parametrize(("link", "middle"), [("1-2", 3), ("1-3", 2), ("2-3", 1)])
+def test_an_outsider_does_not_outrank_the_group(link, middle):
+    trial = kept_out(f"3 available disk drop {link}")
+    node, on_two_disks = trial.nodes[middle - 1], list(trial.probes.acknowledged)
+    trial.cluster.crash(node)
+    trial.wait(BEYOND_THE_START_DEADLINE)
+    trial.probes.round()
+
+    trial.cluster.start(node)
+    trial.cluster.links.heal()
+    assert trial.wait(45, trial.is_whole)
+    assert [key for key in on_two_disks if node.replica.state.store.newest(key) is None] == []
+
+
+@pytest.mark.parametrize(
+    ("store", "remedy"), [("disk", "dida data force on s3"), ("memory", "restart this node, which then has no records")]
+)
+def test_the_log_and_the_status_say_whom_an_outsider_waits_for(store, remedy):
+    trial = kept_out(f"3 available {store} drop 2-3")
+    s1, s2, s3 = trial.nodes
+    trial.cluster.crash(s1)
+    trial.cluster.crash(s2)
+    trial.wait(BEYOND_THE_START_DEADLINE)
+
+    text = f"waits for s1, s2: they went on while a broken link kept this node out (lost for good: {remedy})"
+    assert text in s3.replica.context.notes
+    assert any(text in reason for reason in trial.health().reasons)
+
+    trial.cluster.links.heal()
+    trial.cluster.start(s1)
+    trial.cluster.start(s2)
+    assert trial.wait(45, trial.is_whole)
+    assert trial.health().verdict == "healthy"
+
+
+@pytest.mark.parametrize("from_checkpoint", [False, True])
+def test_an_outsider_keeps_waiting_after_its_own_restart(from_checkpoint):
+    trial = kept_out("3 available disk drop 2-3")
+    cluster, (s1, _, s3) = trial.cluster, trial.nodes
+    cluster.config = evolve(cluster.config, older_deadline=5.0)
+    if from_checkpoint:
+        cluster.recover = lambda node, *rest: through_checkpoints(node.disk, [len(node.disk)], *rest)
+    cluster.crash(s1)
+    cluster.crash(s3)
+    cluster.start(s3)
+    trial.wait(BEYOND_THE_START_DEADLINE)
+    assert s3.replica.context.view is None
+    assert (
+        archive._older(s3.replica.joining.recovered) == "a broken link has kept it out, and s1, s2 continued without it"
+    )
+
+
+def test_an_exclusion_ends_with_the_next_view():
+    trial = kept_out("3 available disk drop 2-3")
+    s3 = trial.nodes[2]
+    trial.cluster.links.heal()
+    assert trial.wait(20, trial.is_whole)
+    trial.wait(1)
+
+    for node in trial.nodes:
+        trial.cluster.crash(node)
+    trial.cluster.start(s3)
+    trial.wait(BEYOND_THE_START_DEADLINE)
+    assert list(trial.serving()) == ["s3"]
+
+
+@pytest.mark.parametrize("absence", [2, 45])
+@pytest.mark.parametrize("link", ["drop 1-2", "drop> 2-1"])
+def test_an_outsider_and_a_restarted_node_begin_no_empty_group(link, absence):
+    trial = kept_out(f"3 majority memory {link}")
+    _, s2, s3 = trial.nodes
+    trial.cluster.crash(s3)
+    trial.wait(absence)
+    trial.cluster.network = Network(mean_delay=0.05)  # s2 may hear from s3 before that has heard from s1
+    trial.cluster.start(s3)
+    assert not trial.wait(BEYOND_THE_START_DEADLINE, lambda: s2.replica.context.view is not None)
+
+
+def restart_two_of_two(kind):
+    """Return a group whose last view has only s1 and s2, after a restart of all with a broken link between those."""
+    trial = Trial(Case.parse(f"3 majority disk {kind} 1-2"))
+    trial.cluster.stop(trial.nodes[2], 10.0)
+    trial.wait(5)
+    for node in trial.nodes:
+        trial.cluster.crash(node)
+    trial.break_links()
+    return trial
+
+
+@pytest.mark.parametrize("kind", ["drop", "refuse", *ONE_WAY])
+def test_neither_end_of_a_broken_link_suggests_a_forced_start(kind):
+    trial = restart_two_of_two(kind)
+    for node in trial.nodes:
+        trial.cluster.start(node)
+    trial.wait(30)
+
+    for node in trial.nodes[:2]:
+        notes = " ".join(node.replica.context.notes)
+        assert "check the network and the firewalls" in notes
+        assert "force" not in notes
+
+
+def test_a_forced_start_is_suggested_once_the_other_end_has_stopped():
+    trial = restart_two_of_two("drop")
+    for node in trial.nodes:
+        trial.cluster.start(node)
+    trial.wait(15)
+    trial.cluster.crash(trial.nodes[1])
+    trial.wait(15)
+    assert "dida data force on s1" in trial.nodes[0].replica.context.notes[-1]
