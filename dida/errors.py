@@ -37,6 +37,9 @@ FORBIDDEN = "forbidden"
 TLS_REQUIRED = "tls-required"
 INTERNAL = "internal"
 
+OR_PARTITION = "or are on the other side of a partition"
+"""Ends the messages of `lost-update`. A node cannot tell a dead replica from one that it no longer reaches."""
+
 STATUS = {
     BAD_REQUEST: (400, 2),
     UNKNOWN_VERB: (400, 2),
@@ -198,7 +201,7 @@ class Fenced(_Coded, code=FENCED):
 
 
 class LostUpdate(_Coded, code=LOST_UPDATE):
-    """An update that the client has seen was lost with a storage node."""
+    """An update that the client has seen was lost with a storage node, or is on the other side of a partition."""
 
 
 class SessionExpired(_Coded, code=SESSION_EXPIRED):

@@ -44,6 +44,16 @@ def test_a_reply_to_a_node_that_is_cut_is_not_shown_as_delivered(group):
     assert "s1 -x s2  ok" in monitor.take()
 
 
+def test_a_held_refusal_of_a_heartbeat_names_that_request(group):
+    """Heartbeats are not shown, so a bare error would look like the reply to a later request."""
+    monitor, consoles = group.monitor("s1", "views"), [cut(group), cut(group, "s2", "s1")]
+    group.network.run(4)
+    consoles[1].ask("cut")
+    group.network.run(2)
+    held = [line for line in monitor.take() if line.startswith("s1 -x s2")]
+    assert "s1 -x s2  refused heartbeat: error other-view" in held
+
+
 def test_a_closed_port_behind_a_cut_proves_no_death(group):
     monitor = group.monitor("s1", "views")
     cut(group)

@@ -990,7 +990,7 @@ async def test_updates_lost_before_the_run(stage: Stage) -> None:
         records = (*others, Access(how, "13", Version(4, 9)), Access("read", "14", Version(1, 2)))
         chain = (replace(request.chain[0], records=records), request.chain[1])
         reason = (await stage.outcome(replace(request, chain=chain))).reason  # type: ignore[union-attr]
-        assert reason.endswith("that were lost with a storage node (13 4.9)"), reason
+        assert reason.endswith("lost with a storage node (13 4.9), or are on the other side of a partition"), reason
         request = replace(request, meta=replace(request.meta, run="r9-x"))
 
 

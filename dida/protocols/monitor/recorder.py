@@ -217,13 +217,14 @@ class Recorder:
                 topic = VIEWS
             if isinstance(outcome, DidaError):
                 event = Event(time_of_day(), topic, NOTE, sender, "", printable(_silence(exchange, outcome)))
-            elif sender in self.barrier.ids:
-                event = Event(time_of_day(), topic, BLOCKED, receiver, sender, printable(meaning.of_reply(outcome)))
             else:
                 text = meaning.of_reply(outcome)
-                if topic != meaning.topic:
+                if topic != meaning.topic:  # the request was not shown, so its reply names it
                     text = f"refused {meaning.lines[0]}: {text}"
-                event = Event(time_of_day(), topic, REPLY, receiver, sender, printable(text), message and message + "r")
+                kind, name = REPLY, message and message + "r"
+                if sender in self.barrier.ids:
+                    kind, name = BLOCKED, ""
+                event = Event(time_of_day(), topic, kind, receiver, sender, printable(text), name)
             self.audience.publish(event, meaning.topic)
         except Exception:  # noqa: BLE001 - no bug in a monitor affects a request
             self._on_bug()

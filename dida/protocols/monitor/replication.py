@@ -197,7 +197,7 @@ class Replication:
     def _suspect(self, message: Suspect) -> Meaning:
         name = self._names.of_incarnation(message.component)
         line = f"suspect {name}: have you heard from it?"
-        return Meaning(VIEWS, [line], lambda reply: f"not for {reply.object['silent']:.1f} s")
+        return Meaning(VIEWS, [line], lambda reply: f"last heard {reply.object['silent']:.1f} s ago")
 
     def _flush(self, message: Flush) -> Meaning:
         line = f"flush for view {message.number} ({_ids(message.members)}): what have you prepared?"

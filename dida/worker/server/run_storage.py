@@ -537,7 +537,8 @@ class RunStorage(AsyncStorage):
         if self.differs:
             raise DidaError(errors.NOT_DETERMINISTIC, self.differs)
         if self._seen.lost:
-            raise DidaError(errors.LOST_UPDATE, "updates that this run has seen were lost with a storage node")
+            text = f"updates that this run has seen were lost with a storage node, {errors.OR_PARTITION}"
+            raise DidaError(errors.LOST_UPDATE, text)
 
     def _differs(self, what: str) -> None:
         self.differs = self.differs or what
