@@ -37,9 +37,6 @@ FORBIDDEN = "forbidden"
 TLS_REQUIRED = "tls-required"
 INTERNAL = "internal"
 
-OR_PARTITION = "or are on the other side of a partition"
-"""Ends the messages of `lost-update`. A node cannot tell a dead replica from one that it no longer reaches."""
-
 STATUS = {
     BAD_REQUEST: (400, 2),
     UNKNOWN_VERB: (400, 2),

@@ -62,8 +62,8 @@ def copy_fields(value: Any, excuses: Excuses) -> Any:
 def field_names(value: Any) -> Iterable[str]:
     """Return the names of all fields of an attrs class, a Struct or a plain object."""
     if attrs.has(type(value)):
-        return attrs.fields_dict(type(value))
-    return getattr(value, "__struct_fields__", None) or vars(value)
+        return [each.name for each in attrs.fields(type(value))]
+    return list(getattr(value, "__struct_fields__", None) or vars(value))
 
 
 def differences(one: Any, other: Any) -> list[str]:

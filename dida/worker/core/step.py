@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dida.base.timestamps import merged
 from dida.blobs.references import PREFIX
-from dida.errors import OR_PARTITION, DidaError, Unreachable
+from dida.errors import DidaError, Unreachable
 from dida.functions.texts import FAILED_WITH
 from dida.protocols.wire.chains import Adopt, Completed, Ended, Execute, Returned
 from dida.protocols.wire.flows import TURN_WAIT, Turn, turn_after
@@ -273,7 +273,7 @@ class StepMachine:
             named = redo.lost_records(request.chain, lost.lost)
             which = f"that were lost with a storage node{f' ({named})' if named else ''}"
             which = f"from before the run {which}" if position is None else f"{which}, the {request.round + 1}th time"
-            why = f"{FAILED_WITH}lost-update: depends on updates {which}, {OR_PARTITION}"
+            why = f"{FAILED_WITH}lost-update: depends on updates {which}, or are on the other side of a partition"
             yield self._failure_here(redo.without(request, lost.lost), why, len(FAILED_WITH), lost=lost.lost)
             return None
         self._worker.counts["went_back"] += 1

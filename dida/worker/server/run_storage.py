@@ -537,7 +537,9 @@ class RunStorage(AsyncStorage):
         if self.differs:
             raise DidaError(errors.NOT_DETERMINISTIC, self.differs)
         if self._seen.lost:
-            text = f"updates that this run has seen were lost with a storage node, {errors.OR_PARTITION}"
+            text = (
+                "updates that this run has seen were lost with a storage node, or are on the other side of a partition"
+            )
             raise DidaError(errors.LOST_UPDATE, text)
 
     def _differs(self, what: str) -> None:
