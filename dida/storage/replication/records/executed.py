@@ -315,7 +315,8 @@ class ReplyCache:
 
     def load(self, dumped: list[Any], expired: list[str], now: float) -> None:
         """Add a part of a dump."""
-        for text in expired:
+        # A checkpoint lists a name after its epoch if that session was forgotten a second time.
+        for text in sorted(expired, key=lambda text: "\n" in text):
             name, newline, last = text.rpartition("\n")
             if newline and last.isdecimal() and name in self._expired:
                 self._last_epochs[name] = int(last)

@@ -2,8 +2,21 @@
 
 from random import Random
 
-from dida.protocols.wire.messages import Commit, Create, Delete, LedgerCommit, LedgerRead, No, Read, UpdateIf, Write
+from dida.protocols.replication.views import Member
+from dida.protocols.wire.messages import (
+    Commit,
+    Create,
+    Delete,
+    Epoch,
+    LedgerCommit,
+    LedgerRead,
+    No,
+    Read,
+    UpdateIf,
+    Write,
+)
 from dida.storage.replication.base.config import Config
+from dida.storage.replication.base.entries import Began, FencedRun, Forgotten
 from dida.testing.simulator.checkpoints import through_checkpoints
 from dida.testing.simulator.network import Cluster, Network
 
@@ -124,3 +137,9 @@ def test_a_retry_after_a_restart_gets_the_first_refusal():
 
     group.restart(*group.nodes)
     assert group.ask(one, request).object.keys() == first.object.keys()
+
+
+def test_a_checkpoint_keeps_the_last_epoch_of_a_run_that_is_forgotten_twice():
+    entries = [Began("1:1", 10), FencedRun("run", Epoch(3, "sc1")), Forgotten(("run",)), Forgotten(("run",))]
+    recovered = through_checkpoints(entries, [3, 4], Config(), Member("1:2", 1, "s1", "node:5001"), 0.0)
+    assert recovered.state.executed.refusal("run").object == {"last": 3}
