@@ -3,7 +3,9 @@
 import pytest
 from attrs import evolve
 
+from dida.protocols.replication.views import Heard
 from dida.storage.disk import archive
+from dida.storage.replication.base.entries import Noted
 from dida.testing.simulator.checkpoints import through_checkpoints
 from dida.testing.simulator.links import ONE_WAY
 from dida.testing.simulator.network import Network
@@ -93,6 +95,113 @@ def test_an_exclusion_ends_with_the_next_view():
     trial.cluster.start(s3)
     trial.wait(BEYOND_THE_START_DEADLINE)
     assert list(trial.serving()) == ["s3"]
+
+
+def test_one_returning_member_ends_the_wait():
+    """The outsider has the lower number, so s3 leaves it to begin."""
+    trial = kept_out("3 available memory drop 1-2")
+    s1, _, s3 = trial.nodes
+    assert list(trial.serving()) == ["s1", "s3"]
+    trial.cluster.crash(s1)
+    trial.cluster.crash(s3)
+    trial.cluster.start(s3)
+    trial.wait(BEYOND_THE_START_DEADLINE)
+    assert list(trial.serving()) == ["s2", "s3"]
+
+
+def kept_out_while_s4_is_down():
+    """Return a group in which s3 is kept out of a view of s1 and s2."""
+    trial = Trial(Case.parse("4 available memory drop 2-3"))
+    trial.cluster.crash(trial.nodes[3])
+    trial.wait(5)
+    trial.break_links()
+    trial.wait(KEPT_OUT_WITHIN)
+    assert list(trial.serving()) == ["s1", "s2"]
+    return trial
+
+
+def test_a_node_that_was_no_member_does_not_end_the_wait():
+    trial = kept_out_while_s4_is_down()
+    s1, s2, _, s4 = trial.nodes
+    trial.cluster.crash(s1)
+    trial.cluster.crash(s2)
+    trial.cluster.start(s4)
+    assert not trial.wait(BEYOND_THE_START_DEADLINE, lambda: bool(trial.serving()))
+
+
+def test_an_outsider_waits_for_the_members_of_the_latest_view():
+    trial = kept_out_while_s4_is_down()
+    s1, s2, s3, s4 = trial.nodes
+    trial.cluster.start(s4)
+    trial.wait(5)
+    for node in (s1, s2, s4):
+        trial.cluster.crash(node)
+    trial.wait(15)
+    assert s3.replica.context.notes[-1].startswith("waits for s1, s2, s4: ")
+
+
+def test_an_outsider_in_a_later_era_gives_the_other_member_time_to_return():
+    """Only s2 has the latest records, since s1 returns with an empty disk."""
+    trial = Trial(Case.parse("3 available disk drop 2-3"))
+    cluster, (s1, s2, s3) = trial.cluster, trial.nodes
+    for node in trial.nodes:
+        cluster.crash(node)
+    cluster.start(s1)
+    assert trial.wait(BEYOND_THE_START_DEADLINE, lambda: bool(trial.serving()))
+    cluster.start(s2)
+    cluster.start(s3)
+    assert trial.wait(10, trial.is_whole)
+    assert s3.replica.context.view.era > 0
+
+    trial.break_links()
+    trial.wait(KEPT_OUT_WITHIN)
+    cluster.crash(s1)
+    cluster.crash(s2)
+    s1.lose_disk()
+    cluster.start(s1)
+    assert not trial.wait(BEYOND_THE_START_DEADLINE, lambda: bool(trial.serving()))
+
+
+def test_an_outsider_stores_each_view_once():
+    """It asks to join ten times a second, perhaps for days, and each such entry is synced at once."""
+    trial = kept_out("3 available disk drop 2-3")
+    assert sum(isinstance(entry, Noted) for entry in trial.nodes[2].disk) == 1
+
+
+def test_a_node_that_was_merely_down_stores_no_exclusion():
+    """The members still report its address as unreached when it returns."""
+    trial = Trial(Case.parse("3 available disk drop 2-3"))
+    s3 = trial.nodes[2]
+    trial.cluster.crash(s3)
+    trial.wait(KEPT_OUT_WITHIN)
+    trial.cluster.start(s3)
+    assert trial.wait(10, trial.is_whole)
+    assert not any(isinstance(entry, Noted) for entry in s3.disk)
+
+
+def test_an_outsider_in_a_cluster_suggests_a_recovery_and_no_forced_start():
+    trial = kept_out("3 cluster disk drop 2-3")
+    s1, s2, s3 = trial.nodes
+    trial.cluster.crash(s1)
+    trial.cluster.crash(s2)
+    trial.wait(15)
+    assert "see dida recover" in s3.replica.context.notes[-1]
+
+
+@pytest.mark.parametrize(("membership", "begins"), [("majority", True), ("available", False)])
+def test_only_a_recovered_quorum_ignores_the_news_of_a_view(membership, begins):
+    """Under `majority`, that view may be stalled for good. Under `available`, a second one would be its rival."""
+    trial = Trial(Case.parse(f"3 {membership} disk drop 2-3"))
+    for node in trial.nodes:
+        trial.cluster.crash(node)
+    for node in trial.nodes:
+        trial.cluster.start(node)
+
+    for _ in range(5):
+        for node in trial.nodes:
+            node.replica.joining.on_joined(Heard(view_age=0.0), trial.cluster.time(node))
+        trial.wait(1)
+    assert bool(trial.serving()) is begins
 
 
 @pytest.mark.parametrize("absence", [2, 45])
