@@ -20,6 +20,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from dida.protocols.replication.peers import PeerMessage
+from dida.protocols.replication.views import Heard
 from dida.protocols.wire.messages import Counter, Name, Timestamp
 
 
@@ -43,6 +44,8 @@ class Heartbeat(PeerMessage, frozen=True):
     """True if its disk is so slow that it should be left out."""
     url: str = ""
     """In a probe under `available`, the sender's address. The receiver probes it in turn."""
+    serving: Heard | None = None
+    """In such a probe, the sender's view if it serves. The receiver's own requests may not reach any member."""
     unreached: tuple[str, ...] | None = None
     """The addresses that have long left the sender's requests unanswered (`dida.storage.replication.links`)."""
 

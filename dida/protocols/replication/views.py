@@ -284,6 +284,8 @@ class Heard(Struct, frozen=True):
     """True if too few members of that view answer for it to be changed."""
     view_age: float | None = None
     """From a node without a view, the seconds since it last heard of one, if it has."""
+    era: int | None = None
+    """The era of that view. An older release does not report it."""
 
 
 class Load(PeerMessage, frozen=True):

@@ -19,7 +19,7 @@ from dida.storage.replication.base.entries import Noted
 from dida.storage.replication.state.recovery import Recovered
 
 UNKNOWN_VIEW = "?"
-"""Stands for the predecessor of a view that an excluded node knows only from a reply to `join`."""
+"""Stands for the predecessor of a view that an excluded node knows only from outside."""
 
 
 def is_exclusion(noted: View) -> bool:
@@ -33,10 +33,10 @@ class Exclusion:
 
     context: ReplicaContext
     view: View | None = None
-    """The serving view that this node was last kept out of. Only its name and its members are exact."""
+    """The serving view that this node was last kept out of. Only its rank and its members are known."""
 
     def on_kept_out(self, reply: Heard, recovered: Recovered | None) -> None:
-        """Remember the view that a reply to `join` names. A node with a disk remembers it across a restart."""
+        """Remember the view that a reply to `join` or a probe names. A node with a disk keeps it across a restart."""
         number, _, leader = reply.view.partition("@")
         if not number.isdecimal() or (self.view is not None and self.view.name == reply.view):
             return
@@ -44,7 +44,9 @@ class Exclusion:
             return
 
         own_view = recovered.view if recovered is not None else None
-        era = own_view.era if own_view is not None else 0
+        era = reply.era
+        if era is None:
+            era = own_view.era if own_view is not None else 0
         self.view = View(int(number), leader, reply.heard, previous=UNKNOWN_VIEW, era=era)
 
         # Earlier releases read this entry as the note of a shutdown, and wait for `--older-deadline`.

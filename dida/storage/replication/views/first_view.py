@@ -16,6 +16,7 @@ from dida.protocols.replication.quorums import Voters, is_quorum
 from dida.protocols.replication.views import NO_VIEW, Join, Member, View, votes_of
 from dida.storage.replication.base.context import ReplicaContext
 from dida.storage.replication.detection import FOREVER
+from dida.storage.replication.views.exclusion import is_exclusion
 from dida.storage.replication.views.joining import Joining
 from dida.storage.replication.views.sides import gives_way
 
@@ -83,7 +84,8 @@ class FirstView:
             return None
         waited = now - max(started, self.joining.view_met)
         others = self.joining.present(now)
-        if excluding := self.joining.exclusion.awaited(others):
+        excluding = self.joining.exclusion.awaited(others)
+        if excluding and not any(self.joining.is_back_damaged(member, now) for member in excluding):
             self._excluded_at = now
             self._wait_for_excluding(excluding, waited, now)
             return None
@@ -214,7 +216,8 @@ class FirstView:
         newest = _views_of(requests)[0]
         noted = max((each.noted for each in requests if each.noted), key=lambda view: view.rank, default=newest)
         if noted.rank > newest.rank:
-            return noted, self.context.config.older_deadline, "they kept running after this node shut down"
+            absence = "was kept out" if is_exclusion(noted) else "shut down"
+            return noted, self.context.config.older_deadline, f"they kept running after this node {absence}"
         return newest, self._start_wait, "they were in the last view"
 
     @property
@@ -334,6 +337,7 @@ class FirstView:
     def _reason_without_force(self, missing: Sequence[Member], now: float) -> str:
         """Return the reason for a wait while a missing node may be running, so that nobody is told to force a start."""
         reach = self.joining.detection.reach
+        missing = [member for member in missing if not self.joining.is_back_damaged(member, now)]
         if running := [member.id for member in missing if reach.is_running(member.url, now)]:
             return BEHIND_LINKS.format(running=", ".join(running))
 

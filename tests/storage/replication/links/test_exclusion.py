@@ -248,3 +248,67 @@ def test_a_forced_start_is_suggested_once_the_other_end_has_stopped():
     trial.cluster.crash(trial.nodes[1])
     trial.wait(15)
     assert "dida data force on s1" in trial.nodes[0].replica.context.notes[-1]
+
+
+@pytest.mark.parametrize("case", ["2 available disk drop> 2-1", "3 available disk drop> 3-1,3-2"])
+def test_an_outsider_that_only_hears_probes_begins_no_view(case):
+    trial = Trial(Case.parse(case))
+    trial.break_links()
+    trial.wait(30)
+    *members, outsider = trial.nodes
+    assert list(trial.serving()) == [node.name for node in members]
+
+    for node in members:
+        trial.cluster.crash(node)
+    assert not trial.wait(BEYOND_THE_START_DEADLINE, lambda: outsider.replica.context.view is not None)
+
+
+def start_with_damaged_folder(cluster, node):
+    node.lose_disk()
+    config = cluster.config
+    cluster.config = evolve(config, damaged=True)
+    cluster.start(node)
+    cluster.config = config
+
+
+def test_a_damaged_folder_is_not_reported_as_a_broken_link():
+    trial = Trial(Case.parse("3 majority disk drop 1-2"))
+    s1, *others = trial.nodes
+    for node in trial.nodes:
+        trial.cluster.crash(node)
+    trial.cluster.start(s1)
+    for node in others:
+        start_with_damaged_folder(trial.cluster, node)
+    trial.wait(15)
+    assert "dida data force on s1" in s1.replica.context.notes[-1]
+
+
+def test_members_that_return_with_damaged_folders_end_an_exclusion():
+    trial = kept_out("3 available disk drop 2-3")
+    cluster, (*members, s3) = trial.cluster, trial.nodes
+    s3.replica.context.config = evolve(s3.replica.context.config, older_deadline=20.0)
+    cluster.links.heal()
+    for node in members:
+        cluster.crash(node)
+        start_with_damaged_folder(cluster, node)
+    assert trial.wait(BEYOND_THE_START_DEADLINE, trial.is_whole)
+
+
+def test_an_outsider_notes_the_era_of_the_view_and_not_its_own():
+    """With s3's later era, the noted view would outrank the group's next one, and all would wait for it."""
+    trial = Trial(Case.parse("3 available disk drop 1-3"))
+    cluster, (s1, s2, s3) = trial.cluster, trial.nodes
+    cluster.crash(s3)
+    trial.wait(5)
+    trial.probes.round()
+    for node in (s1, s2):
+        cluster.damage("drop", node, s3)
+    cluster.start(s3)
+    assert trial.wait(BEYOND_THE_START_DEADLINE, lambda: "s3" in trial.serving())
+
+    cluster.crash(s3)
+    cluster.links.heal()
+    trial.break_links()
+    cluster.start(s3)
+    trial.wait(20)
+    assert s3.replica.joining.exclusion.view.rank == s1.replica.context.view.rank
