@@ -23,11 +23,12 @@ from dida.console.puppetmaster.node_spec import NodeSpec
 from dida.console.puppetmaster.nodes import Node
 from dida.console.puppetmaster.refusals import check_cut, check_not_cut
 from dida.console.syntax import Line
-from dida.errors import UNKNOWN_VERB, DidaError, UserError, plain
+from dida.errors import UNKNOWN_VERB, DidaError, Unavailable, UserError, plain
 from dida.protocols.links import LinkListener, ReconnectingClient
 from dida.protocols.slowdown import stretched
 from dida.protocols.wire import grammar
 from dida.protocols.wire.cuts import LIFETIME, Cut, Links
+from dida.protocols.wire.messages import Ping, Reply
 
 RENEWAL_INTERVAL = 2.0
 REPLY_TIME = 5.0
@@ -77,6 +78,11 @@ class _End(LinkListener):
 
     def on_up(self, link: ReconnectingClient) -> None:
         if self._was_lost and self.others:
+            link.send(Ping(), REPLY_TIME, self._on_ping_ended)
+
+    def _on_ping_ended(self, outcome: Reply | DidaError) -> None:
+        is_dying = isinstance(outcome, Unavailable)  # its kernel accepts connections until the process has ended
+        if self.others and not is_dying:
             self._on_forgotten(self)
 
 

@@ -310,3 +310,20 @@ def test_the_console_finds_the_other_side_when_its_own_has_ended(scene):
     scene.nodes["s1"].become("ended")
     client._changed(lambda: client.replicas.on_view("9@1:a", 9, alone, ["s2", "s3"]))
     assert "-> 1" in scene.play("read a")
+
+
+def test_a_connection_that_the_kernel_of_a_dying_node_accepts_heals_nothing(scene):
+    scene.play("cut w1 from w2")
+    port = scene.network.ports[address_of("w1")]
+    build = port.buildProtocol
+
+    def accept_and_reset(address):
+        protocol = build(address)
+        protocol.dataReceived = lambda data: protocol.transport.abortConnection()
+        return protocol
+
+    port.buildProtocol = accept_and_reset
+    for connection in port.connections:
+        connection.transport.abortConnection()
+    scene.play("wait 2000")
+    assert scene.cuts()["w2"]
