@@ -327,7 +327,7 @@ class FirstView:
         """Report that this node waits, without a deadline, for one of the members that went on without it."""
         remedy = "restart this node, which then has no records"
         if self.context.disk is not None and self.joining.last_view != NO_VIEW:
-            remedy = f"dida data force on {self.context.me.id}"
+            remedy = "stop this node and run dida data force on its directory, without their later commits"
 
         ids = [member.id for member in members]
         why = self._reason_without_force(members, now) or KEPT_OUT.format(remedy=remedy)

@@ -46,7 +46,11 @@ def test_an_outsider_does_not_outrank_the_group(link, middle):
 
 
 @pytest.mark.parametrize(
-    ("store", "remedy"), [("disk", "dida data force on s3"), ("memory", "restart this node, which then has no records")]
+    ("store", "remedy"),
+    [
+        ("disk", "stop this node and run dida data force on its directory, without their later commits"),
+        ("memory", "restart this node, which then has no records"),
+    ],
 )
 def test_the_log_and_the_status_say_whom_an_outsider_waits_for(store, remedy):
     trial = kept_out(f"3 available {store} drop 2-3")
