@@ -2000,6 +2000,17 @@ def test_a_commit_that_only_the_losing_side_of_a_partition_made_is_reported_as_l
     assert (code(reply), reply.object) == ("lost-update", {"lost": {stream: count + 1}})
 
 
+def test_a_repeated_update_gets_its_first_reply_although_its_dependencies_are_lost() -> None:
+    """The error would tell its client that nothing has changed."""
+    hand, key = cluster()
+    first = hand.answer(1, update(key, "a", "b", id="client:1"))
+    assert hand.run(2.0, hand.quiet)
+    lost = {stream: count + 1 for stream, count in first.object["after"].items() if stream.endswith("!")}
+
+    assert hand.answer(2, update(key, "a", "b", id="client:1", after=lost, retry=True)).words == first.words
+    assert code(hand.answer(2, update(key, "b", "c", id="client:2", after=lost))) == "lost-update"
+
+
 def test_the_gossip_delay_does_not_hold_back_a_latest_read() -> None:
     hand = Hand(gossip_delay=60.0)
     key = hand.key_at(KEY_AT)
