@@ -316,7 +316,7 @@ class FirstView:
             is_back = any(each.member.replica == member.replica for each in requests)
             return is_back or member.url in self.joining.stopped
         on_its_disk = _views_of([each for each in requests if each.member.folder == member.folder])
-        return any(each.rank > view.rank for each in on_its_disk)
+        return any(each.rank != view.rank for each in on_its_disk)
 
     def _absent(self, requests: Sequence[Join]) -> list[str]:
         """Return the ids of the named nodes that are not among these."""

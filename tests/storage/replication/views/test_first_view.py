@@ -118,6 +118,13 @@ def test_the_newest_view_that_anyone_has_noted_is_waited_for():
     assert [chosen(replica, now, *requests) for now in (599.9, 600.0)] == ["", "12"]
 
 
+def test_a_noted_view_is_not_waited_for_once_its_member_is_back_without_it():
+    """s3 crashed before it had stored that view."""
+    view = view_of("123")
+    replica = started(member(1, 2), recovered=view)
+    assert chosen(replica, 1.0, asks(2, view, noted=view_of("3", 6)), asks(3, view)) == "123"
+
+
 def test_an_older_disk_leaves_the_start_to_a_newer_one_and_waits_anew_when_that_goes():
     replica = started(member(1, 2), recovered=view_of("123"))
     assert chosen(replica, 100.0, asks(2, view_of("2", 6))) == ""
