@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import force_setattr
 
 from dida.base.permissions import Permission
+from dida.protocols.wire.call_ids import RepeatableChange
 from dida.protocols.wire.messages import Request, Seconds
 from dida.protocols.wire.options import ClientId
 from dida.protocols.wire.runs import Run
@@ -40,11 +41,10 @@ class AwaitRuns(Request, frozen=True):
         force_setattr(self, "deadline", max(self.deadline, self.timeout))
 
 
-class CancelRuns(Request, frozen=True):
+class CancelRuns(RepeatableChange, frozen=True):
     usage: ClassVar[str] = "cancel-runs"
     about: ClassVar[str] = "cancel durable {runs} in order, up to the first one that is unknown or refused"
     permission: ClassVar[Permission] = Permission.RUNNER
-    is_repeatable_change: ClassVar[bool] = True
     runs: Annotated[tuple[str, ...], Meta(max_length=MAX_RUNS)] = ()
 
 

@@ -10,6 +10,7 @@ from msgspec import Meta
 from dida.base.permissions import Permission
 from dida.base.records import label_problem
 from dida.base.timestamps import Timestamp
+from dida.protocols.wire.call_ids import RepeatableChange
 from dida.protocols.wire.messages import Name, Request
 from dida.protocols.wire.options import MAX_DELAY, ClientId, ScheduleOptions, add_fields
 from dida.protocols.wire.results import GetResults, PutResult
@@ -44,7 +45,7 @@ class ListQueues(Request, frozen=True):
     permission: ClassVar[Permission] = Permission.VIEWER
 
 
-class ChangeQueue(Request, frozen=True):
+class ChangeQueue(RepeatableChange, frozen=True):
     """`set` creates the queue if need be, and changes only the limits that are given."""
 
     usage: ClassVar[str] = "queue ACTION NAME"
@@ -52,7 +53,6 @@ class ChangeQueue(Request, frozen=True):
         "set {concurrency, rate: per second, per_key, per_key_rate, fair, on: label}, pause, resume, purge or delete"
     )
     permission: ClassVar[Permission] = Permission.ADMIN
-    is_repeatable_change: ClassVar[bool] = True
     action: Literal["set", "pause", "resume", "purge", "delete"]
     name: Label
     concurrency: Limit | None = None
@@ -99,11 +99,10 @@ class ListSchedules(Request, frozen=True):
     name: ClientId = ""
 
 
-class ChangeSchedule(Request, frozen=True):
+class ChangeSchedule(RepeatableChange, frozen=True):
     usage: ClassVar[str] = "schedule ACTION NAME"
     about: ClassVar[str] = "set {cron or every: seconds, input, operators, …}, pause, resume or delete a schedule"
     permission: ClassVar[Permission] = Permission.ADMIN
-    is_repeatable_change: ClassVar[bool] = True
     action: Literal["set", "pause", "resume", "delete"]
     name: Label
     input: str = ""
@@ -188,11 +187,10 @@ class Tree(Request, frozen=True):
     phase: Phase | None = None
 
 
-class Revoke(Request, frozen=True):
+class Revoke(RepeatableChange, frozen=True):
     usage: ClassVar[str] = "revoke"
     about: ClassVar[str] = "for 3 hours, cancel runs whose tag task_id is in {tasks}; {terminate}: also executing ones"
     permission: ClassVar[Permission] = Permission.RUNNER
-    is_repeatable_change: ClassVar[bool] = True
     tasks: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=200)], ...], Meta(max_length=MAX_REVOKED_AT_ONCE)
     ] = ()

@@ -146,7 +146,7 @@ class Request(Struct, frozen=True, kw_only=True, omit_defaults=True, rename=_on_
     of_connection: ClassVar[bool] = False
     """True if the reply depends on who is at the other end of the connection."""
     is_repeatable_change: ClassVar[bool] = False
-    """True if it changes something, and is safe to repeat although it has no `id`."""
+    """True if it changes something, and a client repeats it after a lost reply although it has no `id`."""
     speaks_for: ClassVar[str] = ""
     """The field with the id of the node that sends it, which must be that of its certificate."""
     only_from: ClassVar[str] = ""

@@ -74,3 +74,13 @@ def needs_upgrade(error: str) -> bool:
 def is_epilogue(listed_input: str, sent_by: str) -> bool:
     """Return True if a run that release 0.10 or earlier has listed reacts to the end of another."""
     return bool(sent_by) and listed_input == f"for run {sent_by}"
+
+
+def is_leaderless(error: str) -> bool:
+    """Return True if a scheduler has refused a request because it knows of no leader."""
+    return error.startswith("no scheduler is leading")
+
+
+def refuses_call_id(error: str) -> bool:
+    """Return True if a strict verb of release 0.11 or earlier was refused because of its member `once`."""
+    return "unknown member 'once'" in error

@@ -9,6 +9,8 @@ from msgspec import Meta, Struct
 from dida.base.permissions import Permission
 from dida.protocols.wire.messages import Request
 
+LEADERLESS = "leaderless"
+"""The member of a scheduler's `unavailable` which says that it knows of no leader, although another one may."""
 REFERRAL = "referral"
 """Marks the refusal of a standby that cannot reach its `leader`. Every forwarded reply names the leader too."""
 CANNOT_REPORT = "cannot_report"

@@ -16,6 +16,7 @@ from msgspec.structs import force_setattr, replace
 from dida.base.arguments import MAX_ARGUMENTS
 from dida.base.permissions import Permission
 from dida.base.records import MAX_OPERATORS, is_operator_name
+from dida.protocols.wire.call_ids import RepeatableChange
 from dida.protocols.wire.messages import Name, Request, Seconds, Timestamp
 from dida.protocols.wire.options import MAX_DEADLINE as MAX_DEADLINE
 from dida.protocols.wire.options import MAX_DELAY as MAX_DELAY
@@ -299,12 +300,11 @@ class Stats(Request, frozen=True):
     """Adds the finished runs and the queues' depths of that time."""
 
 
-class Cancel(Request, frozen=True):
+class Cancel(RepeatableChange, frozen=True):
     usage: ClassVar[str] = "cancel RUN"
     about: ClassVar[str] = "cancel a run; its writes remain"
     run: Name
     permission: ClassVar[Permission] = Permission.RUNNER
-    is_repeatable_change: ClassVar[bool] = True
 
 
 class ListWorkers(Request, frozen=True):

@@ -36,7 +36,7 @@ from dida.protocols.wire.messages import (
     Request,
     Status,
 )
-from dida.protocols.wire.reach import TryReach
+from dida.protocols.wire.reach import LEADERLESS, TryReach
 from dida.protocols.wire.sensitive import OLDER_NODES
 from dida.scheduler.core.context import Context
 from dida.scheduler.core.effects import AskLedger, AskScheduler, AskWorker, Log, Wait
@@ -215,7 +215,8 @@ class Election:
             loading = asdict(self.state.loading)
             text = f"the leader is loading the ledger ({describe(loading)}): try again"
             raise NotLeading(text, object={LOADING: loading})
-        raise NotLeading(f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again")
+        text = f"no scheduler is leading ({self.state.problem or 'an election is under way'}): try again"
+        raise NotLeading(text, object={LEADERLESS: True})
 
     def check_no_earlier_lease(self) -> None:
         """Raise NotLeading while an earlier leader may still answer reads, and so contradict a change."""

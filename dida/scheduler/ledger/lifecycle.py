@@ -11,6 +11,7 @@ from dida.scheduler.ledger.belongings.answers import Answers
 from dida.scheduler.ledger.belongings.families import Families
 from dida.scheduler.ledger.belongings.sensitivity import Sensitivity
 from dida.scheduler.ledger.belongings.streams import Streams
+from dida.scheduler.ledger.ended.receipts import Receipts
 from dida.scheduler.ledger.ended.retention import Retention
 from dida.scheduler.ledger.queueing.labels import LabelledSteps
 from dida.scheduler.ledger.queueing.queues import Backlog
@@ -29,6 +30,7 @@ class Lifecycle(Protocol):
     timers: SortedSet
     families: Families
     retention: Retention
+    receipts: Receipts
     sensitivity: Sensitivity
     labels: LabelledSteps
     streams: Streams

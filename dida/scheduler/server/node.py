@@ -67,6 +67,7 @@ from dida.scheduler.server.backups import BlobExport, history_page
 from dida.scheduler.server.blobs import GRACE, Sweeper
 from dida.scheduler.server.broken_links import SchedulerLinks
 from dida.scheduler.server.control import RemoteControl
+from dida.scheduler.server.deletions import Deletions
 from dida.scheduler.server.deploying import Deploying
 from dida.scheduler.server.driver import SHUTTING_DOWN, Driver
 from dida.scheduler.server.heap import LedgerHeap
@@ -177,6 +178,7 @@ class SchedulerNode(ClientVerbs):
         self._control = RemoteControl(self.workers, self.runs.catalog, deadlines)
         self._outboxes = OutboxControl(self.machine, self.driver, deadlines, home, project or str(me.address))
         self._history = History(self.machine, self.driver, ended, self._archiver, saved, self._sweeper, self._outboxes)
+        self._deletions = Deletions(self.machine, self.driver, self._history)
         self._blob_export = BlobExport(
             reactor, blob_grace, lambda: named_blobs(self.machine) | result_blobs(self.machine)
         )

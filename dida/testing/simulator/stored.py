@@ -19,6 +19,7 @@ from dida.testing.simulator.operators import ATOMIC
 
 PACK = "Pack/"
 _KINDS = {tag: kind for kind, tag in TAGS.items()}
+_TAGS_OF_OTHER_PACKS = {"SealedResult": "Result", "KeyReceipt": "Key", "IdReceipt": "Key"}
 _TAGS_IN_A_RUN = {
     "segments": "Segment",
     "signals": "HeldSignal",
@@ -118,4 +119,4 @@ def _rows_of(kind: str, item: Any) -> Iterator[tuple[str, Any]]:
         yield "Job", item.pop("job")
         yield from ((_TAGS_IN_A_RUN[member], row) for member, rows in item.items() for row in rows)
     else:
-        yield "Result" if kind == "SealedResult" else kind, item
+        yield _TAGS_OF_OTHER_PACKS.get(kind, kind), item

@@ -102,12 +102,15 @@ class Answers:
         if not self.unsaved[effect.run]:
             del self.unsaved[effect.run]
 
-    def trim(self, run: str) -> None:
-        """Drop a flow's oldest replies beyond the limits. Their senders have been answered."""
+    def trim(self, run: str) -> list[str]:
+        """Drop a flow's oldest replies beyond the limits, and return the ids of their requests, which were answered."""
         replies = self.replies.get(run, {})
+        dropped = []
         while len(replies) > MAX_REPLIES or self._reply_bytes[run] > MAX_REPLY_BYTES:
-            self._table.remove(oldest := replies.pop(next(iter(replies))))
+            dropped.append(next(iter(replies)))
+            self._table.remove(oldest := replies.pop(dropped[-1]))
             self._reply_bytes[run] -= len(oldest.value)
+        return dropped
 
     def bytes_of(self, run: str) -> int:
         """Return about the memory that a run's values and replies take."""

@@ -295,5 +295,5 @@ def _sender_of(job: Job) -> str:
 def stored_settings(request: ChangeSchedule) -> ChangeSchedule:
     """Return what is stored of a request. Equal settings give equal rows, which older releases can follow too."""
     members = {name: getattr(request, name) for name in ChangeSchedule.__struct_fields__}
-    del members["deadline"], members["declared"], members["declared_by"]
+    del members["deadline"], members["declared"], members["declared_by"], members["once"]
     return decoding.convert(members | {"cron": calendar.expanded(request.cron)}, ChangeSchedule)

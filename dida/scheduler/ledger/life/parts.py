@@ -17,6 +17,7 @@ from dida.scheduler.ledger.belongings.sensitivity import Sensitivity
 from dida.scheduler.ledger.belongings.streams import Streams
 from dida.scheduler.ledger.ended.crowding import Crowding
 from dida.scheduler.ledger.ended.packed_runs import PackedRuns
+from dida.scheduler.ledger.ended.receipts import Receipts
 from dida.scheduler.ledger.ended.retention import Retention
 from dida.scheduler.ledger.life.cancellation import Cancellation
 from dida.scheduler.ledger.life.packing import Packing
@@ -83,6 +84,7 @@ class JobParts(ABC):
         operator_starts = Starts(environment.now() if self.all else -NEVER)  # an empty ledger has started nothing
         self.labels = LabelledSteps(environment, lambda: self.code, table[Queue], operator_starts)
         self.retention = Retention(table, environment, self.packed)
+        self.receipts = Receipts(table, environment, self.retention)
         self.crowding = Crowding(self.retention, environment)
         self.backlogs: dict[str, Backlog] = {}
         self.active = ActiveQueues[Backlog](self.labels)

@@ -8,13 +8,14 @@ from dida.protocols.wire.live import AskFlow
 from dida.scheduler.ledger.life.jobs import Jobs
 from dida.scheduler.ledger.store.rows import COMPENSATING, ENDED, Job
 from dida.scheduler.ledger.workflows.flows import TOO_LONG
+from dida.scheduler.ledger.workflows.signal_receipts import signal_receipt
 
 
 def send_signal(jobs: Jobs, job: Job, name: str, value: str, key: str, kind: str = "signals") -> str:
     """Deliver a signal or request, once for each name and idempotency key, and return its id. Raises BadRequest."""
     history, code = jobs.history_of(job.id), jobs.code if job.code is None else job.code
     id = history.signal_id(key, name) if history else key
-    if history and history.has_signal(id):
+    if (history and history.has_signal(id)) or jobs.receipts.find(signal_receipt(job.id, id, name)):
         return id
     if job.phase in (*ENDED, COMPENSATING):
         raise BadRequest(f"run {job.id} has already ended ({job.phase}), so it takes no {kind}")

@@ -36,6 +36,7 @@ from dida.scheduler.ledger.store.slices import for_each, in_order
 from dida.scheduler.ledger.workflows.builds import Builds
 from dida.scheduler.ledger.workflows.history import History
 from dida.scheduler.ledger.workflows.inbox import number_of
+from dida.scheduler.ledger.workflows.signal_receipts import WAS_READ, request_receipt, signal_receipt
 
 TOO_LONG = (
     f"has reached the limit of its history ({MAX_BYTES >> 20} MiB): use flow.restart or child flows, or pass less data"
@@ -152,7 +153,10 @@ class Flows:
             form=(input or call).form,
             shape=(input or call).shape,
         )
+        read = {id: history.names.get(id, "") for id, signal in history.signals.items() if not signal}
         history.replace([*history.carried_over(), *earlier, start])
+        forgotten = (signal_receipt(job.id, id, name) for id, name in read.items() if not history.has_signal(id))
+        self._jobs.receipts.add_missing(forgotten, WAS_READ)
         self._jobs.table.put(job)
 
     def supersede(self, job: Job, after: int, event: int | None = None) -> None:
@@ -174,7 +178,8 @@ class Flows:
             return  # what it has published so far is out of date
         jobs, outputs, session.outputs = self._jobs, session.outputs, []
         root, reached, patches = jobs.all.get(jobs.families.root(job)), (session.events, 0), {}
-        jobs.answers.trim(job.id)
+        dropped = jobs.answers.trim(job.id)
+        jobs.receipts.add_missing((request_receipt(job.id, id) for id in dropped), WAS_READ)
         for it in outputs:
             if it.kind in ("emit", "gap") and root is not None and root.phase not in ENDED:
                 items = Items(0, values=it.values) if it.values else Items(0, "gap", missing=it.count)

@@ -1,0 +1,50 @@
+"""Carries out each `delete-runs` once, although it takes several steps, during which its repetition may arrive."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from twisted.internet.defer import DeferredLock
+
+from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.messages import Ok, expect_ok
+from dida.scheduler.core.machine import SchedulerMachine
+from dida.scheduler.core.repetitions import receipt_of
+from dida.scheduler.server.driver import Driver
+from dida.scheduler.server.history import History
+
+
+class Deletions:
+    """The deletions that one scheduler is working on."""
+
+    def __init__(self, machine: SchedulerMachine, driver: Driver, history: History) -> None:
+        self._machine = machine
+        self._driver = driver
+        self._history = history
+        self._locks: defaultdict[str, DeferredLock] = defaultdict(DeferredLock)
+        """For each call, by its receipt. A copy that overtook it could otherwise let its client go on too early."""
+
+    async def delete(self, request: DeleteRuns) -> Ok:
+        """Erase a page of runs, unless the same call has done so. Raises DidaError, and NotLeading."""
+        if not (receipt := receipt_of(request)):
+            return await self._delete(request)
+
+        lock = self._locks[receipt]
+        await lock.acquire()
+        try:
+            return await self._delete(request)
+        finally:
+            if not lock.waiting:
+                del self._locks[receipt]
+            lock.release()
+
+    async def _delete(self, request: DeleteRuns) -> Ok:
+        election, requests = self._machine.election, self._machine.requests
+        if await self._driver.run(election.has_ledger()):
+            election.ledger()
+            election.check_no_earlier_lease()
+
+        if (first := requests.first_replies.find(request)) is not None:
+            return expect_ok(first)
+        reply = await self._history.delete(request.at(election.environment.wall()))
+        return await self._driver.run(requests.keep_deletion(request, reply))
