@@ -50,18 +50,24 @@ class _Connection(asyncio.Protocol):
     """One connection to one node, with many requests in flight."""
 
     def __init__(self, address: Address) -> None:
+        self.on_silence: Callable[[], None] = lambda: None
+        """Called when the connection has been silent for a whole timeout."""
+        self._chunks = 0
+        """How often data has arrived."""
         self._address = address
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._waiting: dict[str, asyncio.Future[Reply]] = {}
         self._last = 0
         self._problem: DidaError | None = None
         self.lost = False
+        """True once it takes no further request."""
         self.gone = asyncio.Event()
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
+        self._chunks += 1
         for line in self._buffer.take(data):
             try:
                 tag, reply = grammar.decode_reply(line)
@@ -97,12 +103,24 @@ class _Connection(asyncio.Protocol):
         line = grammar.encode(request, tag)
         future = self._waiting[tag] = asyncio.get_running_loop().create_future()
         self._transport.write(line + b"\r\n")  # an HTTP server waits for both
+        chunks = self._chunks
         try:
             return await asyncio.wait_for(future, seconds)
         except TimeoutError:
+            if self._chunks == chunks:  # as after a NAT has forgotten it, which TCP notices only after many minutes
+                self.lost = True
+                self.on_silence()
             raise DidaError(TIMED_OUT, f"no reply from {self._address} within {seconds:g} s") from None
         finally:
             self._waiting.pop(tag, None)
+            if self.lost:
+                self.close_if_idle()
+
+    def close_if_idle(self) -> None:
+        """Close the connection unless a request is waiting for its reply."""
+        if not self._waiting:
+            self.lost = True
+            self.close()
 
     def close(self) -> None:
         """Close the connection."""
@@ -137,7 +155,11 @@ class _Driver(Driver):
             self._pools[key] = pool, _closing(pool)
             await anext(self._pools[key][1])
         began = monotonic()
-        connection = await self._pools[key][0].connected(step.address, step.timeout)
+        connecting = self._pools[key][0].connected(step.address, step.timeout)
+        try:
+            connection = await (asyncio.wait_for(connecting, step.timeout) if step.is_brief else connecting)
+        except TimeoutError:
+            raise Unreachable(f"cannot connect to {step.address}: no connection within {step.timeout:g} s") from None
         return await connection.ask(step.request, after_handshake(step.timeout, monotonic() - began))
 
     async def post(self, address: Address, data: bytes, timeout: float) -> bytes:
@@ -175,31 +197,44 @@ class _Connections:
     def __init__(self, access: Access) -> None:
         self._access = access
         self._open: dict[Address, asyncio.Task[_Connection]] = {}
+        self._connections: set[_Connection] = set()
+        """All that are not closed yet, including those that take no further request."""
 
     async def connected(self, address: Address, timeout: float = CONNECT) -> _Connection:
         """Return the connection to a node; many calls may wait for the same one. `timeout` is for a handshake."""
         task, timeout = self._open.get(address), max(CONNECT, timeout)
         if task is None or _is_lost(task):
             self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
-            task = self._open[address] = asyncio.create_task(_connect(address, self._access, timeout))
+            task = self._open[address] = asyncio.create_task(self._connect(address, timeout))
+            task.add_done_callback(_is_lost)  # this retrieves an error for which nobody waits any more
         elif not task.done():  # the call that has begun it may have far more time
             await asyncio.wait([task], timeout=CONNECT + timeout)
             if not task.done():
                 raise slow_handshake(address, timeout)
         return await asyncio.shield(task)
 
+    async def _connect(self, address: Address, timeout: float) -> _Connection:
+        connection = await _connect(address, self._access, timeout)
+        connection.on_silence = self._close_idle
+        self._connections = {each for each in self._connections if not each.gone.is_set()} | {connection}
+        return connection
+
+    def _close_idle(self) -> None:
+        """Close the idle connections, since a NAT that has forgotten one connection has forgotten them too."""
+        for connection in self._connections:
+            connection.close_if_idle()
+
     async def close(self) -> None:
         """Close all connections."""
-        going = []
         for task in self._open.values():
-            if task.done() and not task.cancelled() and task.exception() is None:
-                task.result().close()
-                going.append(task.result().gone)
-            else:
-                task.cancel()
+            task.cancel()
         self._open.clear()
-        for gone in going:  # an aborted connection is gone in the loop's next turn
-            await gone.wait()
+
+        connections, self._connections = self._connections, set()
+        for connection in connections:
+            connection.close()
+        for connection in connections:  # an aborted connection is gone in the loop's next turn
+            await connection.gone.wait()
 
 
 def _is_lost(task: asyncio.Task[_Connection]) -> bool:

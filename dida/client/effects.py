@@ -27,6 +27,8 @@ class Ask(Struct, frozen=True):
     timeout: float
     token: str = ""
     """Of a gateway's client, for which the request is sent."""
+    is_brief: bool = False
+    """True if `timeout` includes the time for connecting, since the caller can do without the reply."""
 
 
 class Pause(Struct, frozen=True):

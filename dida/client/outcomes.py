@@ -11,13 +11,14 @@ from dida import errors
 from dida.client.results import StepInfo
 from dida.errors import DidaError, Unavailable, Unreachable
 from dida.protocols.wire.durable import Signal
-from dida.protocols.wire.messages import IN_DOUBT, Request
+from dida.protocols.wire.messages import IN_DOUBT, Request, verb_of
 from dida.protocols.wire.runs import GOING_ON, Run, final_phase
 
 if TYPE_CHECKING:
     from dida.functions.encoding import Codec
 
 SAFE_TO_REPEAT = "(the request may have been applied, but is safe to repeat)"
+MAY_COUNT_TWICE = "(the request may have been applied, and repeating it may count as a second cancellation)"
 _UNCONFIRMED = {
     errors.UNAVAILABLE: errors.UnconfirmedUnavailable,
     errors.TIMED_OUT: errors.UnconfirmedTimedOut,
@@ -103,19 +104,19 @@ def may_have_begun(problem: DidaError) -> bool:
     return problem.code in (errors.TIMED_OUT, errors.UNKNOWN_OUTCOME) or IN_DOUBT in problem.object
 
 
-def in_doubt(problem: DidaError, advice: str = "") -> DidaError:
+def in_doubt(problem: DidaError, advice: str = "", remark: str = SAFE_TO_REPEAT) -> DidaError:
     """Return the last error of a request of which some attempt may have been applied.
 
-    Without `advice`, its caller can safely repeat it, so the error keeps its class and its code.
+    Without `advice`, the error keeps its class and its code, and ends with the `remark`.
     """
     if problem.code in (errors.FORBIDDEN, errors.TLS_REQUIRED, errors.INTERNAL):  # the ledger was not asked this time
         problem.words = (f"{' '.join(problem.words)}; an earlier attempt may have been applied",)
     if problem.code not in _UNCONFIRMED:
         return problem
-    text = " ".join(word for word in problem.words if word != SAFE_TO_REPEAT)
+    text = " ".join(word for word in problem.words if word != remark)
     if advice:
         return _UNCONFIRMED[problem.code](f"{text}; the request may have been applied", advice, object=problem.object)
-    problem.words = (text, SAFE_TO_REPEAT)
+    problem.words = (text, remark)
     problem.object = {**problem.object, IN_DOUBT: True}
     return problem
 
@@ -125,3 +126,8 @@ def advice_for(request: Request) -> str:
     if isinstance(request, Run | Signal):
         return f"repeat it only with the idempotency key {request.id}"
     return "check that before you repeat it"
+
+
+def remark_on(request: Request) -> str:
+    """Return whether a new call may repeat a request in doubt. A workflow's second cancellation skips its cleanup."""
+    return MAY_COUNT_TWICE if verb_of(type(request)) in ("cancel", "cancel-runs") else SAFE_TO_REPEAT

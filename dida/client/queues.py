@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from inspect import Parameter, signature
 from typing import Any, Literal, Unpack
 
+from msgspec.structs import replace
+
 from dida.client.connections.driver import driven
 from dida.client.outcomes import Started
 from dida.client.requests.blob_calls import input_of
@@ -13,6 +15,7 @@ from dida.client.requests.conversation import Call, Conversation, Operator, chec
 from dida.client.requests.leader_calls import check_limits_known
 from dida.client.results import QueueInfo, ScheduleInfo
 from dida.errors import BadRequest, LostUpdate, UnknownVerb
+from dida.protocols.wire.call_ids import call_id_of, id_of_round
 from dida.protocols.wire.durable import (
     LABEL_IGNORED,
     NO_RUNS_ON_DEMAND,
@@ -51,6 +54,19 @@ def start_schedule(talk: Conversation, name: str) -> Call[Started]:
         talk.seen.on_lost(problem.object)
         raise
     return Started(reply.words[0], warning=reply.object.get("warning", ""), is_stored=True)
+
+
+def purge_all(talk: Conversation, request: ChangeQueue) -> Call[Ok]:
+    """Purge a queue in as many rounds as it takes, each with its own id. Return the last reply, with the total."""
+    id, purged, number = call_id_of(request) or talk.new_call_id(), 0, 0
+    while True:
+        reply = yield from talk.ask_leader(replace(request, once=id_of_round(id, number)))
+        if "purged" not in reply.object:  # a condition is not met
+            return reply
+        purged += reply.object["purged"]
+        if "more" not in reply.object:
+            return Ok((), {**reply.object, "purged": purged})
+        number += 1
 
 
 class QueuesAndSchedules:
@@ -107,11 +123,8 @@ class QueuesAndSchedules:
     @driven
     def purge_queue(self, name: str) -> Call[int]:
         """Cancel the runs that have not started, and return their number."""
-        purged, more = 0, True
-        while more:
-            reply = yield from self._change(ChangeQueue, "purge", name)
-            purged, more = purged + reply.object["purged"], "more" in reply.object
-        return purged
+        reply = yield from purge_all(self._talk, build(ChangeQueue, action="purge", name=name))
+        return int(reply.object["purged"])
 
     @driven
     def delete_queue(self, name: str) -> Call[None]:

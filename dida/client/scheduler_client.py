@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, Unpack
 
 from attrs import frozen
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, succeed
 
 from dida.base.addresses import Address
@@ -21,11 +22,13 @@ from dida.base.timestamps import Timestamp
 from dida.blobs.references import value_reference
 from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.client.requests.filters import RunFilters, filtered
+from dida.client.requests.leader_calls import STANDBY_LOOK, knows_no_leader
 from dida.client.storage.sessions import RequestIds
 from dida.client.system_client import Connections
 from dida.errors import UNAVAILABLE, TimedOut, Unavailable
 from dida.protocols.lines import GRACE
 from dida.protocols.links import ReconnectingClient
+from dida.protocols.wire.call_ids import call_id_of
 from dida.protocols.wire.messages import DEFAULT_DEADLINE, IN_DOUBT, Error, Ok, Reply, Request, expect_ok
 from dida.protocols.wire.reach import REFERRAL
 from dida.protocols.wire.runs import DONE, ListRuns, Result, Run
@@ -56,17 +59,22 @@ class RunResult:
 class DirectConversation(Conversation):
     """A conversation that is told where its scheduler is, and so discovers nothing."""
 
-    def __init__(self, find: Callable[[], Address], now: Callable[[], float]) -> None:
-        super().__init__(None, "", now)
+    def __init__(
+        self, find: Callable[[], Address], now: Callable[[], float], has_standby: Callable[[], bool] = lambda: False
+    ) -> None:
+        super().__init__(None, uuid.uuid4().hex[:16], now)
         self._find = find
+        self._has_standby = has_standby
         self._referrals: dict[Address, Address] = {}
         """The leader that a standby's refusal has named. It is asked instead, until it fails to reply."""
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
-        return (yield from self._ask(self._find(), request))
+        return (yield from self._ask(self._find(), request, may_repeat=True))
 
     def ask_once(self, given: Address, request: Request) -> Call[Ok]:
         """Send a request, and again to the leader only if a standby has refused it without passing it on."""
+        if request.is_repeatable_change and not (request.strict or call_id_of(request)):
+            request = replace(request, once=self.new_call_id())  # schedulers repeat what they pass on
         try:
             return (yield from self._ask(given, request))
         except Unavailable as refusal:
@@ -74,9 +82,13 @@ class DirectConversation(Conversation):
                 raise
         return (yield from self._ask(given, request))
 
-    def _ask(self, given: Address, request: Request) -> Call[Ok]:
+    def _ask(self, given: Address, request: Request, may_repeat: bool = False) -> Call[Ok]:
+        timeout = request.deadline + 2 * GRACE
+        if may_repeat and isinstance(request, Run) and self._has_standby():
+            # A scheduler that knows of no leader holds a request until its deadline.
+            request = replace(request, deadline=min(request.deadline, STANDBY_LOOK))
         try:
-            reply = yield Ask(self._referrals.get(given, given), request, request.deadline + 2 * GRACE)
+            reply = yield Ask(self._referrals.get(given, given), request, timeout)
         except (TimedOut, Unavailable):
             self._referrals.clear()
             raise
@@ -95,10 +107,13 @@ class _OneLink(Connections):
 
     async def ask(self, step: Ask) -> Reply:
         try:
-            return await super().ask(step)
+            reply = await super().ask(step)
         except (TimedOut, Unavailable):
             self._avoid(step.address)
             raise
+        if isinstance(reply, Error) and "leader" not in reply.object and knows_no_leader(reply):
+            self._avoid(step.address)
+        return reply
 
     def link(self, address: Address) -> ReconnectingClient:
         if self.current is None or self.current.address != f"{address.host}:{address.port}":
@@ -112,7 +127,8 @@ class SchedulerClient:
     """A Twisted client of one scheduler. `deadline` is the timeout for starting a run, in seconds.
 
     `find` is called before each request. It returns the scheduler's current address, or raises `Unreachable`.
-    `avoid` is called with an address that did not reply.
+    `avoid` is called with an address that did not reply, or that knows of no leader.
+    `has_standby` says whether `find` could then return another.
     """
 
     def __init__(
@@ -121,10 +137,11 @@ class SchedulerClient:
         find: Callable[[], Address],
         deadline: float = DEFAULT_DEADLINE,
         avoid: Callable[[Address], None] = lambda address: None,
+        has_standby: Callable[[], bool] = lambda: False,
     ) -> None:
         self.deadline = deadline
         self._find = find
-        self._talk = DirectConversation(find, reactor.seconds)
+        self._talk = DirectConversation(find, reactor.seconds, has_standby)
         self._driver = _OneLink(reactor, avoid)
         self._ids = RequestIds(uuid.uuid4().hex[:16])
         self._count = 0

@@ -24,7 +24,7 @@ from dida.client.awaited import Client
 from dida.client.connections.driver import Driver
 from dida.client.connections.under_test import redirected_client
 from dida.client.requests.conversation import Ask, Call, Conversation
-from dida.errors import TIMED_OUT, DidaError, Forbidden, Unreachable
+from dida.errors import TIMED_OUT, DidaError, Forbidden, TimedOut, Unreachable
 from dida.protocols import tls
 from dida.protocols.clock import steady
 from dida.protocols.endpoints import connectProtocol
@@ -78,13 +78,26 @@ class Connections(Driver, LinkListener):
 
     async def ask(self, step: Ask) -> Reply:
         if not step.token:
-            return await self.link(step.address).ask(step.request, step.timeout)
+            return await self._ask_on(self.link(step.address), step)
         # a token counts for the whole connection, so nobody else may use it
         link = ReconnectingClient(self._reactor, step.address.host, step.address.port, greeting=Auth(step.token))
         try:
             return await link.ask(step.request, step.timeout)
         finally:
             link.stop()
+
+    async def _ask_on(self, link: ReconnectingClient, step: Ask) -> Reply:
+        """Send a request. If its connection stays silent until the timeout, replace that and the idle ones."""
+        client, sent_at = link.client, link.clock.seconds()
+        try:
+            return await link.ask(step.request, step.timeout)
+        except TimedOut:
+            if link.client is not None and client in (None, link.client) and link.client.heard_at <= sent_at:
+                link.retire_connection()
+                for sibling in self._links.values():
+                    if sibling.client is not None and sibling.client.is_idle:
+                        sibling.retire_connection()
+            raise
 
     def link(self, address: Address) -> ReconnectingClient:
         """Return the connection to a node."""

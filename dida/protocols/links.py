@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from msgspec import Raw
-from twisted.internet.defer import CancelledError, Deferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
@@ -60,6 +60,8 @@ ATTEMPT_DELAY = 0.005
 """Interval between attempts at the addresses of one host name, in seconds; it also delays the report of a refusal."""
 CLOSE_TIMEOUT = 1.0
 """Time for a peer to receive the last bytes before a closed connection is cut, in seconds."""
+RETIRED_CHECK_INTERVAL = 1.0
+"""The seconds between two checks whether a retired connection can be closed."""
 FEW = 2
 """The most requests in flight with which a request or its reply does not wait for others of the same turn."""
 MAX_SHARED = 2**16
@@ -184,6 +186,11 @@ class LineClient(Protocol):
             transport = cast(Any, self.transport)
             close(transport)
             self._cut = self.clock.callLater(CLOSE_TIMEOUT, transport.abortConnection)
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no request is waiting for its reply."""
+        return not self._waiting
 
     def flush(self) -> None:
         """Write the requests to the transport now, not at the end of the turn."""
@@ -536,12 +543,12 @@ class ReconnectingClient(LineClientListener):
         self._barrier = barrier if recorder is None else recorder.barrier
         if self._barrier is not None:
             there = _BehindBarrier(there, self.clock, self._barrier, Address(host, port))
-        self._service = _QuietClientService(
-            there,
-            cast(Any, _LineClientFactory(lambda: LineClient(self.clock, self, max_sent=max_sent))),
-            retryPolicy=self._retry,
-            clock=reactor,
-        )
+        factory: Any = _LineClientFactory(lambda: LineClient(self.clock, self, max_sent=max_sent))
+        self._new_service = lambda: _QuietClientService(there, factory, retryPolicy=self._retry, clock=reactor)
+        self._service = self._new_service()
+        self._retired: dict[LineClient, ClientService] = {}
+        """The connections that take no further request, but still wait for replies."""
+        self._retired_check: IDelayedCall | None = None
 
     @property
     def local_host(self) -> str:
@@ -557,11 +564,39 @@ class ReconnectingClient(LineClientListener):
     def stop(self) -> Deferred[None]:
         """Close the connection; requests in flight, and all later ones, end with Unavailable."""
         self._stopped = True
-        if not self._service.running:
-            return succeed(None)
-        if self.client is not None:
-            self.client.close()
-        return self._service.stopService()
+        closing = [self._close_retired(client) for client in list(self._retired)]
+        if self._service.running:
+            if self.client is not None:
+                self.client.close()
+            closing.append(self._service.stopService())
+        if len(closing) == 1:
+            return closing[0]
+        return DeferredList(closing).addCallback(lambda _: None)
+
+    def retire_connection(self) -> None:
+        """Make a new connection for the next request. The present one is closed once its requests have ended.
+
+        A NAT or a firewall may have forgotten a silent connection, which TCP notices only after many minutes.
+        """
+        if self.client is None or self._stopped:
+            return
+        self._retired[self.client] = self._service
+        self.client = None
+        self._service = self._new_service()
+        self._close_idle_retired()
+
+    def _close_idle_retired(self) -> None:
+        for client in [each for each in self._retired if each.is_idle]:
+            self._close_retired(client)
+        if self._retired and not (self._retired_check and self._retired_check.active()):
+            self._retired_check = self.clock.callLater(RETIRED_CHECK_INTERVAL, self._close_idle_retired)
+
+    def _close_retired(self, client: LineClient) -> Deferred[None]:
+        service = self._retired.pop(client)
+        if not self._retired and self._retired_check and self._retired_check.active():
+            self._retired_check.cancel()
+        client.close()
+        return service.stopService()
 
     def ask(self, request: Request, timeout: float) -> Deferred[Reply]:
         """Send a request and return its reply; Unreachable without a connection, Unavailable if it breaks, timed-out
@@ -638,6 +673,8 @@ class ReconnectingClient(LineClientListener):
     def on_lost(self, client: LineClient) -> None:
         if self._barrier is not None:
             self._barrier.remove(client)
+        if client in self._retired:
+            self._close_retired(client)  # its service would connect again
         if self.client is client:
             self.client = None
             self._broke = True

@@ -208,8 +208,10 @@ class Connections:
             timeout = after_handshake(timeout, monotonic() - began)
         try:
             reply = connection.ask(request, timeout)
-        except BaseException:
+        except BaseException as problem:
             connection.close()
+            if isinstance(problem, DidaError) and problem.code == TIMED_OUT:
+                _close_all(pools)  # a NAT that has forgotten one connection has forgotten the idle ones too
             raise
         free = pools.setdefault(address, free)  # another thread may have dropped it while it was empty
         if len(free) < SPARE:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
@@ -15,6 +16,7 @@ from dida.base.addresses import Address, StorageAddress, entry_address, is_loopb
 from dida.base.text import escape_controls
 from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
+from dida.client.requests.scheduler_choice import SchedulerChoice
 from dida.client.requests.servers import REFRESH, REFRESH_TIMEOUT, KnownServers
 from dida.client.results import NodeInfo
 from dida.client.storage.replicas import ReplicaDirectory
@@ -63,6 +65,7 @@ class Nodes(Struct, eq=False):
     unreachable: set[str] = set()
     """The hosts to which the last search could not connect at all."""
     servers: KnownServers = field(default_factory=KnownServers)
+    choice: SchedulerChoice = field(default_factory=SchedulerChoice)
 
 
 def is_slow(problem: DidaError) -> bool:
@@ -117,6 +120,10 @@ class Discovery:
     def new_id(self) -> str:
         """Return an id for a request that no other one has."""
         return f"{self._ids.session}:{next(self._numbers)}"
+
+    def new_call_id(self) -> str:
+        """Return an id for a change that starts no run. Its number is random, so that runs keep consecutive ones."""
+        return f"{self._ids.session}:{int.from_bytes(os.urandom(6))}"
 
     def _backoff(self, ends: float) -> Iterator[Pause]:
         """Yield growing pauses, none of which lasts past `ends`."""

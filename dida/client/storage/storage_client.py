@@ -13,6 +13,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from math import inf
 from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
@@ -345,12 +346,28 @@ class StorageClient(AsyncListableStorage):
         def take(came: Reply | DidaError) -> None:
             self._silent.remove(member)
             if isinstance(came, errors.TimedOut):
+                self._replace_silent_connection(member)
                 self._suspect_while_silent(member)
 
         if member in self.replicas and member not in self._silent and not self._stopped:
             self._silent.add(member)
             self.replicas.suspect(member, self.reactor.seconds() + SUSPICION)
             self.link(member).send(Ping(), SUSPICION / 2, take)
+
+    def _replace_silent_connection(self, member: StorageAddress) -> None:
+        """Connect anew after a whole ping's silence, since a NAT may have forgotten the connection.
+
+        A connection that has never been heard is new, so a paused node gets only one replacement.
+        """
+        link = self._links.get(member)
+        if link is None or link.client is None:
+            return
+        if -inf < link.client.heard_at <= link.clock.seconds() - SUSPICION / 2:
+            link.retire_connection()
+
+    def is_silent(self, member: StorageAddress) -> bool:
+        """Return True while a node that has let a request time out is being pinged."""
+        return member in self._silent
 
     async def _pause(self, seconds: float) -> None:
         """Wait between two rounds of an operation, but not beyond `stop`."""
@@ -486,7 +503,8 @@ class _ReplicaListener(LinkListener):
         self._member = member
 
     def on_up(self, link: ReconnectingClient) -> None:
-        self._client.replicas.trust(self._member)
+        if not self._client.is_silent(self._member):  # the kernel accepts connections for a paused node too
+            self._client.replicas.trust(self._member)
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:
         self._client.replicas.suspect(self._member, float("inf"))

@@ -93,7 +93,9 @@ class Cluster:
             reactor, pcs, self, name=name or owner, owner=owner, local_pcs=local_pcs, private=private_pcs
         )
         self.calls = NodeCalls(reactor)
-        self.scheduler = SchedulerClient(reactor, self.nodes.scheduler_address, deadline, self.nodes.avoid)
+        self.scheduler = SchedulerClient(
+            reactor, self.nodes.scheduler_address, deadline, self.nodes.avoid, self.nodes.has_standby
+        )
         self._groups = StorageGroups()
         self._choosing_groups = DeferredLock()
         self._returning: set[str] = set()
