@@ -32,14 +32,15 @@ from dida.functions.encoding import encode
 from dida.http import blobs, conditions, dashboard, deployments, durable, live_runs
 from dida.http.events import EVENT_STREAM, RunEvents, last_seen
 from dida.http.exchange import MAX_WAIT, Exchange, Response, Route, prefix_of, problem_response
-from dida.http.idempotency import KEY_HEADER, commit_once, issued_id, key_of, scoped_key
+from dida.http.idempotency import KEY_HEADER, call_key_of, commit_once, issued_id, key_of, replay_header, scoped_key
 from dida.http.relay import NodeLine, pass_line
 from dida.protocols import tls
+from dida.protocols.wire.call_ids import REPLAYED
 from dida.protocols.wire.frames import application_frames
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Commit, Create, Delete, ListRecords, Name, Read, Replace, Versions, Write
 from dida.protocols.wire.options import Deadline, Option, RunOptions, add_fields, options_of
-from dida.protocols.wire.runs import MAX_SHAPE, TRACE_PARENT, CauseId, Input, ListRuns, Operators, Phase
+from dida.protocols.wire.runs import MAX_SHAPE, TRACE_PARENT, Cancel, CauseId, Input, ListRuns, Operators, Phase
 from dida.protocols.wire.settings import build
 from dida.protocols.wire.tracebacks import without_class_note, without_traceback
 
@@ -252,11 +253,16 @@ def _time_filter(name: str, text: float | str, query: RunFilterQuery) -> dict[st
 
 
 def delete_runs(request: Exchange) -> Call[Response]:
-    return Response(200, {"deleted": (yield from request.talk.delete_runs(build(DeleteRuns, **_filters(request))))})
+    return _delete_runs(request, build(DeleteRuns, **_filters(request), once=call_key_of(request)))
 
 
 def delete_run(request: Exchange) -> Call[Response]:
-    return Response(200, {"deleted": (yield from request.talk.delete_runs(build(DeleteRuns, runs=request.words)))})
+    return _delete_runs(request, build(DeleteRuns, runs=request.words, once=call_key_of(request)))
+
+
+def _delete_runs(request: Exchange, deletion: DeleteRuns) -> Call[Response]:
+    deleted, is_replay = yield from request.talk.delete_pages(deletion)
+    return Response(200, {"deleted": deleted}, replay_header(is_replay and bool(deletion.once)))
 
 
 def list_runs(request: Exchange) -> Call[Response]:
@@ -271,8 +277,8 @@ def list_failures(request: Exchange) -> Call[Response]:
 
 def cancel_run(request: Exchange) -> Call[Response]:
     (run,) = request.words
-    cancelled = yield from request.talk.cancel(run)
-    return Response(200, {"run": run, "cancelled": cancelled})
+    reply = yield from request.talk.ask_leader(Cancel(run, once=call_key_of(request) or ""))
+    return Response(200, {"run": run, "cancelled": not reply.words}, replay_header(REPLAYED in reply.object))
 
 
 def _cursor(following: str | None) -> dict[str, str]:
@@ -344,7 +350,7 @@ def commit_transaction(request: Exchange) -> Call[Response]:
         return problem_response(
             422, errors.BAD_REQUEST, "this Idempotency-Key was used with another body: use a new key"
         )
-    headers = {"Idempotent-Replayed": "true"} if repeated else {}
+    headers = replay_header(repeated)
     if not result:
         return problem_response(CONFLICT, "no", conflict_text(result.stale), headers, stale=result.stale)
     return Response(200, {"versions": result.versions}, headers)
@@ -447,6 +453,7 @@ ROUTES = (
         delete_runs,
         query=DeletionQuery,
         statuses={200: "how many were deleted"},
+        headers=KEY_HEADER,
         admin=True,
     ),
     Route(
@@ -464,6 +471,7 @@ ROUTES = (
         "Erase an ended run.",
         delete_run,
         statuses={200: "1, or 0 if it was deleted before"},
+        headers=KEY_HEADER,
         admin=True,
     ),
     Route(
@@ -475,7 +483,14 @@ ROUTES = (
         headers={"Last-Event-ID": r"^([0-9]{1,4}|end)$"},
         form=EVENT_STREAM,
     ),
-    Route("POST", "/v1/runs/*/cancel", "Cancel a run.", cancel_run, statuses={200: "whether it was still running"}),
+    Route(
+        "POST",
+        "/v1/runs/*/cancel",
+        "Cancel a run.",
+        cancel_run,
+        statuses={200: "whether it was still running"},
+        headers=KEY_HEADER,
+    ),
     Route(
         "GET",
         "/v1/failures",

@@ -11,15 +11,16 @@ from msgspec import Meta, Struct, field, to_builtins
 from msgspec.structs import asdict, replace
 
 from dida.client import calls
-from dida.client.queues import start_schedule
+from dida.client.queues import purge_all, start_schedule
 from dida.client.requests.conversation import Call, check_options_known
 from dida.client.requests.leader_calls import check_limits_known
 from dida.errors import BAD_REQUEST, FORBIDDEN, UNKNOWN_VERB, BadRequest, Forbidden, UnknownVerb
 from dida.functions.encoding import encode
 from dida.http import conditions
 from dida.http.exchange import Exchange, Response, Route, problem_response
-from dida.http.idempotency import KEY_HEADER, key_of
+from dida.http.idempotency import KEY_HEADER, call_key_of, key_of, replay_header
 from dida.http.relay import NEEDS_TOKEN
+from dida.protocols.wire.call_ids import REPLAYED, call_id_of
 from dida.protocols.wire.durable import (
     LABEL_IGNORED,
     NO_RUNS_ON_DEMAND,
@@ -94,7 +95,8 @@ class ChildrenQuery(Struct, forbid_unknown_fields=True):
 
 
 def _response(reply: Ok, **members: object) -> Response:
-    return Response(200, members | {name: value for name, value in reply.object.items() if name != "leader"})
+    shown = {name: value for name, value in reply.object.items() if name not in ("leader", REPLAYED)}
+    return Response(200, members | shown, replay_header(REPLAYED in reply.object))
 
 
 def _list(verb: Request, request: Exchange) -> Call[Response]:
@@ -128,11 +130,16 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
     if wanted or unwanted:
         kind, strong = CONDITIONAL[kind], [tag.removeprefix("W/") for tag in unwanted or ()]
         members |= {"if_match": wanted, "if_none_match": strong, "id": key_of(request)}
+    else:
+        members["once"] = call_key_of(request)
     change = build(kind, action=action, name=name, **members)
     try:
         if isinstance(change, ChangeQueue):
             yield from check_limits_known(request.talk, change)
-        reply = yield from request.talk.ask_leader(change)
+        if isinstance(change, ChangeQueue) and action == "purge" and call_id_of(change):
+            reply = yield from purge_all(request.talk, change)  # the replay of one round would say `more` for ever
+        else:
+            reply = yield from request.talk.ask_leader(change)
     except Forbidden:
         return problem_response(403, FORBIDDEN, NEEDS_TOKEN)
     except UnknownVerb:
@@ -144,7 +151,8 @@ def _change(kind: type[Request], action: str, request: Exchange) -> Call[Respons
     if members.get("on") and "on" not in reply.object:
         return problem_response(501, UNKNOWN_VERB, LABEL_IGNORED)
     check_options_known(reply)
-    return evolve(_response(reply, name=name), headers=_etag(reply.object))
+    response = _response(reply, name=name)
+    return evolve(response, headers={**response.headers, **_etag(reply.object)})
 
 
 def _run_schedule(request: Exchange) -> Call[Response]:

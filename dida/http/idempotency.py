@@ -57,6 +57,16 @@ def key_of(request: Exchange) -> str | None:
     return key if key is None else scoped_key(request, key)
 
 
+def call_key_of(request: Exchange) -> str | None:
+    """Return the idempotency key of a change that has a `once`. Such a key may have any length."""
+    key = request.headers.get("idempotency-key")
+    if not key:
+        return None
+    if len(key) > MAX_KEY - len(request.caller.name) - 1:
+        key = sha256(key.encode()).hexdigest()
+    return scoped_key(request, key)
+
+
 def scoped_key(request: Exchange, key: str) -> str:
     """Return a key as the scheduler and the storage know it."""
     if _ISSUED.fullmatch(key):
@@ -65,6 +75,11 @@ def scoped_key(request: Exchange, key: str) -> str:
     if not 0 < len(key) <= MAX_KEY - len(prefix):
         raise BadRequest(f"an Idempotency-Key has 1 to {MAX_KEY - len(prefix)} characters")
     return prefix + key
+
+
+def replay_header(is_replay: bool) -> dict[str, str]:
+    """Return the header that marks the response to a repeated key, or none."""
+    return {"Idempotent-Replayed": "true"} if is_replay else {}
 
 
 def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Committed | None, bool]]:

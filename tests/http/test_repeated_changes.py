@@ -1,0 +1,84 @@
+"""An unconditional change is made once under an `Idempotency-Key`, on real nodes in memory and in virtual time."""
+
+import pytest
+
+from dida.base.permissions import EVERYTHING
+from dida.client.requests.conversation import Conversation
+from dida.client.system_client import Connections
+from dida.http.api import match
+from dida.http.exchange import Exchange, parsed
+from dida.http.idempotency import new_session
+from dida.protocols.gate import Caller
+from dida.protocols.wire.history import DeleteRuns
+from dida.protocols.wire.messages import Error, Ok
+from tests.support.linked_nodes import Host, LinkedNodes, address_of
+
+REPLAYED = "Idempotent-Replayed"
+
+
+@pytest.fixture
+def send(monkeypatch, tmp_path):
+    (tmp_path / "task.py").write_text("import dida\n\n@dida.task\ndef task(text: str) -> None: ...\n")
+    network = LinkedNodes(monkeypatch, tmp_path)
+    talk = Conversation([str(address_of("sc1"))], new_session(), network.seconds)
+    driver = Connections(Host(network, "gateway"))
+
+    def send(line, key="", body=None, caller="alice"):
+        method, path = line.split()
+        route, words = match(method, path, tuple(path.split("/")))
+        query = route.query and parsed(route.query, {}, "query")
+        given = route.body and parsed(route.body, body or {}, "body")
+        headers = {"idempotency-key": key} if key else {}
+        exchange = Exchange(talk.after({}), words, headers, query, given, None, Caller(EVERYTHING, caller))
+        return network.result(driver.drive(route.answer(exchange)))
+
+    return send
+
+
+def is_paused(send):
+    return next(queue["paused"] for queue in send("GET v1/queues").members["queues"] if queue["name"] == "q")
+
+
+@pytest.mark.parametrize("key", ["k", "k" * 1000])
+def test_a_repeated_pause_is_a_replay_unless_another_caller_sends_it(send, key):
+    send("PUT v1/queues/q", key)
+    first = send("POST v1/queues/q/pause", key)
+    assert REPLAYED not in send("POST v1/queues/q/resume", key).headers
+
+    again = send("POST v1/queues/q/pause", key)
+    assert (again.members, again.headers[REPLAYED], is_paused(send)) == (first.members, "true", False)
+    send("POST v1/queues/q/pause", key, caller="bob")
+    assert is_paused(send)
+
+
+def test_each_request_without_a_key_is_a_new_call(send):
+    send("PUT v1/queues/q")
+    for action in ("pause", "resume", "pause"):
+        assert REPLAYED not in send(f"POST v1/queues/q/{action}").headers
+    assert is_paused(send)
+
+
+def test_a_repeated_purge_cancellation_or_deletion_gets_its_first_response(send):
+    def submit():
+        return send("POST v1/runs", body={"input": "in", "operators": ["task"], "queue": "q", "delay": 1000})
+
+    send("PUT v1/queues/q")
+    run, _ = submit().members["run"], submit()
+    for line, member in [
+        (f"POST v1/runs/{run}/cancel", "cancelled"),
+        (f"DELETE v1/runs/{run}", "deleted"),
+        ("POST v1/queues/q/purge", "purged"),
+    ]:
+        first, again = send(line, "k"), send(line, "k")
+        assert (first.members[member], again.members, again.headers[REPLAYED]) == (1, first.members, "true")
+
+
+def test_an_older_scheduler_gets_a_deletion_again_without_its_id():
+    talk = Conversation(["sc1:1"], new_session(), float)
+    talk.nodes.schedulers = [address_of("sc1")]
+    call = talk.delete_runs(DeleteRuns(all=True))
+    assert next(call).request.once
+    assert not call.send(Error("bad-request", ("delete-runs: unknown member 'once'",))).request.once
+    with pytest.raises(StopIteration) as end:
+        call.send(Ok((), {"deleted": 2}))
+    assert end.value.value == 2
