@@ -12,6 +12,7 @@ from pathlib import Path
 from attrs import frozen
 
 SEED_COUNT = 2000
+WHOLE_SYSTEM_SEED_COUNT = 200
 
 
 class Part(Enum):
@@ -96,6 +97,12 @@ def stages_of(version: str) -> list[Stage]:
         # Ruff checks the format of the pages' code blocks.
         Stage("documentation", "make lint test-docs STRICT=1", everything),
         Stage("seeds", f'make simulate SEEDS={seeds[0]}-{seeds[-1]} STATE="$PROGRESS"', code, background=True),
+        Stage(
+            "whole-system",
+            f"make whole-system WHOLE_SEEDS={seeds[0]}-{seeds[WHOLE_SYSTEM_SEED_COUNT - 1]}",
+            (Part.CODE, Part.HARNESS),
+            background=True,
+        ),
     ]
 
 

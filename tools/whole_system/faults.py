@@ -1,0 +1,102 @@
+"""The faults of the sweep. One strikes at a time, so that the remaining nodes can serve unless the storage stalls."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from tools.whole_system.network import Pipe
+from tools.whole_system.world import GATEWAYS
+
+if TYPE_CHECKING:
+    from tools.whole_system.trial import Trial
+
+SHORT_SECONDS = (1, 5, 8, 20)
+LASTING_SECONDS = (45,)
+LOST_SHARE = 0.15
+
+
+async def kill(trial: Trial, id: str) -> None:
+    trial.say(f"KILL {id}")
+    trial.kill(id)
+    await trial.sleep(trial.rng.choice((0.5, 3, 8)))
+    trial.start(id)
+    await trial.sleep(5)
+
+
+async def freeze(trial: Trial, ids: Sequence[str], choices: Sequence[float] = SHORT_SECONDS) -> None:
+    seconds = trial.rng.choice(choices)
+    trial.say(f"FREEZE {' '.join(ids)} for {seconds} s")
+    for id in ids:
+        trial.hosts[id].is_frozen = True
+    await trial.sleep(seconds)
+    for id in ids:
+        trial.hosts[id].thaw()
+    await trial.sleep(3)
+
+
+async def drop(trial: Trial, id: str, others: Iterable[str], choices: Sequence[float] = SHORT_SECONDS) -> None:
+    """Drop the packets between a node and others. Users must be served again while that lasts."""
+    seconds = trial.rng.choice(choices)
+    trial.say(f"DROP {id} for {seconds} s")
+    links = trial.drop(id, others)
+    trial.dropping_since = trial.now
+    await trial.sleep(seconds)
+    trial.heal(links)
+    trial.dropping_since = None
+    await trial.sleep(5)
+
+
+async def lose_replies(trial: Trial) -> None:
+    """For a while, reset some connections of clients and gateways in place of a reply."""
+
+    def reset_some(pipe: Pipe, data: bytes) -> None:
+        is_reply = pipe.peer.id in _clients(trial) and not pipe.host.id.startswith("@")
+        if is_reply and trial.rng.random() < LOST_SHARE:
+            trial.say(f"LOSE {data[:70]!r} to {pipe.peer.id}")
+            pipe.abortConnection()
+
+    trial.write_hooks.append(reset_some)
+    await trial.sleep(8)
+    trial.write_hooks.remove(reset_some)
+
+
+async def lose_writes(trial: Trial) -> None:
+    """Kill a storage node that has just taken plain writes, and could not pass them on."""
+    id = trial.rng.choice(trial.storage)
+    links = trial.drop(id, trial.storage)
+    await trial.sleep(1)
+    trial.at(0.1, trial.heal, links)
+    await kill(trial, id)
+
+
+async def restart_in_turn(trial: Trial) -> None:
+    for id in trial.rng.sample(trial.node_ids, 7):
+        trial.say(f"RESTART {id}")
+        await trial.stop(id)
+        await trial.sleep(trial.rng.choice((0.2, 1)))
+        trial.start(id)
+        await trial.sleep(3)
+
+
+def _clients(trial: Trial) -> list[str]:
+    return [id for id in trial.hosts if id.startswith("@") or id in GATEWAYS]
+
+
+def _any_node(trial: Trial) -> str:
+    return trial.rng.choice(trial.node_ids)
+
+
+FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
+    "kill-leader": lambda trial: kill(trial, trial.leader),
+    "kill-node": lambda trial: kill(trial, trial.rng.choice((*trial.node_ids, *GATEWAYS))),
+    "freeze-leader": lambda trial: freeze(trial, [trial.leader]),
+    "freeze-node": lambda trial: freeze(trial, [_any_node(trial)]),
+    "stall-storage": lambda trial: freeze(trial, trial.storage, (2, 8, 11, 13)),
+    "rolling-restart": restart_in_turn,
+    "lose-replies": lose_replies,
+    "lose-writes": lose_writes,
+    "unplug-node": lambda trial: drop(trial, _any_node(trial), list(trial.hosts), (*SHORT_SECONDS, *LASTING_SECONDS)),
+    "clients-lose-leader": lambda trial: drop(trial, trial.leader, _clients(trial), (8, 20, *LASTING_SECONDS)),
+    "isolate-leader": lambda trial: drop(trial, trial.leader, trial.node_ids, LASTING_SECONDS),
+}
