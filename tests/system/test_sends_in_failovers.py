@@ -4,11 +4,14 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+import time
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from tests.support.apps import write
+from tests.support.hosts import Hosts, Unmakeable
+from tests.support.machines import machines_on
 from tests.system.test_restarts_under_load import FILES, SERVERS, Notes, servers  # noqa: F401
 from tools.harness.nodes import until
 
@@ -97,3 +100,73 @@ def test_no_send_fails(servers, tmp_path):  # noqa: F811
     assert sender.returncode == 0
     until("every task has run", lambda: notes.count("acknowledged").keys() <= notes.count("ended").keys(), 60)
     print(f"{len(notes.count('acknowledged'))} sends")  # noqa: T201
+
+
+ISOLATED_SENDER = """
+    import json, ssl, sys, time, urllib.request
+    from jobs import late
+    from flows import step
+    from shop.tasks import report
+    from work import note
+
+    def post(name):
+        body = json.dumps({"input": name, "operators": ["step"], "durable": True}).encode()
+        headers = {"Authorization": f"Bearer {sys.argv[2]}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"https://{sys.argv[1]}:8080/v1/runs", body, headers)
+        urllib.request.urlopen(request, context=ssl._create_unverified_context()).close()
+
+    def send_once(kind, send):
+        try:
+            send(f"{kind}/{time.time()}")
+            note("acknowledged", kind)
+        except Exception as problem:
+            note("failed", f"{kind}: {problem}")
+
+    senders = {"native": step.enqueue, "celery": late.delay, "django": report.enqueue, "http": post}
+    while sys.stdin.readline():
+        for kind, send in senders.items():
+            send_once(kind, send)
+        print(flush=True)
+"""
+
+
+def test_an_isolated_leader_fails_no_send_from_a_machine_that_still_reaches_it(tmp_path):
+    """The senders are idle during the cut, so they do not learn of the new leader by chance."""
+    try:
+        hosts = Hosts(len(SERVERS) + 1, 0)
+    except Unmakeable as problem:
+        pytest.skip(f"network namespaces can't be made here: {problem}")
+    *cluster, web = machines = list(machines_on(hosts, (*SERVERS, "web1"), tmp_path).values())
+    with ExitStack() as stack:
+        stack.callback(hosts.end)
+        first, notes = cluster[0], Notes(tmp_path / "notes")
+        for machine in machines:
+            stack.callback(machine.power_off)
+            notes.install(machine, "")
+            write(machine.folder, {**CHANGED, "send.py": ISOLATED_SENDER})
+        first("up --detach")
+        for server in cluster[1:]:
+            server.join(first, "server")
+        web.join(first, "runner")
+        first.becomes("healthy", seconds=120)
+
+        (url,) = (each["url"] for each in first.nodes().values() if each.get("leading"))
+        (leader,) = (number for number, name in enumerate(SERVERS, 1) if name in url)
+        others = [number for number in (1, 2, 3) if number != leader]
+        words = [sys.executable, "send.py", SERVERS[others[0] - 1], first("token new runner web").split()[0]]
+        sender = stack.enter_context(web.popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+
+        def send_each_kind():
+            print(file=sender.stdin, flush=True)
+            assert sender.stdout.readline()
+
+        send_each_kind()
+        for number in others:
+            hosts.drop_link(leader, number)
+        time.sleep(20)
+        for _ in range(10):
+            send_each_kind()
+            time.sleep(1)
+
+    assert notes.count("failed") == {}
+    assert notes.count("acknowledged") == dict.fromkeys(("native", "celery", "django", "http"), 11)
