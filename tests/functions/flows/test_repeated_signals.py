@@ -5,6 +5,7 @@ import pytest
 import dida
 from dida.errors import BadRequest
 from dida.scheduler.ledger.belongings import answers
+from dida.scheduler.ledger.workflows.history import REMEMBERED_SIGNALS
 from dida.testing import local_client
 
 
@@ -26,6 +27,16 @@ async def tally(flow, total: int) -> None:
     flow.restart(total)
 
 
+@dida.flow
+async def order(flow, is_paid: bool) -> str:
+    if not is_paid:
+        await flow.signal("paid", str)
+        for _ in range(REMEMBERED_SIGNALS):
+            await flow.signal("reminder", str)
+        flow.restart(True)
+    return await flow.signal("shipped", str)
+
+
 def test_a_signal_is_not_delivered_again_after_many_others():
     with local_client() as d:
         run, other = d.submit(account, 0), d.submit(account, 0)
@@ -33,6 +44,16 @@ def test_a_signal_is_not_delivered_again_after_many_others():
             run.signal("deposit", 1, key=f"payment{number}")
         other.signal("deposit", 1, key="payment0")
         assert (run.published("total"), other.published("total")) == (150, 1)
+
+
+def test_a_signal_of_another_name_may_have_the_key_of_a_forgotten_one():
+    with local_client() as d:
+        run = d.submit(order, False)
+        run.signal("paid", "by card", key="order7")
+        for _ in range(REMEMBERED_SIGNALS):
+            run.signal("reminder", "soon")
+        run.signal("shipped", "by rail", key="order7")
+        assert run.value(5) == "by rail"
 
 
 def test_a_request_whose_reply_was_dropped_gets_an_error_and_is_not_delivered_again(monkeypatch):

@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
+from dida.protocols.links import ReconnectingClient
 from dida.protocols.wire.batches import CancelRuns, RetryRuns
 from dida.protocols.wire.call_ids import REPLAYED
 from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule, ListQueues, ListSchedules, Revoke
 from dida.protocols.wire.history import DeleteRuns
 from dida.protocols.wire.messages import Error, Ok
 from dida.protocols.wire.runs import Cancel, ListRuns, Run
-from tests.support.linked_nodes import LinkedNodes
+from tests.support.linked_nodes import LinkedNodes, address_of
 
 GENERATED = "0123456789abcdef:1"
 
@@ -113,3 +114,29 @@ def test_a_late_copy_of_a_deletion_spares_later_runs(system):
     system.send(Cancel(later))
     assert system.send(deletion).object["deleted"] == 1
     assert list(system.phases()) == [later]
+
+
+def test_a_repetition_gets_no_reply_before_the_change_is_committed(system):
+    system.send(ChangeQueue("set", "q"))
+    for id in ("s1", "s2", "s3"):
+        system.cut("sc1", id)
+    link, replies = ReconnectingClient(system, address_of("sc1").host, 1), []
+    for _ in range(2):
+        link.ask(ChangeQueue("pause", "q", once=GENERATED), 30).addBoth(replies.append)
+        system.run(0.25)
+    assert replies == []
+    link.stop()
+
+
+def test_the_id_of_a_call_is_no_setting_of_its_schedule(system):
+    request = ChangeSchedule("set", "report", operators=("task",), every=86_400.0)
+    etags = {system.send(replace(request, once=once)).object["etag"] for once in ("", "key", GENERATED)}
+    assert len(etags) == 1
+
+
+def test_a_repeated_cancellation_of_a_plain_run_gets_its_first_reply(system):
+    for id in ("w1", "w2"):
+        system.cut("sc1", id)  # so that the run stays open
+    run = system.send(Run("in", ("task",))).words[0]
+    replies = [system.send(Cancel(run, once=once)).words for once in (GENERATED, GENERATED, "another")]
+    assert replies == [(), (), ("ended",)]

@@ -4,6 +4,7 @@ import pytest
 
 from dida.scheduler.ledger.ended import receipts
 from dida.scheduler.ledger.ended.receipts import receipt_id
+from dida.scheduler.ledger.store.rows import Key
 from tests.support.ledgers import StoredLedger
 
 HOUR, DAY = 3600, 86_400
@@ -56,3 +57,21 @@ def test_a_nearly_full_storage_shrinks_the_budget(stored):
         stored.jobs.receipts.add(receipt_id(False, str(number)), "read")
     stored.jobs.receipts.tick(stored.wall, crowded_limit=64 * 4000)
     assert 0 < stored.jobs.receipts.bytes <= 4000
+
+
+def test_a_full_storage_gets_no_receipt_until_it_has_room(stored):
+    for flags, found in [({"crowded": True, "brimming": True}, None), ({}, "purged")]:
+        stored.ledger.storage = flags
+        stored.advance(1)
+        stored.jobs.receipts.add(KEYED, "purged")
+        assert stored.jobs.receipts.find(KEYED) == found
+
+
+def test_a_receipt_holds_after_an_earlier_release_has_packed_it_with_the_keys_of_runs():
+    stored = StoredLedger(scheduler_format=7, pack_rows=1, loose_rows=0)
+    stored.jobs.retention.add_key(Key(KEYED, "one", stored.wall + DAY))
+    pass_time(stored, 60)
+    assert [key for key in stored.records if key.startswith(("Key/", "Pack/"))] == ["Pack/Key/1"]
+
+    stored.fail_over()
+    assert stored.jobs.receipts.find(KEYED) == "one"
