@@ -22,7 +22,7 @@ from dida.base.timestamps import Timestamp
 from dida.blobs.references import value_reference
 from dida.client.requests.conversation import Ask, Call, Conversation
 from dida.client.requests.filters import RunFilters, filtered
-from dida.client.requests.leader_calls import STANDBY_LOOK, knows_no_leader
+from dida.client.requests.leader_calls import STANDBY_LOOK, knows_no_leader, without_call_members
 from dida.client.storage.sessions import RequestIds
 from dida.client.system_client import Connections
 from dida.errors import UNAVAILABLE, TimedOut, Unavailable
@@ -74,7 +74,9 @@ class DirectConversation(Conversation):
     def ask_once(self, given: Address, request: Request) -> Call[Ok]:
         """Send a request, and again to the leader only if a standby has refused it without passing it on."""
         if request.is_repeatable_change and not (request.strict or call_id_of(request)):
-            request = replace(request, once=self.new_call_id())  # schedulers repeat what they pass on
+            # Schedulers repeat what they pass on.
+            reply = yield from self.ask_once(given, replace(request, once=self.new_call_id()))
+            return without_call_members(reply, hides_replay=True)
         try:
             return (yield from self._ask(given, request))
         except Unavailable as refusal:

@@ -85,6 +85,13 @@ def test_a_client_that_cannot_reach_the_leader_stays_with_the_standby_for_a_whil
     assert d._talk.nodes.schedulers[0] == address_of("sc1")
 
 
+def test_a_deletion_finds_the_new_leader_too(network):
+    d = connect(network, "sc1", "sc2")
+    seconds_to_send(network, d)
+    isolate_the_leader(network)
+    assert wait_for(network, d.delete_runs(tags={"batch": "1"})) == 0
+
+
 def test_a_late_copy_of_a_call_changes_nothing(network, monkeypatch):
     d, sent = connect(network, "sc1"), []
     ask = Connections.ask
