@@ -87,8 +87,8 @@ def commit_once(talk: Conversation, commit: Commit, key: str) -> Call[tuple[Comm
 
     Each storage group remembers its own keys.
     """
-    if talk.nodes.replicas.unknown:
-        yield from talk.find()
+    if not talk.nodes.replicas.knows_groups:
+        yield from talk.find_groups()
     id, body = (sha256(text.encode()).hexdigest() for text in (key, commit_text(commit)))
     groups, marker = talk.nodes.replicas.groups, body + token_hex(8)
     while len(groups) > 1 and groups.of_key(marker) != groups.of_key(min(commit.writes)):

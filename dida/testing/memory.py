@@ -185,6 +185,7 @@ class _Node:
         self.now = 0.0
         self.before_request: Callable[[Request], None] = lambda request: None
         self.replicas = ReplicaDirectory([ADDRESS])
+        self.replicas.on_groups((), ())
         self._answer: Answer | None = None
         me = Member(f"{ADDRESS.replica}:memory", ADDRESS.replica, ADDRESS.id, str(ADDRESS.address))
         self._replica = Replica(Config(max_versions=max_versions), me, (ADDRESS,), self.now)

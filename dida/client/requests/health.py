@@ -173,7 +173,9 @@ def _outages(nodes: Sequence[Node]) -> Iterator[str]:
             yield from stalled_storage(nodes)
     storage = [node for node in nodes if node["role"] == "storage"]
     serving = {node.get("group") for node in storage if node["state"] == "ready"}
-    for group in sorted({node["group"] for node in storage if "group" in node} - serving) if serving else ():
+    groups = {node["group"] for node in storage if "group" in node}
+    groups.update(number + 1 for node in storage for number in range(node.get("groups", 0)))  # the dead name none
+    for group in sorted(groups - serving) if serving else ():
         yield f"no storage node of group {group} is serving"
     yield from split_storage(nodes)
     yield from failed_election(nodes)

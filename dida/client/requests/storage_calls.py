@@ -6,9 +6,10 @@ Those rules are imported on first use, since they bring in most of `dida.functio
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dida.base.placement import Shards
+from dida.base.addresses import Address
 from dida.base.records import Change, Page
 from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
@@ -22,14 +23,11 @@ from dida.errors import (
     UnknownOutcome,
     Unreachable,
 )
-from dida.protocols.wire.grammar import structure
 from dida.protocols.wire.messages import (
     ListRecords,
     Request,
-    View,
     Watch,
     WatchKey,
-    expect_ok,
 )
 from dida.protocols.wire.texts import plain
 
@@ -69,9 +67,7 @@ class StorageCalls(BlobCalls):
     def _list(self, start: str, limit: int, prefix: str) -> Call[Page]:
         from dida.client.storage.operations import ListOperation, joined
 
-        if self.nodes.replicas.unknown:
-            yield from self.find()
-        yield from self._find_shards()
+        yield from self.find_groups()
         page = Page({}, start)
         while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
             request = ListRecords(limit, page.next, prefix, after=self.seen.after)
@@ -82,16 +78,20 @@ class StorageCalls(BlobCalls):
             page = joined(pages, limit)
         return page
 
-    def _find_shards(self) -> Call[None]:
-        """Ask a storage node how the keys are sharded, which `system` does not say."""
+    def find_groups(self) -> Call[None]:
+        """Ask a storage node for the groups, which `system` does not name. Raises unavailable."""
+        from dida.client.storage.operations import GroupsOperation
+
         replicas = self.nodes.replicas
-        for member in replicas.order("", self._now()):
-            try:
-                reply = yield Ask(member.address, Watch(), min(FIND, self.deadline))
-                replicas.groups = Shards.told(structure(expect_ok(reply).object, View).groups)
-                return
-            except DidaError:
-                replicas.suspect(member, self._now() + SUSPICION)
+        replicas.on_groups(*(yield from self._storage(lambda ends: GroupsOperation(replicas, self.seen, ends))))
+
+    def _ask_informant(self, informant: Address, seconds: float) -> Call[None]:
+        """Try to learn the groups from one node. A redirected update counts as a retry, which costs more."""
+        from dida.client.storage.operations import groups_in
+
+        with suppress(DidaError):
+            if named := groups_in((yield Ask(informant, Watch(), min(FIND, seconds)))):
+                self.nodes.replicas.on_groups(*named)
 
     def changes(self, key: str, after: Timestamp | None) -> Call[tuple[list[Change], Timestamp]]:
         """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there
@@ -126,6 +126,9 @@ class StorageCalls(BlobCalls):
     def _carry_out(self, operation: ClientOperation[T]) -> Call[T]:
         try:
             while True:
+                informant = operation.take_informant()
+                if informant is not None and (left := operation.ends - self._now()) > 0:
+                    yield from self._ask_informant(informant.address, left)
                 step = operation.next(self._now())
                 if isinstance(step, Pause):
                     yield step

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dida import errors
-from dida.base.addresses import StorageAddress
+from dida.base.addresses import Address, StorageAddress
 from dida.base.records import Change, Committed, Page, Record
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
@@ -49,6 +49,8 @@ from dida.protocols.wire.messages import (
     Update,
     UpdateIf,
     Versions,
+    View,
+    Watch,
     WatchKey,
     Write,
 )
@@ -93,6 +95,8 @@ class ClientOperation(ABC, Generic[_T]):
         self.request = request
         self.key = route_of(request)
         self.ends = ends
+        self._informant: StorageAddress | None = None
+        """A node whose reply has shown that the groups matter."""
         self._plan: list[StorageAddress] = []
         self._rounds = 0
         self._untrusted: DidaError | None = None
@@ -105,7 +109,10 @@ class ClientOperation(ABC, Generic[_T]):
         if left <= 0:
             if self._uncertain:
                 raise DidaError(errors.UNKNOWN_OUTCOME, self._problem)
-            raise self._untrusted if self._untrusted and not self._arrived else Unavailable(self._problem)
+            if self._untrusted and not self._arrived:
+                raise self._untrusted
+            label = self.replicas.label
+            raise Unavailable(f"storage {label} does not serve: {self._problem}" if label else self._problem)
         while True:
             while self._plan:
                 member = self._plan.pop(0)
@@ -134,6 +141,7 @@ class ClientOperation(ABC, Generic[_T]):
         problem = DidaError(reply.code, *reply.words, object=reply.object)
         self._problem = f"{member.id} replied {problem}"
         if reply.code == errors.NOT_HERE:
+            self._informant = member
             named = list(self.replicas.named(reply.object.get("replicas") or ()))
             self._plan = [each for each in named if each != member] + [each for each in self._plan if each not in named]
         elif reply.code in (errors.UNAVAILABLE, errors.FENCED):
@@ -145,6 +153,11 @@ class ClientOperation(ABC, Generic[_T]):
                 return None
             return self._on_error(member, problem)
         return None
+
+    def take_informant(self) -> StorageAddress | None:
+        """Return the node to ask for the groups before the next attempt, if there is a reason to."""
+        informant, self._informant = self._informant, None
+        return None if self.replicas.knows_groups else informant
 
     def hand_over(self) -> str | None:
         """Return the id of an update whose outcome is unknown, and keep it valid for somebody else's retry."""
@@ -193,7 +206,7 @@ class ClientOperation(ABC, Generic[_T]):
 
 
 class ReadOperation(ClientOperation[Record]):
-    """`read KEY [VERSION]`. A fixed version counts as discarded only when all replicas lack it."""
+    """`read KEY [VERSION]`. A fixed version counts as discarded only when all replicas of its group lack it."""
 
     changes = False
 
@@ -219,8 +232,16 @@ class ReadOperation(ClientOperation[Record]):
         self._on_round()
         return None
 
+    def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
+        super().on_no_reply(member, problem, now, sent)
+        self._informant = next(iter(self._lacking), self._informant)  # the silent node may be in another group
+
+    def _may_ask(self, member: StorageAddress) -> bool:
+        return not self._lacking or self.replicas.may_hold(member, self.key)
+
     def _on_round(self) -> None:
-        if not self._lacking or any(each not in self._lacking for each in self.replicas.living):
+        holders = (each for each in self.replicas.living if self.replicas.may_hold(each, self.key))
+        if not self._lacking or any(each not in self._lacking for each in holders):
             return
         if self.pinned:
             why = "this run has seen that version, but it was discarded everywhere: only the newest ones are kept"
@@ -427,6 +448,43 @@ class NoteOperation(_Update[None]):
 
     def _result(self, reply: Ok | No) -> None:
         return None
+
+
+class NamedGroups(NamedTuple):
+    """The replica numbers in each group, and the nodes that a storage node knows in them."""
+
+    groups: Sequence[Sequence[int]]
+    nodes: list[StorageAddress]
+
+
+def groups_in(reply: Reply) -> NamedGroups | None:
+    """Return the groups in a reply to `watch`, or None if its node cannot name the members of its own yet."""
+    if not isinstance(reply, Ok):
+        return None
+    view = structure(reply.object, View)
+    if len(view.groups) > 1 and not view.members:
+        return None
+    nodes = (*view.members, *view.elsewhere)
+    return NamedGroups(view.groups, [StorageAddress(each.replica, each.id, Address.parse(each.url)) for each in nodes])
+
+
+class GroupsOperation(ClientOperation[NamedGroups]):
+    """`watch`, at any node, for the groups."""
+
+    changes = False
+
+    def __init__(self, replicas: ReplicaDirectory, seen: CausalContext, ends: float) -> None:
+        super().__init__(replicas, seen, ends, Watch())
+
+    def on_reply(self, member: StorageAddress, reply: Reply) -> Done[NamedGroups] | None:
+        if isinstance(reply, Ok) and groups_in(reply) is None:
+            reply = Error(errors.UNAVAILABLE, ("it is starting",))
+        return super().on_reply(member, reply)
+
+    def _result(self, reply: Ok | No) -> NamedGroups:
+        if (named := groups_in(reply)) is None:
+            raise ValueError("a reply without groups")
+        return named
 
 
 class FenceOperation(ClientOperation[Fenced]):

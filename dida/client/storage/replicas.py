@@ -24,6 +24,10 @@ class ReplicaDirectory:
 
     def __init__(self, members: Iterable[StorageAddress] = ()) -> None:
         self.groups = Shards((), None)
+        self.knows_groups = False
+        """True once a storage node has named the groups. Until then, `groups` may only decide whom to ask first."""
+        self.label = ""
+        """If this is the directory of one of several groups, its name for errors."""
         self.views: dict[int, str] = {}
         """Group to the name of its newest view."""
         self._coordinated: set[int] = set()
@@ -85,7 +89,7 @@ class ReplicaDirectory:
     ) -> None:
         """Take over a view: `members` are alive, `dead` are dead; of the nodes `elsewhere` only the addresses are
         known."""
-        self.groups = Shards.told(groups)
+        self.groups, self.knows_groups = Shards.told(groups), True
         group = self.groups.of_replica(members[0].replica) if members else 0
         here = {member.id for member in members}
         if view and not any(self.views.values()):
@@ -108,6 +112,15 @@ class ReplicaDirectory:
             if member.replica not in self._members and member.id not in self.dead:
                 self._put(member)
         self._place()
+
+    def on_groups(self, groups: Sequence[Sequence[int]], nodes: Iterable[StorageAddress]) -> None:
+        """Take the groups that a storage node has named, and the nodes in them. Unlike a view, that buries none."""
+        self.groups, self.knows_groups = Shards.told(groups), True
+        if len(self.groups) > 1:
+            for member in nodes:
+                if member.id not in self.dead and not any(each.id == member.id for each in self._members.values()):
+                    self._put(member)
+            self._place()
 
     def on_hearsay(self, number: int, members: Sequence[StorageAddress], now: float) -> None:
         """Take note of a run's meta record: all living nodes in the view of that number (0: no view was known)."""
@@ -144,6 +157,10 @@ class ReplicaDirectory:
         """Return True if one member is known to coordinate all keys of this key's group."""
         return bool(self._coordinated) and self.groups.of_key(key) in self._coordinated
 
+    def may_hold(self, member: StorageAddress, key: str) -> bool:
+        """Return True unless a node is known to be in another group than a key."""
+        return self.groups.of_replica(member.replica) == self.groups.of_key(key)
+
     def order(self, key: str, now: float, coordinated: bool = False) -> list[StorageAddress]:
         """Return the nodes in the order in which to ask for `key`: its owner first, suspected nodes last.
 
@@ -165,8 +182,9 @@ class ReplicaDirectory:
             ReplicaDirectory(member for member in self.living if self.groups.of_replica(member.replica) == group)
             for group in range(len(self.groups))
         ]
-        for part in parts:
+        for group, part in enumerate(parts):
             part._suspected = self._suspected
+            part.label = f"group {group + 1} of {len(parts)}"
         return parts
 
     def named(self, names: Iterable[object]) -> Iterator[StorageAddress]:

@@ -31,6 +31,7 @@ from dida.base.versions import Version
 from dida.client.storage.operations import (
     ClientOperation,
     FenceOperation,
+    GroupsOperation,
     LedgerOperation,
     ListOperation,
     NoOther,
@@ -146,7 +147,7 @@ class StorageClient(AsyncListableStorage):
         return Deferred.fromCoroutine(self._records(start, limit, at, prefix))
 
     async def _records(self, start: str, limit: int, at: StorageAddress | None, prefix: str) -> Page:
-        groups = [ReplicaDirectory([at])] if at is not None else self.replicas.apart()
+        groups = [ReplicaDirectory([at])] if at is not None else await self._apart(self._ends(self.deadline))
         page = Page({}, start)
         while not page.records and page.next is not None:  # a node's page may hold nothing but deleted records
             ends, request = self._ends(self.deadline), ListRecords(limit, page.next, prefix)
@@ -154,13 +155,30 @@ class StorageClient(AsyncListableStorage):
             page = joined(pages, limit)
         return page
 
+    async def find_groups(self, seconds: float, keeps_trying: Callable[[], bool] | None = None) -> None:
+        """Return once a storage node has named the groups. Raises unavailable."""
+        if not self.replicas.knows_groups:
+            await self._ask_for_groups(self.replicas, self._ends(seconds), keeps_trying)
+
+    async def _ask_for_groups(
+        self, nodes: ReplicaDirectory, ends: float, keeps_trying: Callable[[], bool] | None = None
+    ) -> None:
+        named = await self._carry_out(GroupsOperation(nodes, CausalContext(keeps_trying=keeps_trying), ends))
+        if not self.replicas.knows_groups:  # else a view has come meanwhile
+            self._changed(lambda: self.replicas.on_groups(*named))
+
+    async def _apart(self, ends: float) -> list[ReplicaDirectory]:
+        """Return a directory for each group. Whatever must cover all groups begins here."""
+        await self.find_groups(ends - self.reactor.seconds())
+        return self.replicas.apart()
+
     def ask_ledger(self, request: Request) -> Deferred[Ok | No]:
         """Return the reply of the ledger's group to a request that may be repeated. Raises DidaError."""
         return self._carry_out(LedgerOperation(self.replicas.apart()[0], self._ends(request.deadline), request))
 
     async def confirm(self, after: Timestamp, seconds: float) -> None:
         """Return once every group has the updates of a timestamp. Raises lost-update and unavailable."""
-        for each in self.replicas.apart():
+        for each in await self._apart(self._ends(seconds)):
             seen = CausalContext(after)
             await self._carry_out(ListOperation(each, seen, self._ends(seconds), ListRecords(1, after=seen.after)))
 
@@ -169,7 +187,8 @@ class StorageClient(AsyncListableStorage):
     ) -> tuple[set[str], Timestamp, bool]:
         """Wait for changes in one group. Return their keys, the next `after`, and whether some may be missing."""
         watch = WatchKey(f"{prefix}*", after=after)
-        operation = WatchOperation(self.replicas.apart()[group], CausalContext(), self._ends(seconds), watch)
+        ends = self._ends(seconds)
+        operation = WatchOperation((await self._apart(ends))[group], CausalContext(), ends, watch)
         changes, following, gap = await self._carry_out(operation)
         return {change.key for change in changes}, following, gap
 
@@ -187,7 +206,7 @@ class StorageClient(AsyncListableStorage):
         return Deferred.fromCoroutine(self._drop_lost(self._ends(seconds)))
 
     async def _drop_lost(self, ends: float) -> None:
-        for each in self.replicas.apart():
+        for each in await self._apart(ends):
             try:
                 await self._carry_out(ListOperation(each, self.seen, ends, ListRecords(1, after=self.seen.after)))
             except DidaError as problem:
@@ -246,7 +265,7 @@ class StorageClient(AsyncListableStorage):
         Raises superseded if the run is fenced to a higher epoch, session-expired if its updates are forgotten.
         """
         ends = self._ends(seconds)
-        return [await self._fence(each, run, epoch, ends) for each in self.replicas.apart()]
+        return [await self._fence(each, run, epoch, ends) for each in await self._apart(ends)]
 
     async def _fence(self, replicas: ReplicaDirectory, run: str, epoch: Epoch, ends: float) -> Fenced:
         seen = CausalContext()
@@ -329,6 +348,9 @@ class StorageClient(AsyncListableStorage):
                         operation.on_no_reply(step.member, came, self.reactor.seconds(), sent)
                         if came.code == errors.TIMED_OUT:
                             self._on_timeout(step.member, came)
+                if (informant := operation.take_informant()) is not None:
+                    with suppress(DidaError):  # a redirected update counts as a retry, which costs more
+                        await self._ask_for_groups(ReplicaDirectory([informant]), min(operation.ends, self._ends(1)))
                 if (keeps_trying := operation.seen.keeps_trying) is not None and keeps_trying():
                     operation.ends = self._ends(self.deadline)
                 step, came = operation.next(operation.ends if self._stopped else self.reactor.seconds()), None

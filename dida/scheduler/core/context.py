@@ -54,6 +54,8 @@ class StorageDirectory(Protocol):
     @property
     def groups(self) -> Sized: ...
     @property
+    def knows_groups(self) -> bool: ...
+    @property
     def number(self) -> int: ...
     @property
     def unknown(self) -> bool: ...
@@ -67,6 +69,7 @@ class FixedStorage:
     groups: Sized = (0,)
     number: int = 0
     unknown: bool = False
+    knows_groups: bool = True
 
 
 @define(eq=False)

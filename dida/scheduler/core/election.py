@@ -313,7 +313,7 @@ class Election:
         """Take note of a node's reply to this scheduler's announcement."""
         if "membership" in reply.object:
             self._heard, self._majority = True, reply.object["membership"] == "majority"
-            if len(self._context.storage.groups) == 1:
+            if self._context.storage.knows_groups and len(self._context.storage.groups) == 1:
                 self._exists = bool(self._exists)
             hosts = {member.address.host for member in self._context.storage.living}
             self.environment.splittable = not self._majority and (self.environment.splittable or len(hosts) > 1)

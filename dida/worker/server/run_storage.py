@@ -331,14 +331,18 @@ class RunStorage(AsyncStorage):
         )
 
     def _fits(self, key: str, *values: str) -> bool:
-        """Return True if the line of an update has room for all entries."""
+        """Return True if the line of an update has room for all entries. Which those are depends on the groups."""
+        if not self._storage_client.replicas.knows_groups:
+            return False
         room = self._room(key, *values)
         if self._history.bytes <= room or room < 0:  # below zero: the line is too long as it is, and is refused
             return True
         return self._history.note(self._shard(key), room) is None
 
     async def _after_notes(self, work: Callable[[], Deferred[_T]], key: str, *values: str) -> _T:
-        await self._note_ahead(self._shard(key), key, self._keeps_trying, self._room(key, *values))
+        await self._storage_client.find_groups(self.deadline, self._keeps_trying)
+        if not self._fits(key, *values):
+            await self._note_ahead(self._shard(key), key, self._keeps_trying, self._room(key, *values))
         return await work()
 
     def _room(self, *texts: str) -> int:
@@ -401,8 +405,10 @@ class RunStorage(AsyncStorage):
 
     async def relieve(self) -> None:
         """At the end of the step: send as notes what would make the request too long."""
-        shards = {self._shard(key): key for key in self._history.touched()}
         try:
+            found = self._storage_client.find_groups(self.deadline, self._may_wait)
+            await self._as_wait(Deferred.fromCoroutine(found), "the storage")
+            shards = {self._shard(key): key for key in self._history.touched()}
             for shard, key in shards.items():
                 await self._as_wait(Deferred.fromCoroutine(self._note_ahead(shard, key, self._may_wait)), "the storage")
         except DidaError as problem:

@@ -1,0 +1,118 @@
+"""Clients that begin without knowing the groups, on real storage nodes in memory and in virtual time."""
+
+import pytest
+from twisted.internet.defer import Deferred
+
+from dida.base.addresses import StorageAddress
+from dida.base.placement import Shards
+from dida.base.versions import Version
+from dida.client.requests.conversation import Conversation
+from dida.client.requests.health import health_of
+from dida.client.storage.storage_client import StorageClient
+from dida.client.system_client import Connections
+from dida.errors import NoSuchVersion, Unavailable
+from dida.http.idempotency import commit_once, new_session
+from dida.protocols.links import ReconnectingClient
+from dida.protocols.replication.views import Member
+from dida.protocols.wire.messages import Commit, Epoch, ListRecords, Read, Status, Write
+from dida.storage.replication.base.config import Config
+from dida.storage.server.node import StorageNode
+from tests.support.linked_nodes import address_of
+from tests.support.memory_network import MemoryNetwork, Pipe
+
+MEMBERS = [StorageAddress(n, f"s{n}", address_of(f"s{n}")) for n in (1, 2, 3, 4)]
+KEYS = [f"k{number:02}" for number in range(20)]
+SECOND = next(key for key in KEYS if Shards((1, 2, 3, 4), 2).of_key(key) == 1)
+
+
+class Groups(MemoryNetwork):
+    """Two groups of two, which have all the keys."""
+
+    def __init__(self, monkeypatch):
+        super().__init__(monkeypatch)
+        self.nodes = {}
+        for each in MEMBERS:
+            me = Member(f"{each.replica}:a", each.replica, each.id, str(each.address))
+            self.nodes[each.id] = node = StorageNode(self, me, Config(replication_factor=2), MEMBERS)
+            self.listen(each.address, node)
+            node.start()
+        self.run(2)
+        call = self.twisted()
+        for key in KEYS:
+            call(Write(key, "v"))
+        self.run(1)
+
+    def twisted(self):
+        client = StorageClient(self, MEMBERS[:1])
+        return lambda request: self.result(client.call(request))
+
+    def talk(self):
+        return Conversation([str(MEMBERS[0].address)], new_session(), self.seconds)
+
+    def conversation(self):
+        talk, driver = self.talk(), Connections(self)
+        return lambda request: self.result(driver.drive(talk.call(request)))
+
+    def stop(self, *ids):
+        for id in ids:
+            self.nodes.pop(id).stop()
+            self.close(address_of(id))
+        self.run(1)
+
+
+@pytest.fixture
+def groups(monkeypatch):
+    return Groups(monkeypatch)
+
+
+@pytest.fixture(params=["twisted", "conversation"])
+def call(groups, request):
+    """Makes a new client's calls. It was given only the first node."""
+    return getattr(groups, request.param)()
+
+
+def test_a_listing_covers_all_groups(call):
+    assert list(call(ListRecords()).records) == KEYS
+
+
+def test_a_listing_names_the_group_that_it_cannot_reach(groups, call):
+    groups.stop("s3", "s4")
+    with pytest.raises(Unavailable, match="storage group 2 of 2 does not serve"):
+        call(ListRecords())
+
+
+@pytest.mark.parametrize("stopped", [(), ("s3", "s4")])
+def test_only_its_own_group_must_lack_a_version(groups, call, stopped):
+    groups.stop(*stopped)
+    for key in KEYS:
+        if not stopped or Shards((1, 2, 3, 4), 2).of_key(key) == 0:
+            with pytest.raises(NoSuchVersion):
+                call(Read(key, Version(99, 1)))
+
+
+def test_a_client_is_redirected_only_once(groups, call, monkeypatch):
+    received, write = [], Pipe.write
+    monkeypatch.setattr(Pipe, "write", lambda pipe, data: received.append(data) or write(pipe, data))
+    for key in KEYS:
+        call(Write(key, "w"))
+    assert b"".join(received).count(b"not-here") == 1
+
+
+def test_a_new_client_fences_every_group(groups):
+    fencing = StorageClient(groups, MEMBERS[:1]).fence("r1", Epoch(1, "sc1"), 10.0)
+    assert len(groups.result(Deferred.fromCoroutine(fencing))) == 2
+
+
+def test_a_new_gateway_recognizes_a_key_that_another_has_used(groups):
+    def commit(value, key):
+        return groups.result(Connections(groups).drive(commit_once(groups.talk(), Commit({}, {SECOND: value}), key)))
+
+    for key in map(str, range(10)):
+        assert [commit("a", key)[1], commit("a", key)[1], commit("b", key)] == [False, True, (None, True)]
+
+
+def test_a_dead_group_makes_the_system_down(groups):
+    groups.stop("s3", "s4")
+    links = [ReconnectingClient(groups, address_of(id).host, 1) for id in groups.nodes]
+    health = health_of([{**groups.result(link.ask(Status(), 5)).object, "state": "ready"} for link in links])
+    assert (health.verdict, health.reasons[0]) == ("down", "no storage node of group 2 is serving")
