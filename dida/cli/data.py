@@ -100,7 +100,23 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
     made = archive.restore(file, folder, id, replica)
     say(f"{folder} has {made.records:,} records, for storage {made.id} (--replica {made.replica})")
     _also(made.ledger)
+    if note := _other_groups(archive.owner_of(file).get("shard", ""), folder):
+        say(note)
     say(_next_step(folder, None if root is None else Path(data_folder(root, made.id))))
+
+
+def _other_groups(shard: str, folder: Path) -> str:
+    """Name the groups of which there is no directory beside a restored one. `shard` is its own, such as `1 of 2`."""
+    from dida.storage.disk import archive
+    from dida.storage.disk.folder import storage_folders
+
+    count = int(shard.rpartition(" ")[2] or 1)
+    present = {shard, *map(archive.shard_of, storage_folders(folder.parent))}
+    lacking = [str(number) for number in range(1, count + 1) if f"{number} of {count}" not in present]
+    if count == 1 or not lacking:
+        return ""
+    which = f"group{'s' * (len(lacking) > 1)} {', '.join(lacking)}"
+    return f"that is only group {shard}: first restore a backup of {which} too, or those records will be missing"
 
 
 def _project_data(folder: Path) -> str | None:

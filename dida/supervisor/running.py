@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 from msgspec import json, structs
 
 from dida.base.permissions import ACCESS, OPEN_ACCESS
+from dida.base.placement import Shards
 from dida.blobs.access import BLOB_GATEWAY
 from dida.client.admin.declared import NOT_APPLIED, Declared
 from dida.client.connections.membership import peers_of
@@ -26,6 +27,7 @@ from dida.machine.project.access import access_rules
 from dida.machine.project.config import CONFIG, Project, load
 from dida.machine.project.files import PROJECT_FILE, StateFolder
 from dida.machine.project.locate import SystemState
+from dida.machine.project.membership import replication_factor
 from dida.machine.project.reloading import reloads_by_default
 from dida.machine.project.reserved import reserved_queues
 from dida.machine.project.state import generation_of
@@ -114,7 +116,7 @@ class Supervisor:
     ) -> NoReturn:
         """Have a puppetmaster start the nodes and play a script, and end with it."""
         project, certificate = self._project, self._certificates(layout)
-        _warn_of_vanished_data(project.data, self._folder, self._reporter)
+        _warn_of_vanished_data(project.data, self._folder, self._reporter, _groups_of(project))
         close_blobs(project, self._folder.parent, self._reporter)
         words = ["--metrics", "0", "--logs", str(self._logs), "--deadline", str(start_timeout(project.app))]
         words += ["--operators", project.operators] if project.operators else []
@@ -143,7 +145,9 @@ class Supervisor:
         """Start the nodes through a PCS, and keep them running."""
         project = self._project
         own_storage = layout.of_role("storage")
-        has_vanished = bool(own_storage) and _warn_of_vanished_data(project.data, self._folder, self._reporter)
+        vanished = ""
+        if own_storage:
+            vanished = _warn_of_vanished_data(project.data, self._folder, self._reporter, _groups_of(project))
         words = [
             f"--metrics={'url' if member else 0}",
             f"--restart={project.restart}",
@@ -152,8 +156,8 @@ class Supervisor:
             f"--project={self._folder.parent}",
         ]
         words += [f"--data={project.data}"] if project.data else []
-        if has_vanished and len(own_storage) == len(layout.storage):  # otherwise the other servers have the records
-            words.append(f"--vanished={project.data}")
+        if vanished and len(own_storage) == len(layout.storage):  # otherwise the other servers have the records
+            words.append(f"--vanished={vanished}")
         if member is not None:
             self._as_member(member, words, browser)
             return
@@ -460,16 +464,33 @@ def _stop_nodes(pcs: PcsProcess, reporter: Reporter) -> list[str]:
     return errors
 
 
-def _warn_of_vanished_data(data: str | None, folder: Path, reporter: Reporter) -> bool:
-    """Warn and return True if the previous system's data directory is empty now, as when its disk is not mounted."""
+def _groups_of(project: Project) -> list[list[str]]:
+    """Return the ids of the storage nodes in each group."""
+    shards = Shards(range(1, project.storage_nodes + 1), replication_factor(project))
+    return [[f"s{replica}" for replica in shards.replicas(group)] for group in range(len(shards))]
+
+
+def _warn_of_vanished_data(
+    data: str | None, folder: Path, reporter: Reporter, groups: Sequence[Sequence[str]] = ()
+) -> str:
+    """Warn if the previous system's data directory has lost all copies of a group, as when its disk is not mounted.
+
+    Return the directories that are missing, or an empty string.
+    """
     from dida.storage.disk.folder import storage_folders
 
     record = StateFolder(folder).last_data
-    if data and record.exists() and record.read_bytes() == os.fsencode(data) and not storage_folders(Path(data)):
-        what = f"{data} has no records, although the previous system here used it"
-        reporter.warn(f"{what}: if its disk is not mounted, run dida down and mount it")
-        return True
-    return False
+    if not (data and record.exists() and record.read_bytes() == os.fsencode(data)):
+        return ""
+    found = {path.name for path in storage_folders(Path(data))}
+    lost = [id for ids in groups if len(groups) > 1 and found.isdisjoint(ids) for id in ids]
+    if found and not lost:
+        return ""
+
+    whose = f" of {', '.join(lost)}" if found else ""
+    what = f"{data} has no records{whose}, although the previous system here used it"
+    reporter.warn(f"{what}: if its disk is not mounted, run dida down and mount it")
+    return ", ".join(os.path.join(data, id) for id in lost) if found else data
 
 
 def _report_data(data: str | None, folder: Path, reporter: Reporter) -> None:

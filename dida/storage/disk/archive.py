@@ -164,6 +164,14 @@ def _identity(folder: Path) -> dict[str, Any]:
     raise UserError(f"{folder} is not the data folder of a storage node{hint}")
 
 
+def shard_of(folder: Path) -> str:
+    """Return the group of a data directory, such as `1 of 2`, or an empty string if that cannot be read."""
+    try:
+        return str(_identity(folder).get("shard", UNSHARDED))
+    except UserError:
+        return ""
+
+
 def backup(folder: Path, file: Path, is_final: bool = False) -> Saved:
     """Save the state of a node in a new file; the node may run.
 
