@@ -29,6 +29,7 @@ from benchmarks.engines import engines
 from benchmarks.entry import command, http, metrics
 from benchmarks.failover import failover
 from benchmarks.fan_out import fan_out
+from benchmarks.groups import groups
 from benchmarks.history import history, on_call
 from benchmarks.keys import keys
 from benchmarks.leader import scale
@@ -367,6 +368,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "chains-state": stateful,
     "steps": steps,
     "transactions": transactions,
+    "groups": groups,
     "queues": ledger.queues,
     "task": task,
     "backlog": ledger.backlog,

@@ -639,6 +639,17 @@ def test_records_on_disk(place: Place) -> None:
 
 
 @pytest.mark.system
+def test_groups(place: Place) -> None:
+    """All steps of the page, one after the other."""
+    page = DOCS / "daemons" / "groups.md"
+    try:
+        for block in blocks(page, "# Divide the records into groups"):
+            place.run(block)
+    finally:
+        place.end()
+
+
+@pytest.mark.system
 def test_the_references_on_a_project(place: Place) -> None:
     """The examples of the protocol, the commands and HTTP in the references are as shown, on a system of `dida up`."""
     gateway = place.ports["8080"] = free_port()

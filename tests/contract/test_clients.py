@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -19,6 +19,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 import dida
+from dida.base.placement import Shards
 from dida.base.versions import Version
 from dida.client import connect_system
 from dida.client.outcomes import RunFailed
@@ -30,9 +31,9 @@ from tests.support.whole import Whole
 from tools.harness.nodes import ROOT, free_port, until
 
 
-@pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Whole]:
-    made = Whole(tmp_path_factory.mktemp("whole"))
+@pytest.fixture(scope="module", params=[(), ("--replication-factor=1",)], ids=["one group", "two groups"])
+def whole(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Whole]:
+    made = Whole(tmp_path_factory.mktemp("whole"), storage=request.param)
     yield made
     made.end()
 
@@ -230,17 +231,18 @@ def changes_are_watched(d: Any, other: Client) -> None:
 
 def transactions(d, other):
     """A conflict runs the body again, and a refused commit names every stale key."""
-    first = d.storage.commit({}, {"t1": "0", "t2": None}).versions["t1"]
+    t1, t2, t3 = islice(filter(Shards((1, 2), 1).of_key, (f"t{n}" for n in count())), 3)
+    first = d.storage.commit({}, {t1: "0", t2: None}).versions[t1]
 
     def increment(n):
         if n == 0:
-            other.state.set("t1", 10)
+            other.state.set(t1, 10)
         return n + 1
 
-    assert d.storage.transact(lambda tx: tx.update("t1", int, increment)) == 11
-    refused = d.storage.commit({"t1": first, "t2": first, "t3": None}, {"t3": "x"})
+    assert d.storage.transact(lambda tx: tx.update(t1, int, increment)) == 11
+    refused = d.storage.commit({t1: first, t2: first, t3: None}, {t3: "x"})
     assert not refused
-    assert refused.stale == {"t1": d.storage.read("t1").version, "t2": None}
+    assert refused.stale == {t1: d.storage.read(t1).version, t2: None}
 
 
 PROMISES = (
@@ -312,5 +314,31 @@ def test_a_scheduler_that_is_restarted(tmp_path: Path) -> None:
 
         found = asyncio.run(work())
         assert found == [*(f"n{number}" for number in range(1000)), *["!"] * 1000]
+    finally:
+        whole.end()
+
+
+VERSIONS_IN_A_CHAIN = """
+from dida.client import connect
+
+class ReadsTwice(Writes):
+    def process_record(self, meta, input, previous_output):
+        key, url = input.split()
+        before = self.storage.read(key).value
+        with connect(url) as other:
+            other.update_if_value_is(key, before, before + "+")
+        return f"{previous_output} {before} {self.storage.read(key).value}".strip()
+"""
+
+
+def test_only_a_plain_chain_keeps_the_version_that_an_earlier_step_has_read(tmp_path: Path) -> None:
+    """Another client changes the record in the middle of each step."""
+    whole = Whole(tmp_path, code=VERSIONS_IN_A_CHAIN)
+    try:
+        with dida.connect(f"localhost:{whole.port}") as d:
+            for key, is_durable, expected in [("plain", False, "v v v v"), ("durable", True, "v v v+ v+")]:
+                d.storage.create(key, "v")
+                run = d.options(durable=is_durable).run(f"{key} localhost:{whole.storage.ports[1]}", ["ReadsTwice"] * 2)
+                assert run.result(timeout=30).output == expected
     finally:
         whole.end()

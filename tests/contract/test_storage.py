@@ -8,11 +8,13 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from dida.base.placement import Shards
 from dida.protocols.replication.peers import PROTOCOL
 from dida.protocols.wire.grammar import quote
 from tools.harness.clusters import StorageCluster
@@ -23,12 +25,23 @@ from tools.harness.secured import SECURED
 pytestmark = pytest.mark.essential
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StorageCluster]:
-    """Four storage nodes."""
-    found = StorageCluster(Path(tmp_path_factory.mktemp("storage")), 4)
+TWO_GROUPS = Shards(range(1, 9), 4)
+
+
+@pytest.fixture(scope="module", params=[1, 2], ids=["one group", "two groups"])
+def cluster(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[StorageCluster]:
+    """Four storage nodes. Groups exchange no messages, so the second one need not run."""
+    options = []
+    if request.param == 2:
+        options = ["--replication-factor=4", *(f"--storage={n}=s{n}@127.0.0.1:{free_port()}" for n in (5, 6, 7, 8))]
+    found = StorageCluster(Path(tmp_path_factory.mktemp("storage")), 4, *options)
     yield found
     found.end()
+
+
+def of_group(name: str, group: int = 0) -> str:
+    """Return a key that begins with a name, and that one of two groups would hold."""
+    return next(key for key in (f"{name}x{number}" for number in count()) if TWO_GROUPS.of_key(key) == group)
 
 
 @pytest.fixture(params=[1, 2, 3, 4])
@@ -41,7 +54,7 @@ def node(cluster: StorageCluster, request: pytest.FixtureRequest) -> Iterator[Ne
 @pytest.fixture
 def key(request: pytest.FixtureRequest) -> str:
     """A key of the test's own."""
-    return re.sub(r"\W", "-", request.node.name)
+    return of_group(re.sub(r"\W", "-", request.node.name))
 
 
 def words_of(reply: str) -> list[str]:
@@ -78,20 +91,21 @@ def test_write_and_read(node: Netcat, key: str) -> None:
     assert reply.startswith(f'ok "hello world" {version} ')
     assert words_of(node.ask(f"read {key} {version}")) == words_of(reply)
     assert node.ask(f"read {key} 77.1") == f"error no-such-version {key} 77.1"
-    assert words_of(node.ask(f"read no-{key}")) == ["error", "no-such-record", f"no-{key}"]
+    absent = of_group(f"no-{key}")
+    assert words_of(node.ask(f"read {absent}")) == ["error", "no-such-record", absent]
     assert object_of(node.ask(f"versions {key}"))["versions"] == [[version, "hello world"]]
 
 
 @pytest.mark.parametrize("value", ["1", "two words", "é", "{", "", "#", '"'])
 def test_a_plain_read_is_like_any_other(node: Netcat, key: str, value: str) -> None:
     """The short way of `read KEY` and the long one give the same, before and after each write."""
-    plain = re.sub(r"[\W_]", "", key)
+    plain, absent = of_group(re.sub(r"[\W_]", "", key)), of_group("Unwritten")
     for _ in range(2):
         assert node.ask(f"write {plain} {quote(value)}").startswith("ok ")
         short, long = node.ask(f"read {plain}"), node.ask(f"read {plain} {{}}")
         assert short.partition(' {"after"')[0] == long.partition(' {"after"')[0] != ""  # gossip of others may come
         assert object_of(short).keys() == object_of(long).keys() == {"after"}
-    assert node.ask("read Unwritten") == node.ask("read Unwritten {}") == "error no-such-record Unwritten"
+    assert node.ask(f"read {absent}") == node.ask(f"read {absent} {{}}") == f"error no-such-record {absent}"
 
 
 def test_updateif(node: Netcat, key: str) -> None:
@@ -115,15 +129,23 @@ def test_home_names_one_coordinator_for_all(cluster: StorageCluster, key: str) -
     assert object_of(reply)["members"] == ["s1", "s2", "s3", "s4"]
 
 
+def test_a_key_of_another_group_is_redirected(node: Netcat, key: str) -> None:
+    reply = node.ask(f"write {of_group(key, 1)} v")
+    if len(node.ask_object("watch")["groups"]) == 1:
+        assert reply.startswith("ok ")
+    else:
+        assert reply.startswith("error not-here ") and reply.endswith('{"replicas":[5,6,7,8]}')
+
+
 def test_a_write_is_readable_everywhere(cluster: StorageCluster, key: str) -> None:
     """At once with the returned `after`, and at all others after gossip."""
     reply = cluster.nodes[1].ask(f"write {key} v")
     after = json.dumps(object_of(reply))
     for number in (2, 3, 4):
         assert words_of(cluster.nodes[number].ask(f"read {key} {after}")) == ["ok", "v", "1.1"]
-    cluster.nodes[2].ask(f"write late-{key} v")
+    cluster.nodes[2].ask(f"write {of_group(f'late-{key}')} v")
     for node in cluster.nodes.values():
-        until("gossip", lambda node=node: node.ask(f"read late-{key}").startswith("ok v 1.2"))  # type: ignore[misc]
+        until("gossip", lambda node=node: node.ask(f"read {of_group(f'late-{key}')}").startswith("ok v 1.2"))  # type: ignore[misc]
 
 
 def test_an_update_id_is_executed_once(cluster: StorageCluster, key: str) -> None:
@@ -140,7 +162,7 @@ def test_list_is_paged(cluster: StorageCluster, key: str) -> None:
     """`limit` bounds a page, `next` and `from` go on with it, nothing is left out."""
     with cluster.nodes[2].connect() as node:
         for number in range(25):
-            node.ask(f"write {key}-{number:02} v")
+            node.ask(f"write {of_group(f'{key}-{number:02}')} v")
         found: dict[str, object] = {}
         more: dict[str, object] = {"limit": 10}
         while more:
@@ -148,7 +170,7 @@ def test_list_is_paged(cluster: StorageCluster, key: str) -> None:
             assert len(page["records"]) <= 10
             found.update(page["records"])
             more = {"limit": 10, "from": page["next"]} if "next" in page else {}
-        assert [k for k in found if k.startswith(f"{key}-")] == [f"{key}-{n:02}" for n in range(25)]
+        assert [k for k in found if k.startswith(f"{key}-")] == [of_group(f"{key}-{n:02}") for n in range(25)]
 
 
 def test_any_string_comes_back_as_it_was(node: Netcat, key: str) -> None:
@@ -157,7 +179,7 @@ def test_any_string_comes_back_as_it_was(node: Netcat, key: str) -> None:
         ["", " ", '"', "{", "[x", "#t", "a\tb\n\x00", "\u2028\u0085é😀", "\\", "x" * 100_000]
     ):
         value = json.dumps(text)
-        name = json.dumps(f"{key} {number} {text[:50]}")
+        name = json.dumps(of_group(f"{key} {number} {text[:50]}"))
         assert node.ask(f"write {name} {value}").startswith("ok ")
         reply = node.ask(f"#t read {name}")
         found = (
@@ -213,6 +235,9 @@ def peer(url: str, word: str) -> str:
     return f'peer {url} {word} {{"protocol": {PROTOCOL}}}'
 
 
+HELD = of_group("held")
+
+
 def forged(cluster: StorageCluster, at: int) -> list[str]:
     """What a client could say to node `at` in the name of another member, with all that it can find out."""
     seen = object_of(cluster.nodes[at].ask("watch"))
@@ -223,7 +248,9 @@ def forged(cluster: StorageCluster, at: int) -> list[str]:
             "id": f"s{n}",
             "url": next(m["url"] for m in seen["members"] if m["replica"] == n),
             "component": next(
-                s for s in object_of(cluster.nodes[n].ask("write own x"))["after"] if s.startswith(f"{n}:")
+                s
+                for s in object_of(cluster.nodes[n].ask(f"write {of_group('own')} x"))["after"]
+                if s.startswith(f"{n}:")
             ),
         }
         for n in (at, 2)
@@ -232,13 +259,13 @@ def forged(cluster: StorageCluster, at: int) -> list[str]:
     record = [other["component"], 10**6, {}, "forged", 1, other["replica"], "forged"]
     ranges = [[other["component"], 10**6 - 1, [record]], [me["component"], 10**6 - 1, [record]]]
     huge = {other["component"]: 10**6, me["component"]: 10**6}
-    prepared = [f"{other['component']}!", 0, {}, "held", 1, other["replica"], "forged"]
-    wanted = [1, "held", 1, None, [0, ""], None, prepared]
+    prepared = [f"{other['component']}!", 0, {}, HELD, 1, other["replica"], "forged"]
+    wanted = [1, HELD, 1, None, [0, ""], None, prepared]
     said: dict[str, dict[str, Any]] = {
         "gossip": {"ranges": ranges, "have": huge},
         "fetch": {"have": huge},
         "prepare": {"commits": [1], "keys": [wanted], "ranges": ranges, "have": huge, "oldest": 10**6},
-        "release": {"keys": [[1, "held", "x", ["1.1", "forged"], {}]]},
+        "release": {"keys": [[1, HELD, "x", ["1.1", "forged"], {}]]},
         "forward": {"verb": "write", "key": "forged", "value": "forged"},
         "heartbeat": {"have": huge, "oldest": 10**6},
         "suspect": {"component": me["component"]},
@@ -278,7 +305,7 @@ def test_peers_refuse_strangers(cluster: StorageCluster) -> None:
         assert node.ask("vouch guessed") == "no"
     assert cluster.nodes[1].ask("watch") == seen
     assert cluster.nodes[1].ask("list") == before
-    assert words_of(cluster.nodes[1].ask("updateif held a b"))[0] == "no"
+    assert words_of(cluster.nodes[1].ask(f"updateif {HELD} a b"))[0] == "no"
 
 
 def test_an_impossible_after_ends_at_the_deadline(node: Netcat, key: str) -> None:
@@ -288,7 +315,7 @@ def test_an_impossible_after_ends_at_the_deadline(node: Netcat, key: str) -> Non
     stream = own if ":" in own else "1:x"
     wanted = json.dumps({"after": {stream: 10**9}, "deadline": 0.3})
     assert words_of(node.ask(f"read {key} {wanted}"))[:2] == ["error", "unavailable"]
-    lost = node.ask(f'read {key} {{"after": {{"9:gone": 3}}}}')
+    lost = node.ask(f'read {key} {{"after": {{"3:gone": 3}}}}')
     assert words_of(lost)[:2] == ["error", "lost-update"]
 
 
@@ -348,7 +375,7 @@ def test_a_list_of_large_records_comes_in_pages(cluster: StorageCluster, key: st
     """A reply to `list` stays below a megabyte or two, however large the records are."""
     with cluster.nodes[3].connect() as node:
         for number in range(6):
-            node.ask(f"write {key}-{number} {'x' * 300_000}")
+            node.ask(f"write {of_group(f'{key}-{number}')} {'x' * 300_000}")
         page = node.ask_object(f'list {{"from": "{key}"}}')
         assert len(page["records"]) < 6
         assert page["next"].startswith(key)

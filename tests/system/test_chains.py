@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import signal
@@ -165,10 +166,16 @@ class System:
         self.scheduler.wait_ready()
 
     def populate(self, keys: int) -> None:
-        with self.cluster.nodes[1].connect() as storage:
-            for key in range(keys):
-                assert storage.ask(f"write k{key} 0").startswith("ok ")
-        self.cluster.wait_equal(1, 2)
+        for key in range(keys):
+            assert self._ask_holder(f"write k{key} 0").startswith("ok ")
+        for group in object_of(self.cluster.nodes[1].ask("watch"))["groups"]:
+            self.cluster.wait_equal(*group)
+
+    def _ask_holder(self, line: str) -> str:
+        reply = self.cluster.nodes[1].ask(line)
+        if reply.startswith("error not-here"):
+            return self.cluster.nodes[json.loads(reply[reply.index("{") :])["replicas"][0]].ask(line)
+        return reply
 
     def start(self, scheduler: Netcat, key: str, *operators: str) -> str:
         reply = scheduler.ask(f"run {key} {' '.join(operators)}")
@@ -183,8 +190,7 @@ class System:
         return reply.split()[1], object_of(reply), reply
 
     def value(self, key: str) -> int:
-        with self.cluster.nodes[1].connect() as storage:
-            return int(storage.ask(f'read {key} {{"latest": true}}').split()[1])
+        return int(self._ask_holder(f'read {key} {{"latest": true}}').split()[1])
 
     def end(self) -> None:
         self.scheduler.end()
@@ -193,9 +199,9 @@ class System:
         self.cluster.end()
 
 
-@pytest.fixture
-def system(tmp_path: Path) -> Iterator[System]:
-    made = System(tmp_path, 3, "--max-versions", "1000")
+@pytest.fixture(params=[2, 4], ids=["one group", "two groups"])
+def system(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[System]:
+    made = System(tmp_path, 3, "--max-versions", "1000", "--replication-factor", "2", replicas=request.param)
     yield made
     made.end()
 

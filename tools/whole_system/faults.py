@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from tools.whole_system.network import Pipe
-from tools.whole_system.world import GATEWAYS
+from tools.whole_system.world import GATEWAYS, WORKERS
 
 if TYPE_CHECKING:
     from tools.whole_system.trial import Trial
@@ -90,6 +90,7 @@ def _any_node(trial: Trial) -> str:
 FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
     "kill-leader": lambda trial: kill(trial, trial.leader),
     "kill-node": lambda trial: kill(trial, trial.rng.choice((*trial.node_ids, *GATEWAYS))),
+    "kill-worker": lambda trial: kill(trial, trial.rng.choice(WORKERS)),
     "freeze-leader": lambda trial: freeze(trial, [trial.leader]),
     "freeze-node": lambda trial: freeze(trial, [_any_node(trial)]),
     "stall-storage": lambda trial: freeze(trial, trial.storage, (2, 8, 11, 13)),

@@ -19,8 +19,10 @@ from twisted.logger import globalLogBeginner
 from tools.whole_system.trial import Trial
 from tools.whole_system.users import USERS
 
-USERS_PER_SEED = 16
-"""More would take longer than ten CPU seconds."""
+USERS_PER_SEED = {1: 12, 2: 8, 3: 5}
+"""By the number of groups. More would take longer than ten CPU seconds."""
+USERS_OF_GROUPS = ("books", "lists")
+"""These are in every seed with several groups."""
 
 
 class Result(NamedTuple):
@@ -33,6 +35,19 @@ class Result(NamedTuple):
     cpu_seconds: float
 
 
+def groups_of(seed: int) -> int:
+    """Return the number of storage groups. A quarter of the seeds have several."""
+    return {3: 2, 7: 3}.get(seed % 8, 1)
+
+
+def users_of(seed: int) -> list[str]:
+    groups = groups_of(seed)
+    drawn = Random(f"{seed} users").sample(sorted(USERS), len(USERS))
+    if groups > 1:
+        drawn.sort(key=lambda name: name not in USERS_OF_GROUPS)
+    return drawn[: USERS_PER_SEED[groups]]
+
+
 def play(seed: int, only: Collection[str] = (), fault: str = "", is_traced: bool = False) -> Result:
     """Play a seed with some of the users, or `only` with these."""
     began = time.process_time()
@@ -40,14 +55,14 @@ def play(seed: int, only: Collection[str] = (), fault: str = "", is_traced: bool
     logging.getLogger("dida").disabled = True
     warnings.simplefilter("ignore")
     sys.unraisablehook = lambda unraisable: None
-    names = sorted(only or Random(f"{seed} users").sample(sorted(USERS), USERS_PER_SEED))
+    names = sorted(only or users_of(seed))
 
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)  # a storage node saves the updates that it discards there
-        trial = Trial(seed, fault, is_traced)
+        trial = Trial(seed, fault, is_traced, groups_of(seed))
         globalLogBeginner.beginLoggingTo([trial.on_log_event], redirectStandardIO=False)
         trial.play([(name, USERS[name].use) for name in names])
 
-    description = " and ".join(trial.kinds)
+    description = " and ".join(trial.kinds) + (f" with {trial.groups} groups" if trial.groups > 1 else "")
     findings, seconds = dict(trial.findings), time.process_time() - began
     return Result(seed, trial.fingerprint, description, findings, trial.calls, trial.verbs, seconds)

@@ -122,3 +122,12 @@ async def tidy(flow: dida.Flow, name: str) -> None:
         await flow.sleep(50)
         await flow.call(mark, name)
         raise
+
+
+@dida.task(loop="twisted", retries=1, backoff=8)
+async def book(ctx: dida.AsyncContext, name: str) -> list[int]:
+    """Changes records that may be in different groups. Its first attempt fails, and a new worker may get the second."""
+    counts = [await ctx.state.update(f"{name}/{part}", int, lambda n: n + 1, default=0) for part in range(3)]
+    if ctx.attempt == 1:
+        raise ValueError(name)
+    return counts

@@ -111,3 +111,14 @@ async def sessions(trial: Trial, d: Client) -> None:
             trial.check(reports == 1, "a loss is reported once", number)
         except PASSING:
             pass
+
+
+@user("create")
+async def lists(trial: Trial, d: Client) -> None:
+    """A listing has all records that its client has created, whichever groups hold them."""
+    keys = []
+    while await trial.going_on():
+        keys.append(f"listed/{len(keys):03}")
+        await trial.insist(partial(d.storage.create, keys[-1], "there"))
+        page = await trial.insist(lambda: d.storage.records(prefix="listed/"))
+        trial.check(list(page.records) == keys, "a listing is whole", f"{len(page.records)} of {len(keys)}")

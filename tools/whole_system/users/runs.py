@@ -142,6 +142,21 @@ async def retries(trial: Trial, d: Client) -> None:
 
 
 @user("run")
+async def books(trial: Trial, d: Client) -> None:
+    """A task's changes count once in every group, also if its retry is the first step of a new worker."""
+    runs = {}
+    while await trial.going_on(1):
+        name = f"book{len(runs)}"
+        runs[name] = await trial.insist(partial(d.options(durable=True, key=name).submit, "book", name))
+
+    await trial.settle()
+    for name, run in runs.items():
+        outcome = await run.outcome(None)
+        counts = [await latest_number(trial, d, f"{name}/{part}") for part in range(3)]
+        trial.check(not outcome.reason and counts == [1, 1, 1], "a task's changes count once", f"{outcome}: {counts}")
+
+
+@user("run")
 async def streams(trial: Trial, d: Client) -> None:
     """A stream goes on through failovers, and is whole without the items that it says are superseded."""
     for number in count():
