@@ -474,6 +474,12 @@ class WatchKey(Request, frozen=True):
     key: str
     after: Timestamp | None = None
     """What the client has seen: it gets the changes after that. None: those from now on."""
+    paged: bool = False
+    """True if the client understands `skipped`, and a gap whose `records` come in pages."""
+    from_: str | None = None
+    """The key with which such a listing goes on."""
+    wait: Seconds | None = None
+    """How long to wait for a change, if not until the deadline."""
     permission: ClassVar[Permission] = Permission.VIEWER
 
 

@@ -43,6 +43,7 @@ from dida.storage.replication.base.entries import (
     Logged,
     Refused,
 )
+from dida.storage.replication.records.changes import Recent
 from dida.storage.replication.records.executed import REMEMBERED, split
 from dida.storage.replication.records.stream_ends import StreamEnds
 from dida.storage.replication.state.recovery import Recovered, Recovery
@@ -201,6 +202,7 @@ class Checkpoint:
         state.log.load(rest.log)
         state.value_ts, state.transactions = rest.value_ts, rest.transactions
         state.stream_ends = StreamEnds(rest.cuts)
+        state.recent = Recent.beginning_at(rest.value_ts, rest.cuts)
         state.tombstones.skip_numbers(rest.highest_deleted, rest.highest_deleted_row, rest.version_floor)
         state.held.review(state.held.add(rest.held), state.value_ts)  # the store is still empty, so nothing is applied
         state.prepared.replace_all(rest.prepared)

@@ -34,7 +34,7 @@ _OF_ANY_COPY = {
         *("ReplicaState.table", "ReplicaState.sender", "ReplicaState.fetcher"),
         *("ReplicaState.unsettled", "ReplicaState.checked", "Entry.ts"),
     ),
-    "ReplicaState.recent": Excuse("the buffer of changes for watches begins empty"),
+    "ReplicaState.recent": Excuse("the buffer of changes for watches begins empty, and says where"),
     "Store._long": Excuse("it is an index of `_records`"),
     "HoldBackQueue._waiting": Excuse(
         "heaps have several forms",

@@ -51,15 +51,14 @@ class StreamEnds:
         """Note that a change of the view has committed the record at this place, because all had prepared it."""
         self.certain.setdefault(stream, seq - 1)
 
-    def on_new_view(self, base: Timestamp, alive: Collection[str]) -> Timestamp:
-        """End the streams whose incarnations are not in the new view, and return their final counts."""
-        ended = {}
+    def on_new_view(self, base: Timestamp, alive: Collection[str]) -> None:
+        """End the streams whose incarnations are not in the new view."""
         for stream, count in base.items():
             if incarnation_of(stream) in alive:
                 self.certain.pop(stream, None)  # its coordinator has agreed to what was found prepared
                 continue
             self.final_counts.pop(stream, None)
-            self.final_counts[stream] = ended[stream] = count
+            self.final_counts[stream] = count
 
         while len(self.final_counts) > KEPT_FINAL_COUNTS:
             forgotten, oldest = islice(self.final_counts, 2)
@@ -67,4 +66,3 @@ class StreamEnds:
                 counts.pop(forgotten, None)
             # The oldest stream stands for the forgotten ones, whose updates another side may lack.
             self.before_heartbeats.pop(oldest, None)
-        return ended

@@ -485,9 +485,9 @@ class ReplicaState:
         self._commit_found(base, found, keep, now)
 
         alive = set(live)
-        for stream, count in self.stream_ends.on_new_view(base, alive).items():
-            self.recent.end(stream, count)
+        self.stream_ends.on_new_view(base, alive)
         kept = {s: n for s, n in base.items() if incarnation_of(s) in alive}
+        self.recent.on_new_view(kept, self.stream_ends.final_counts)
         self.log.restart(kept)
         self.forget_dependencies()
         self.value_ts = dict(kept)

@@ -132,7 +132,7 @@ class Snapshot:
         state.value_ts = self.value_ts
         state.stream_ends = self.stream_ends
         state.tombstones.skip_numbers(self.highest_deleted, self.highest_deleted_row, self.version_floor)
-        state.recent = Recent(before=dict(self.value_ts))
+        state.recent = Recent.beginning_at(self.value_ts, self.stream_ends.final_counts)
         state.transactions = self.transactions
         state.prepared.replace_all(())
         state.log.restart(self.have)

@@ -1,0 +1,160 @@
+"""The clients of one replica that wait for changes of records. `watch_replies` decides what they are told."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from math import inf
+from typing import Any
+
+from attrs import Factory, define
+from msgspec.structs import replace
+
+from dida import errors
+from dida.base.timestamps import Timestamp, covers, merged
+from dida.protocols.replication.keys import stored_key
+from dida.protocols.wire.messages import Error, Ok, WatchKey
+from dida.storage.replication.base.context import ReplicaContext
+from dida.storage.replication.clients.watch_replies import changes_in, matching, page_of, position_of, records_from
+from dida.storage.replication.records.changes import Change, Recent, lacks_old_streams
+from dida.storage.replication.state.replica_state import ReplicaState
+
+RELEASE_SECONDS = 1.0
+"""A node that has not served for so long releases its watches. Most changes of the view are shorter."""
+CANNOT_SERVE = Error(errors.UNAVAILABLE, ("this node can't serve now: try again, or ask another one",))
+
+
+@define(eq=False)
+class _Watch:
+    """A client that waits. Its times are on the replica's clock."""
+
+    token: Any
+    request: WatchKey
+    key: str
+    """The key or the prefix as the store has it."""
+    position: Timestamp
+    waits_until: float
+    deadline: float
+    is_current: bool = False
+    """True if none of the changes so far is for it. Otherwise it waits for updates that this node lacks or holds."""
+
+
+@define(eq=False)
+class Watches:
+    """`split` returns the lost updates of a timestamp, and its streams that are alive."""
+
+    context: ReplicaContext
+    state: Callable[[], ReplicaState]
+    split: Callable[[Timestamp], tuple[Timestamp, Timestamp]]
+    _waiting: dict[Any, _Watch] = Factory(dict)
+    _recent: Recent | None = None
+    _looked: int = 0
+    """The changes in `_recent` up to here have been looked at."""
+    _position: Timestamp | None = None
+    """The position of all that was applied at that time."""
+    _view: str = ""
+    _served_at: float = -inf
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def on_watch(self, token: Any, request: WatchKey, now: float, deadline: float) -> None:
+        """Answer at once if there are changes that the client has not seen, else when there is one, or in the end."""
+        self.look(now)
+        state = self.state()
+        position = request.after if request.after is not None else position_of(state, state.reply_ts)
+        waits_until = deadline if request.wait is None else min(deadline, now + request.wait)
+        watch = _Watch(token, request, stored_key(request.key), position, waits_until, deadline)
+        if request.after is None and not request.deadline:  # it asks where to begin
+            self._answer(watch, {"changes": [], "after": position}, mark=0)
+        else:
+            self._waiting[token] = watch
+            self._update(watch, position_of(state, state.value_ts), None)
+
+    def look(self, now: float) -> None:
+        """While this node serves: answer the clients that have something to learn."""
+        self._served_at = now
+        state = self.state()
+        current = position_of(state, state.value_ts)
+        is_continuous = state.recent is self._recent and state.recent.keeps(self._looked)
+        is_same_view = self._view == self.context.view_name
+        if is_continuous and is_same_view and current == self._position and state.recent.count == self._looked:
+            return
+
+        new = state.recent.beyond(self._looked) if is_continuous and self._waiting else []
+        self._recent, self._looked, self._position = state.recent, state.recent.count, current
+        self._view = self.context.view_name
+        keys = {change.key for change in new}
+        for watch in list(self._waiting.values()):
+            if not (watch.is_current and is_continuous):
+                self._update(watch, current, None)
+            elif watch.key in keys or not is_same_view or (watch.key.endswith("*") and matching(watch.request, new)):
+                self._update(watch, current, new)
+
+    def _update(self, watch: _Watch, current: Timestamp, new: list[Change] | None) -> None:
+        """Answer a client if there is something to tell. With `new`, it has missed none of the changes before those."""
+        state, request, position = self.state(), watch.request, watch.position
+        watch.is_current = False
+        lost, alive = self.split(position)
+        if lost:
+            return self._list(watch, current)
+        if not covers(current, alive):
+            return None  # this node lags, and would go back
+        if new is None:
+            is_kept = state.recent.keeps_all_since(position, current)
+            if not is_kept or lacks_old_streams(position, state.stream_ends.final_counts):
+                return self._list(watch, current)
+
+        unseen = matching(request, state.recent.since(position, current) if new is None else new)
+        page = page_of(state.store, unseen, current)
+        if page.has_skipped and not request.paged:
+            return self._list(watch, current)
+        if request.from_ is not None and page.position == current and self._can_list(request, current):
+            return self._answer(watch, changes_in(page) | records_from(state.store, request, request.from_))
+        if page.told or page.has_skipped:
+            return self._answer(watch, changes_in(page))
+        watch.is_current = request.from_ is None and all(it.seq <= current.get(it.stream, 0) for it in unseen)
+        return None
+
+    def _list(self, watch: _Watch, current: Timestamp) -> None:
+        """Report a gap, and begin to list the records."""
+        if self._can_list(watch.request, current):
+            records = records_from(self.state().store, watch.request, "")
+            self._answer(watch, {"changes": [], "gap": True, "after": current, **records})
+
+    def _can_list(self, request: WatchKey, current: Timestamp) -> bool:
+        """Return True unless a listing would show versions beyond the current position."""
+        recent = self.state().recent
+        ahead = matching(replace(request, from_=None), recent.since(current, current))
+        return not ahead and recent.keeps_all_since(current, current)
+
+    def _answer(self, watch: _Watch, members: dict[str, Any], mark: int | None = None) -> None:
+        self._waiting.pop(watch.token, None)
+        self.context.answer(watch.token, Ok((), members), mark, watch.deadline)
+
+    def tick(self, now: float, serves: bool) -> None:
+        """Answer the clients whose wait is over. There was no change, so those replies need not wait for the disk."""
+        if not serves and now >= self._served_at + RELEASE_SECONDS:
+            self.refuse_all(CANNOT_SERVE)
+        for watch in [watch for watch in self._waiting.values() if now >= watch.waits_until]:
+            position = watch.position
+            if serves and watch.is_current:
+                state = self.state()
+                current = position_of(state, state.value_ts)
+                named = {stream: seq for stream, seq in position.items() if stream in current}
+                position = merged(named, position_of(state, state.reply_ts))
+            self._answer(watch, {"changes": [], "after": position}, mark=0)
+
+    def next_due(self) -> float:
+        """Return when the first wait is over."""
+        return min((watch.waits_until for watch in self._waiting.values()), default=inf)
+
+    def give_up(self, tokens: Set[Any]) -> None:
+        """Forget the clients under these tokens: they are gone."""
+        for token in tokens:
+            self._waiting.pop(token, None)
+
+    def refuse_all(self, refusal: Error) -> None:
+        """Refuse all that wait."""
+        waiting, self._waiting = self._waiting, {}
+        for token in waiting:
+            self.context.answer(token, refusal)
