@@ -217,7 +217,7 @@ def watch(key: str, url: str | None, form: str) -> None:
     from dida.console.tables import printable
 
     with system(url) as d:
-        for change in d.storage.watch(key, lambda problem: warn(f"reconnecting: {plain(problem)}")):
+        for change in d.storage.watch(key, lambda problem: warn(f"reconnecting: {plain(problem)}"), warn):
             members = {"key": change.key, "version": change.version, "value": change.value}
             text = "deleted" if change.value is None else f"-> {change.value}"
             line = printable(f"{change.key} {change.version} {text}")

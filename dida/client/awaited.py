@@ -20,7 +20,8 @@ from dida.client.queues import start_schedule
 from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.client.requests.live import StreamItem, StreamReader
 from dida.client.requests.logs import LogReader
-from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Watch, map_concurrency
+from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, map_concurrency
+from dida.client.requests.watches import Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState
 from dida.functions.storage import AsyncListableStorage
@@ -54,22 +55,30 @@ class Storage(AsyncListableStorage):
         return self._drive(self._talk.call(request))
 
     async def watch(
-        self, key: str, on_disconnect: Callable[[DidaError], object] | None = None
+        self,
+        key: str,
+        on_disconnect: Callable[[DidaError], object] | None = None,
+        on_gap: Callable[[str], object] | None = None,
     ) -> AsyncIterator[Change]:
         """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on:
 
             async for change in await d.storage.watch("orders/*"):
 
-        It never ends. Versions that are discarded before they are asked for are left out.
+        It never ends. Each key's versions rise, and its last change is its current value or its deletion.
+        `on_gap` is called with a sentence before changes that skip versions, repeat records or go back. It may be
+        a coroutine function.
         `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
-        await self._drive(watch.poll())
-        return self._changes(watch)
+        await self._drive(watch.start())
+        return self._changes(watch, on_gap)
 
-    async def _changes(self, watch: Watch) -> AsyncIterator[Change]:
+    async def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> AsyncIterator[Change]:
         while True:
-            for change in await self._drive(watch.poll()):
+            changes, gap = await self._drive(watch.poll())
+            if gap and on_gap is not None and isinstance(result := on_gap(gap), Awaitable):
+                await result
+            for change in changes:
                 yield change
 
 

@@ -37,7 +37,8 @@ from dida.client.requests.conversation import Call, Conversation, Operator
 from dida.client.requests.live import StreamItem, StreamReader
 from dida.client.requests.logs import LogReader
 from dida.client.requests.restarts import find_system
-from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Mapped, Watch, map_concurrency
+from dida.client.requests.streams import DEFAULT_CONCURRENCY, Map, Mapped, map_concurrency
+from dida.client.requests.watches import Watch
 from dida.errors import DidaError
 from dida.functions.state import AsyncState, State, awaitable
 from dida.functions.storage import ListableStorage
@@ -69,19 +70,28 @@ class Storage(ListableStorage):
     def call(self, request: Request) -> Any:
         return self._drive(self._talk.call(request))
 
-    def watch(self, key: str, on_disconnect: Callable[[DidaError], object] | None = None) -> Iterator[Change]:
+    def watch(
+        self,
+        key: str,
+        on_disconnect: Callable[[DidaError], object] | None = None,
+        on_gap: Callable[[str], object] | None = None,
+    ) -> Iterator[Change]:
         """Iterate forever over changes to a record, or with `P*` to all keys with the prefix P.
 
-        Versions that are discarded before they are fetched are skipped.
+        Each key's versions rise, and its last change is its current value or its deletion.
+        `on_gap` is called with a sentence before changes that skip versions, repeat records or go back.
         `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
-        self._drive(watch.poll())
-        return self._changes(watch)
+        self._drive(watch.start())
+        return self._changes(watch, on_gap)
 
-    def _changes(self, watch: Watch) -> Iterator[Change]:
+    def _changes(self, watch: Watch, on_gap: Callable[[str], object] | None) -> Iterator[Change]:
         while True:
-            yield from self._drive(watch.poll())
+            changes, gap = self._drive(watch.poll())
+            if gap and on_gap is not None:
+                on_gap(gap)
+            yield from changes
 
 
 class Run(BaseRun[R], driver.Blocking):

@@ -99,5 +99,6 @@ FAULTS: dict[str, Callable[[Trial], Awaitable[None]]] = {
     "lose-writes": lose_writes,
     "unplug-node": lambda trial: drop(trial, _any_node(trial), list(trial.hosts), (*SHORT_SECONDS, *LASTING_SECONDS)),
     "clients-lose-leader": lambda trial: drop(trial, trial.leader, _clients(trial), (8, 20, *LASTING_SECONDS)),
+    "partition": lambda trial: drop(trial, trial.rng.choice(trial.storage), trial.storage, (8, 20, *LASTING_SECONDS)),
     "isolate-leader": lambda trial: drop(trial, trial.leader, trial.node_ids, LASTING_SECONDS),
 }

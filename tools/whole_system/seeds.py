@@ -45,7 +45,10 @@ def users_of(seed: int) -> list[str]:
     drawn = Random(f"{seed} users").sample(sorted(USERS), len(USERS))
     if groups > 1:
         drawn.sort(key=lambda name: name not in USERS_OF_GROUPS)
-    return drawn[: USERS_PER_SEED[groups]]
+    chosen = drawn[: USERS_PER_SEED[groups]]
+    if "watches" in chosen:  # it costs as much as three others
+        chosen = [*[name for name in chosen if name != "watches"][:-2], "watches"]
+    return chosen
 
 
 def play(seed: int, only: Collection[str] = (), fault: str = "", is_traced: bool = False) -> Result:

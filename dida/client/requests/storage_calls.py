@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dida.base.addresses import Address
 from dida.base.records import Change, Page
-from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
 from dida.client.requests.blob_calls import BlobCalls
 from dida.client.requests.discovery import FIND
-from dida.client.storage.replicas import SUSPICION
+from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
 from dida.errors import (
     BadRequest,
     DidaError,
@@ -29,7 +28,6 @@ from dida.protocols.wire.messages import (
     Watch,
     WatchKey,
 )
-from dida.protocols.wire.texts import plain
 
 if TYPE_CHECKING:
     from dida.client.storage.operations import ClientOperation
@@ -93,26 +91,33 @@ class StorageCalls(BlobCalls):
             if named := groups_in((yield Ask(informant, Watch(), min(FIND, seconds)))):
                 self.nodes.replicas.on_groups(*named)
 
-    def changes(self, key: str, after: Timestamp | None) -> Call[tuple[list[Change], Timestamp]]:
-        """Return the changes of `key` (`P*`: of all keys that begin with P) after what `after` covers, as soon as there
-        is one, or none after a while; and what the next call is to give as `after`.
-
-        At first, with None, it gets that alone, at once.
-        """
+    def poll_changes(self, request: WatchKey, group: int | None, seconds: float) -> Call[dict[str, Any]]:
+        """Return the members of a reply to `watch-key`, from one group or else from whichever has the key."""
         from dida.client.storage.operations import WatchOperation
 
-        (key,) = plain(key)
-        changes, seen, gap = yield from self._storage(
-            lambda ends: WatchOperation(self.nodes.replicas, self.seen, ends, WatchKey(key, after=after))
-        )
-        if gap and changes and key.endswith("*"):  # the reply has only the first page of the current records
-            last = changes[-1].key
-            start: str | None = last
-            while start is not None:
-                page = yield from self._list(start, 1000, key[:-1])
-                changes += [Change(name, kept[0][1], kept[0][0]) for name, kept in page.records.items() if name != last]
-                start = page.next
-        return changes, seen
+        return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))
+
+    def newest_records(self, prefix: str, group: int | None) -> Call[list[Change]]:
+        """Return the newest version of each of a group's records with a prefix, whatever this client has seen."""
+        from dida.client.storage.operations import ListOperation
+        from dida.client.storage.sessions import CausalContext
+
+        records: list[Change] = []
+        start: str | None = ""
+        while start is not None:
+            request, ends = ListRecords(from_=start, prefix=prefix), self._now() + self.deadline
+            page = yield from self._carry_out(ListOperation(self._group(group), CausalContext(), ends, request))
+            records += [Change(key, value, version) for key, ((version, value), *_) in page.records.items()]
+            start = page.next
+        return records
+
+    def _group(self, number: int | None) -> ReplicaDirectory:
+        if number is None:
+            return self.nodes.replicas
+        groups = self.nodes.replicas.apart()
+        if number >= len(groups):
+            raise BadRequest("the storage has been replaced by one with fewer groups: start the watch again")
+        return groups[number]
 
     def _storage(self, make: Callable[[float], ClientOperation[T]]) -> Call[T]:
         if self._now() >= self.nodes.servers.refresh_at:

@@ -6,12 +6,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from dida.base.records import Change
-from dida.base.timestamps import Timestamp
 from dida.client.outcomes import Outcome
 from dida.client.requests.blob_calls import input_of
 from dida.client.requests.conversation import Call, Conversation, Operator
-from dida.errors import BadRequest, DidaError, Unavailable, Untrusted
+from dida.errors import BadRequest, DidaError
 from dida.protocols.wire.settings import Duration
 
 T = TypeVar("T")
@@ -101,28 +99,3 @@ class Map:
     def _failures(self) -> list[Outcome]:
         held, self._held = self._held, []
         return [Outcome("", "failed", "", str(each or "not started"), {}) for each in held]
-
-
-class Watch:
-    """Follows a key or a prefix across outages. `on_disconnect` is called once per outage."""
-
-    def __init__(self, talk: Conversation, key: str, on_disconnect: Callable[[DidaError], object] | None) -> None:
-        self._talk = talk
-        self._key = key
-        self._on_disconnect = on_disconnect
-        self._after: Timestamp | None = None
-        self._connected = True
-
-    def poll(self) -> Call[list[Change]]:
-        """Return the next changes, or none after a while. The first call only finds the starting point."""
-        try:
-            changes, self._after = yield from self._talk.changes(self._key, self._after)
-        except Unavailable as problem:
-            if self._after is None or isinstance(problem, Untrusted):
-                raise
-            if self._connected and self._on_disconnect:
-                self._on_disconnect(problem)
-            self._connected = False
-            return []
-        self._connected = True
-        return changes

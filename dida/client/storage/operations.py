@@ -20,8 +20,7 @@ from msgspec.structs import replace
 
 from dida import errors
 from dida.base.addresses import Address, StorageAddress
-from dida.base.records import Change, Committed, Page, Record
-from dida.base.timestamps import Timestamp
+from dida.base.records import Committed, Page, Record
 from dida.base.versions import Version
 from dida.client.effects import Pause as Pause
 from dida.client.storage.replicas import SUSPICION, ReplicaDirectory
@@ -64,6 +63,10 @@ PERMANENT = (errors.BAD_REQUEST, errors.FORBIDDEN, errors.LINE_TOO_LONG, errors.
 """Errors of a connection that every retry would get again."""
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2)
 """Pauses between rounds through all replicas, in seconds; the last one repeats."""
+WATCH_PATIENCE = 5.0
+"""The seconds after which a watch that has heard nothing asks again, and leaves a silent node."""
+WATCH_SUSPICION = 60.0
+"""For so long, a watch then asks that node last. Each try would cost it that time again."""
 
 
 class Try(Struct, frozen=True):
@@ -109,10 +112,7 @@ class ClientOperation(ABC, Generic[_T]):
         if left <= 0:
             if self._uncertain:
                 raise DidaError(errors.UNKNOWN_OUTCOME, self._problem)
-            if self._untrusted and not self._arrived:
-                raise self._untrusted
-            label = self.replicas.label
-            raise Unavailable(f"storage {label} does not serve: {self._problem}" if label else self._problem)
+            raise self._unavailable()
         while True:
             while self._plan:
                 member = self._plan.pop(0)
@@ -127,6 +127,12 @@ class ClientOperation(ABC, Generic[_T]):
             self._resting = False
             self._rounds += 1
             self._plan = self.replicas.order(self.key, now, self.coordinated)
+
+    def _unavailable(self) -> DidaError:
+        if self._untrusted and not self._arrived:
+            return self._untrusted
+        label = self.replicas.label
+        return Unavailable(f"storage {label} does not serve: {self._problem}" if label else self._problem)
 
     def on_reply(self, member: StorageAddress, reply: Reply) -> Done[_T] | None:
         """Return the result, or None to go on with `next`. Raises the DidaError with which the operation ends."""
@@ -419,22 +425,34 @@ def route_of(request: Request) -> str:
     return request.run if isinstance(request, Fence) else getattr(request, "key", "")
 
 
-class WatchOperation(ClientOperation[tuple[list[Change], Timestamp, bool]]):
-    """`watch-key KEY`: the changes after `after`, the timestamp for the next request, and whether there was a gap."""
+class WatchOperation(ClientOperation[dict[str, Any]]):
+    """`watch-key KEY`, whose result is the members of the reply. One with a `wait` asks each node only once."""
 
     changes = False
 
     request: WatchKey
 
     def _patience(self, left: float) -> float:
-        return left
+        return WATCH_PATIENCE if self.request.after is not None else super()._patience(left)
 
     def _request(self, deadline: float) -> Request:
         return replace(self.request, deadline=deadline if self.request.after is not None else 0.0)
 
-    def _result(self, reply: Ok | No) -> tuple[list[Change], Timestamp, bool]:
-        changes = [Change(key, value, Version.parse(version)) for key, version, value in reply.object["changes"]]
-        return changes, reply.object["after"], reply.object.get("gap", False)
+    def _result(self, reply: Ok | No) -> dict[str, Any]:
+        return dict(reply.object)
+
+    def on_no_reply(self, member: StorageAddress, problem: DidaError, now: float, sent: bool = True) -> None:
+        super().on_no_reply(member, problem, now, sent)
+        self.replicas.suspect(member, now + WATCH_SUSPICION)
+
+    def on_reply(self, member: StorageAddress, reply: Reply) -> Done[dict[str, Any]] | None:
+        if isinstance(reply, Error) and reply.code == errors.UNKNOWN_OUTCOME:  # its disk is slow
+            reply = Error(errors.UNAVAILABLE, reply.words)
+        return super().on_reply(member, reply)
+
+    def _on_round(self) -> None:
+        if self.request.wait is not None:
+            raise self._unavailable()
 
 
 class NoteOperation(_Update[None]):

@@ -171,7 +171,7 @@ class ReplicaDirectory:
             holder = self.groups.of_key(key)
             order.sort(key=lambda member: self.groups.of_replica(member.replica) != holder)
         if self._suspected:
-            order.sort(key=lambda member: self._suspected.get(member.replica, 0.0) > now)
+            order.sort(key=lambda member: max(now, self._suspected.get(member.replica, 0.0)))
         return order
 
     def apart(self) -> list[ReplicaDirectory]:

@@ -189,8 +189,8 @@ class StorageClient(AsyncListableStorage):
         watch = WatchKey(f"{prefix}*", after=after)
         ends = self._ends(seconds)
         operation = WatchOperation((await self._apart(ends))[group], CausalContext(), ends, watch)
-        changes, following, gap = await self._carry_out(operation)
-        return {change.key for change in changes}, following, gap
+        reply = await self._carry_out(operation)
+        return {key for key, _, _ in reply["changes"]}, reply["after"], reply.get("gap", False)
 
     async def latest_version(self, key: str) -> Version | None:
         """Return the newest version of a record that any node has; None if it is absent."""

@@ -17,7 +17,7 @@ from dida.base.addresses import StorageAddress
 from dida.base.records import Page
 from dida.base.timestamps import Timestamp
 from dida.client.requests.conversation import Conversation
-from dida.client.requests.streams import Watch
+from dida.client.requests.watches import Watch
 from dida.client.scheduler_client import RunResult
 from dida.client.storage.replicas import ReplicaDirectory
 from dida.client.storage.storage_client import StorageClient
@@ -88,14 +88,17 @@ class ConsoleStorage:
     async def watch(self, key: str) -> None:
         """Print the changes of a key or a prefix until `unwatch` or `close`."""
         watch = Watch(self._conversation(), key, lambda problem: self._say(f"watch    {key}: reconnecting"))
-        await self._connections.result(watch.poll())
+        await self._connections.result(watch.start())
         if key not in self._watches:
             self._watches[key] = Deferred.fromCoroutine(self._follow(key, watch))
 
     async def _follow(self, key: str, watch: Watch) -> None:
         try:
             while True:
-                for change in await self._connections.result(watch.poll()):
+                changes, gap = await self._connections.result(watch.poll())
+                if gap:
+                    self._say(f"watch    {key}: {gap}")
+                for change in changes:
                     text = "deleted" if change.value is None else f"-> {change.value}"
                     self._say(f"changed  {change.key} {change.version} {text}")
         except DidaError as problem:

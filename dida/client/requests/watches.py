@@ -1,0 +1,173 @@
+"""A client's watch of a record or a prefix.
+
+Storage nodes report only rising versions. When one cannot continue from the watch's position, it lists the records.
+The watch then reports how those differ from what it has reported before, which includes deletions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dida.base.records import Change
+from dida.base.timestamps import Timestamp
+from dida.base.versions import Version
+from dida.client.effects import Call, Pause
+from dida.errors import DidaError, Unavailable, Untrusted
+from dida.protocols.wire.messages import WatchKey
+from dida.protocols.wire.texts import plain
+
+if TYPE_CHECKING:
+    from dida.client.requests.conversation import Conversation
+
+MAX_REMEMBERED = 100_000
+"""The most keys whose last change a watch remembers for each group. Beyond that, the oldest are forgotten."""
+POLL_SECONDS = 10.0
+"""The most time that a poll takes. It tries another node after half of that."""
+TURN_WAIT, TURN_SECONDS = 0.1, 1.0
+"""With several groups, each in turn waits so long for a change, and gets so long for its reply."""
+REST_FACTOR, MAX_REST_SECONDS = 4, 8.0
+"""A group that has not answered misses its turns for so many times the seconds that it has cost the others."""
+
+SKIPPED = "some versions were skipped"
+LISTED = "changes may have been missed or undone, so the current records follow"
+
+
+class Batch(NamedTuple):
+    """What one poll has found."""
+
+    changes: list[Change]
+    gap: str = ""
+    """Why these do not simply continue the earlier changes, if they do not."""
+
+
+class _Feed:
+    """The changes of one storage group. `group` is None for a single key, or if there is only one group."""
+
+    def __init__(self, talk: Conversation, key: str, group: int | None) -> None:
+        self.group = group
+        self.position: Timestamp | None = None
+        self.failing_since: float | None = None
+        self.rests_until = 0.0
+        self._talk = talk
+        self._key = key
+        self._reported: dict[str, tuple[Version, int | None]] = {}
+        """The last version of each key, with a hash of its value unless it is a deletion."""
+        self._listed: dict[str, Change] = {}
+        self._next_key: str | None = None
+        """While the records are being listed, the key with which that goes on."""
+
+    def poll(self, seconds: float, wait: float | None = None) -> Call[Batch]:
+        """Ask a storage node once. The first call only finds the starting point."""
+        request = WatchKey(self._key, after=self.position, paged=True, from_=self._next_key, wait=wait)
+        reply = yield from self._talk.poll_changes(request, self.group, seconds)
+        changes, has_gap = _changes(reply["changes"]), reply.get("gap", False)
+        if "paged" in reply.get("ignored", ()) and (has_gap or self._next_key is not None):
+            batch = self._compare((yield from self._list_at_older_node(changes, has_gap)))
+        elif has_gap or self._next_key is not None:
+            batch = self._take_page(changes, reply)
+        else:
+            batch = Batch(changes, SKIPPED if reply.get("skipped") else "")
+
+        self.position = reply["after"]
+        self._remember(batch.changes)
+        return batch
+
+    def _take_page(self, changes: list[Change], reply: dict[str, Any]) -> Batch:
+        """Take a page of the listing, and the changes of the records on earlier pages."""
+        if reply.get("gap"):
+            self._listed = {}
+        self._listed.update((change.key, change) for change in (*changes, *_changes(reply.get("records", ()))))
+        if "records" in reply:
+            self._next_key = reply.get("next")
+        return self._compare(self._listed.values()) if self._next_key is None else Batch([])
+
+    def _list_at_older_node(self, changes: list[Change], has_gap: bool) -> Call[list[Change]]:
+        """Return all records. Release 0.11 reports a gap with only their first page."""
+        if has_gap and not self._key.endswith("*"):
+            return changes
+        return (yield from self._talk.newest_records(self._key[:-1], self.group))
+
+    def _compare(self, records: Iterable[Change]) -> Batch:
+        """End a listing. A record that it lacks has been deleted, at a version that nobody knows any more."""
+        listed = {record.key: record for record in records}
+        self._listed, self._next_key = {}, None
+        vanished = [
+            Change(key, None, version)
+            for key, (version, digest) in self._reported.items()
+            if digest is not None and key not in listed
+        ]
+        changed = [record for record in listed.values() if self._reported.get(record.key) != _summary(record)]
+        return Batch(vanished + changed, LISTED)
+
+    def _remember(self, changes: Iterable[Change]) -> None:
+        for change in changes:
+            self._reported.pop(change.key, None)
+            self._reported[change.key] = _summary(change)
+        for key in list(islice(self._reported, max(0, len(self._reported) - MAX_REMEMBERED))):
+            del self._reported[key]
+
+
+class Watch:
+    """Follows a key or a prefix across outages. `on_disconnect` is called once per outage."""
+
+    def __init__(self, talk: Conversation, key: str, on_disconnect: Callable[[DidaError], object] | None) -> None:
+        self._talk = talk
+        (self._key,) = plain(key)
+        self._on_disconnect = on_disconnect
+        self._feeds: list[_Feed] = []
+        """The one whose turn is next comes first."""
+        self._is_connected = True
+
+    def start(self) -> Call[None]:
+        """Find the starting point in every group. Raises unavailable."""
+        count = 1
+        if self._key.endswith("*"):
+            yield from self._talk.find_groups()
+            count = len(self._talk.nodes.replicas.groups)
+        self._feeds = [_Feed(self._talk, self._key, group if count > 1 else None) for group in range(count)]
+        for feed in self._feeds:
+            yield from feed.poll(self._talk.deadline)
+
+    def poll(self) -> Call[Batch]:
+        """Return the next changes, or none after a while."""
+        now, longest = self._talk.now, min(self._talk.deadline, POLL_SECONDS)
+        feed = next((each for each in self._feeds if each.rests_until <= now()), None)
+        if feed is None:
+            yield Pause(TURN_WAIT)
+            return Batch([])
+        self._feeds.remove(feed)
+        self._feeds.append(feed)
+
+        began, takes_turns = now(), len(self._feeds) > 1
+        try:
+            batch = yield from (feed.poll(TURN_SECONDS, TURN_WAIT) if takes_turns else feed.poll(longest))
+        except Unavailable as problem:
+            if isinstance(problem, Untrusted):
+                raise
+            if takes_turns:
+                feed.rests_until = now() + min(TURN_WAIT + REST_FACTOR * (now() - began), MAX_REST_SECONDS)
+            if feed.failing_since is None:
+                feed.failing_since = began
+            if not takes_turns or now() >= feed.failing_since + longest:
+                self._report_outage(problem)
+            return Batch([])
+
+        feed.failing_since = None
+        self._is_connected |= all(each.failing_since is None for each in self._feeds)
+        return batch
+
+    def _report_outage(self, problem: DidaError) -> None:
+        if self._is_connected and self._on_disconnect:
+            self._on_disconnect(problem)
+        self._is_connected = False
+
+
+def _changes(rows: Iterable[list[Any]]) -> list[Change]:
+    return [Change(key, value, Version.parse(version)) for key, version, value in rows]
+
+
+def _summary(change: Change) -> tuple[Version, int | None]:
+    """Return what tells a change from others. After lost updates, a version can recur with another value."""
+    return change.version, None if change.value is None else hash(change.value)
