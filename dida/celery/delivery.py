@@ -279,8 +279,10 @@ class Delivery:
         if self._retry is not None:
             retry, queue = self._retry
             if is_direct:  # its caller has chosen the queue
-                self._continue(replace(retry, headers={**retry.headers, DIRECT: True}), retry.delay(), why)
-            self._continue(retry, retry.delay(), why, queue, retry.priority)
+                self._continue(
+                    replace(retry, headers={**retry.headers, DIRECT: True}), retry.delay(), why, is_retry=True
+                )
+            self._continue(retry, retry.delay(), why, queue, retry.priority, is_retry=True)
         if self._is_requeued:
             message.properties.setdefault("delivery_info", {})["redelivered"] = True
             self._continue(message, 0.0, why)
@@ -304,10 +306,17 @@ class Delivery:
         return output
 
     def _continue(
-        self, message: TaskMessage, seconds: float, why: str, queue: str = "", priority: int | None = None
+        self,
+        message: TaskMessage,
+        seconds: float,
+        why: str,
+        queue: str = "",
+        priority: int | None = None,
+        is_retry: bool = False,
     ) -> NoReturn:
         input = stored(link_of_context(self._context), message.encode())
-        raise Continue(seconds, Continuation(input, queue, priority), why)
+        expires = bool(message.headers.get("expires"))
+        raise Continue(seconds, Continuation(input, queue, priority, is_retry, expires), why)
 
     def _give_way(self) -> NoReturn:
         """End an attempt that has lost. If this failure counts after all, the ledger sees to the task's ending."""

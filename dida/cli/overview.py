@@ -87,7 +87,7 @@ def _queued(queues: Sequence[Members] | None, on_workers: int) -> str:
 def _failed(d: Client, leader: Members) -> str:
     count = "?"
     with suppress(DidaError):
-        found = d.ask(leader["url"], ListFailures(age=FAILURE_HOURS * 3600, deadline=TIMEOUT)).object
+        found = d.ask(leader["url"], ListFailures(age=FAILURE_HOURS * 3600, brief=True, deadline=TIMEOUT)).object
         bound = "at least " if found["total"] > len(found["failures"]) else ""
         count = f"{bound}{sum(cause['count'] for cause in found['failures'])}"
     return f"{count} failed in the last {FAILURE_HOURS} hours"

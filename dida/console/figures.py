@@ -26,6 +26,9 @@ def failures_table(groups: Rows, page: Page) -> list[str]:
         reason = exception_first(group["reason"], group.get("reason_parts"))
         message = cut(printable(f"    {reason}"), page.width)
         lines += [row, description, page.paint(FAINT, message)]
+        if usual := group.get("mostly_on"):
+            where = f"{usual['runs']} of the last {usual['of']} failed on {usual['worker']}"
+            lines.append(printable(f"    {where}: check that worker and its machine"))
     return lines
 
 

@@ -398,6 +398,14 @@ class Statistics:
     trend: Trend | None
 
 
+class UsualWorker:
+    """The worker on which `runs` of a cause's newest runs have failed, of which there are `of`."""
+
+    worker: str
+    runs: int
+    of: int
+
+
 class FailureGroup:
     """The failed runs with one cause. `first` and `last` are Unix times, and `example` is the run that failed last."""
 
@@ -413,6 +421,8 @@ class FailureGroup:
     example: str
     reason: str
     reason_parts: ReasonParts | None
+    mostly_on: UsualWorker | None
+    """This is there if nearly all have failed on one worker, although others have the task too."""
 
 
 class FailureList(_Warned):

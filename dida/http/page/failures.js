@@ -23,8 +23,10 @@ async function retryAll(group, seconds, expected, signal) {
   return (await confirmed(`Retry ${plural(runs.length, "run")}?`, consequence, "Retry")) && retryRuns(runs);
 }
 
+const usualWorker = (usual) => usual && note(`${count(usual.runs)} of the last ${count(usual.of)} failed on ${usual.worker}: check that worker and its machine.`);
+
 const row = (group, seconds, expected, signal) => [
-  [h("strong", {}, h("bdi", {}, group.type)), tag(group.cause), group.expected && tag(`${count(group.expected)} expected`), h("div", {}, code(group.operator)), note(code(group.function))],
+  [h("strong", {}, h("bdi", {}, group.type)), tag(group.cause), group.expected && tag(`${count(group.expected)} expected`), h("div", {}, code(group.operator)), note(code(group.function)), usualWorker(group.mostly_on)],
   runsLink({ cause: group.cause, since: seconds, expected }, count(group.count)),
   time(group.first),
   time(group.last),

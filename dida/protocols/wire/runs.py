@@ -135,6 +135,10 @@ class Continuation(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     input: str
     queue: ClientId = ""
     priority: Priority | None = None
+    is_failure: bool = False
+    """True if the attempt has failed, as with Celery's retry. The next one then prefers another worker."""
+    expires: bool = False
+    """True if the next attempt must begin by some time, and so cannot wait for such a worker."""
 
 
 def is_outbox_run(id: str) -> bool:

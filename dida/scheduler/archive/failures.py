@@ -18,6 +18,7 @@ from dida.protocols.wire.history import ENDINGS
 from dida.scheduler.archive.old_errors import shown_summary
 from dida.scheduler.runs.archived import EXPECTED, MAX_CAUSES, Search, failure_group, term, with_cause
 from dida.scheduler.runs.causes import Cause, whole_cause
+from dida.scheduler.runs.failing_workers import NEWEST_RUNS, FailedStep
 
 FAILED = ENDINGS.index("failed")
 AT_ONCE = 2000
@@ -99,3 +100,15 @@ def grouped(db: sqlite3.Connection, search: Search, open_runs: Sequence[str]) ->
             failure_group(decoding.decode(cause, type=Cause), count, expected, first, last, example, reason, parts)
         )
     return {"failures": groups, "total": len(rows)}
+
+
+def failed_steps(db: sqlite3.Connection, search: Search, cause: str) -> list[FailedStep]:
+    """Return where the newest runs of a cause have failed."""
+    clauses, parameters = matching(db, search._replace(cause=None))
+    query = f"""
+    SELECT json_extract(outcome, '$.operator'), json_extract(outcome, '$.worker') FROM (
+        SELECT json_extract(expand(detail), '$.outcome') AS outcome FROM runs
+        WHERE id IN (SELECT id {clauses} AND cause = ? ORDER BY place DESC LIMIT ?) LIMIT -1
+    )
+    """  # noqa: S608
+    return [FailedStep(*row) for row in db.execute(query, (*parameters, cause, NEWEST_RUNS))]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Generator
+from heapq import nlargest
 from itertools import chain
 from typing import Any
 
@@ -18,6 +19,7 @@ from dida.protocols.wire.runs import DONE, FAILED, ListRuns
 from dida.scheduler.core.ended import Ended
 from dida.scheduler.runs.archived import MAX_CAUSES, failure_group
 from dida.scheduler.runs.causes import Cause, whole_cause
+from dida.scheduler.runs.failing_workers import NEWEST_RUNS, FailedStep
 from dida.scheduler.runs.run_index import matches
 from dida.scheduler.runs.run_record import cut
 from dida.scheduler.runs.run_view import MAX_REASON, RunFailure
@@ -25,8 +27,12 @@ from dida.scheduler.runs.run_view import MAX_REASON, RunFailure
 Scan = Generator[None, None, dict[str, Any]]
 
 
-def failures(ended: Ended, request: ListRuns) -> Scan:
-    """Group the failed runs that match by their causes. Raises BadRequest if the request's cause is ambiguous."""
+def failures(ended: Ended, request: ListRuns, steps: dict[str, list[FailedStep]] | None = None) -> Scan:
+    """Group the failed runs that match by their causes. Raises BadRequest if the request's cause is ambiguous.
+
+    `steps` gets for each cause where its newest runs have failed.
+    """
+    failed_steps: dict[str, FailedStep] = {}
     found: dict[Cause, list[tuple[int, str, RunFailure]]] = {}
     expected: Counter[Cause] = Counter()
     for kept in ended.all():
@@ -39,6 +45,8 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
         if request.key in (None, run.client_id) and matches(run, request) and run.cause and (it := run.shown_failure):
             found.setdefault(run.cause, []).append((ended.stamp(kept).ended, run.id, it))
             expected[run.cause] += run.is_expected
+            if step := run.failed_step:
+                failed_steps[run.id] = FailedStep(step.operator, step.worker)
     if request.cause:
         whole_cause(request.cause, [cause.id for cause in found])
     groups = []
@@ -46,6 +54,9 @@ def failures(ended: Ended, request: ListRuns) -> Scan:
         runs = found[cause]
         last, example, failure = max(runs, key=lambda run: run[:2])
         first = min(run[0] for run in runs)
+        if steps is not None:
+            newest = nlargest(NEWEST_RUNS, runs, key=lambda run: run[:2])
+            steps[cause.id] = [failed_steps[id] for _, id, _ in newest if id in failed_steps]
         reason, parts = cut(failure.reason, MAX_REASON), to_builtins(failure.reason_parts)
         groups.append(failure_group(cause, len(runs), expected[cause], first, last, example, reason, parts))
     return {"failures": groups, "total": len(found)}

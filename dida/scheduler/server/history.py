@@ -22,6 +22,7 @@ from dida.scheduler.core.machine import SchedulerMachine
 from dida.scheduler.ledger.store.slices import finish
 from dida.scheduler.runs import archived
 from dida.scheduler.runs.archived import Position
+from dida.scheduler.runs.failing_workers import LEAST_RUNS, FailedStep, usual_worker
 from dida.scheduler.runs.run_index import listed, matches
 from dida.scheduler.runs.run_view import RunView
 from dida.scheduler.server.archiving import Archiver
@@ -115,12 +116,20 @@ class History:
     async def failures(self, request: ListFailures) -> Ok:
         """Answer `failures`."""
         request = request.at(self._ended.wall())
+        steps: dict[str, list[FailedStep]] = {}
         if archiver := await self._working_archiver():
             search = archived.search(request, None)
             found = await archiver.read(archiver.archive.causes, search, self._ended.open_jobs())
+            frequent = [it["cause"] for it in found["failures"][: request.limit] if it["count"] >= LEAST_RUNS]
+            if frequent and not request.brief:
+                steps = await archiver.read(archiver.archive.failed_steps, search, frequent)
         else:
-            found = await self._scan(figures.failures(self._ended, request))
-        return Ok((), self.warning | found | {"failures": found["failures"][: request.limit]})
+            found = await self._scan(figures.failures(self._ended, request, steps))
+
+        catalog, workers = self._runs.catalog, self._machine.context.workers.reachable
+        listed = found["failures"][: request.limit]
+        groups = [each | usual_worker(steps.get(each["cause"], ()), catalog, workers) for each in listed]
+        return Ok((), self.warning | found | {"failures": groups})
 
     async def operator_times(self, request: OperatorTimes) -> Ok:
         """Answer `operator-times`."""

@@ -136,3 +136,11 @@ def test_a_sensitive_error_that_was_archived_in_full_is_hidden(archive, is_sensi
 
     views = [archive.get(entries[-1].id), archive.find(search(), 10), archive.causes(search(), [])]
     assert ["4111" in str(view) for view in views] == [not is_sensitive] * 3
+
+
+def test_only_the_newest_runs_of_a_cause_are_read_for_their_workers(archive, monkeypatch):
+    monkeypatch.setattr(failures, "NEWEST_RUNS", 2)
+    archive.put(FAILURES)
+    cause = archive.causes(search(), [])["failures"][0]["cause"]
+    outcome = json.loads(FAILURES[-1].detail)["outcome"]
+    assert archive.failed_steps(search(), [cause]) == {cause: [(outcome["operator"], outcome["worker"])] * 2}

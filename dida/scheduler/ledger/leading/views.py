@@ -256,6 +256,8 @@ class Views:
             label = self._ledger.jobs.labels.label_of(job) or child.label
             if label and not (child.label and self._ledger.environment.labelled_threads(label)):
                 return worker_with(label)
+            if child.awaits_better_worker:
+                return f"a free worker on which {child.chain[0].operator} is not failing"
             return f"{worker_with(label)} that has {child.chain[0].operator}"
         if child is None or child.queued is None:
             return ""

@@ -1,0 +1,32 @@
+"""Says when the runs of a cause have nearly all failed on one worker, whose machine may then be to blame."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from dida.scheduler.runs.catalog import Catalog, Places
+
+NEWEST_RUNS = 200
+"""The most runs of a cause that are looked at."""
+LEAST_RUNS = 5
+NEARLY_ALL = 0.9
+
+
+class FailedStep(NamedTuple):
+    operator: str | None
+    worker: str | None
+
+
+def usual_worker(steps: Sequence[FailedStep], catalog: Catalog, workers: Places) -> dict[str, Any]:
+    """Return the members that name such a worker for a cause, or none. Workflows fail wherever their calls have."""
+    code = catalog.declared.current
+    tasks = [it for it in steps if it.operator and it.worker and not catalog.declared.listed(it.operator, code).is_flow]
+    if len(tasks) < LEAST_RUNS:
+        return {}
+    ((step, count),) = Counter(tasks).most_common(1)
+    has_others = any(each != step.worker for each in catalog.of(code).able(step.operator or "", workers))
+    if count < NEARLY_ALL * len(tasks) or not has_others:
+        return {}
+    return {"mostly_on": {"worker": step.worker, "runs": count, "of": len(tasks)}}
