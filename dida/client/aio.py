@@ -15,7 +15,7 @@ import os
 import socket
 import ssl
 import uuid
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -142,6 +142,9 @@ class _Driver(Driver):
         except RuntimeError:
             return self.result(call)
         return loop.create_task(self.result(call))
+
+    def begin(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> asyncio.Task[Reply | DidaError]:
+        return asyncio.create_task(work())
 
     def access(self) -> Access:
         return self._access

@@ -29,6 +29,8 @@ class Ask(Struct, frozen=True):
     """Of a gateway's client, for which the request is sent."""
     is_brief: bool = False
     """True if `timeout` includes the time for connecting, since the caller can do without the reply."""
+    ahead: tuple[Ask, ...] = ()
+    """Requests that change nothing, and that the call will probably make next. A driver may send them at once."""
 
 
 class Pause(Struct, frozen=True):

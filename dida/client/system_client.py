@@ -1,5 +1,6 @@
 """The client of a whole system on Twisted: that of `dida.aio`, whose calls return Deferreds.
 
+from twisted.python.failure import Failure
 from dida.client import connect_system
 
 d = await connect_system(reactor, "localhost:2000")
@@ -11,13 +12,14 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
 
 from dida.base.addresses import Address
 from dida.client.awaited import Client
@@ -75,6 +77,13 @@ class Connections(Driver, LinkListener):
             raise DidaError(TIMED_OUT, f"no reply from {address} within {timeout:g} s") from None
         finally:
             transport.abortConnection()
+
+    def begin(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> Deferred[Any]:
+        def on_cancelled(failure: Failure) -> DidaError:
+            failure.trap(CancelledError)
+            return Unreachable("the request was given up")
+
+        return Deferred.fromCoroutine(work()).addErrback(on_cancelled)
 
     async def ask(self, step: Ask) -> Reply:
         if not step.token:

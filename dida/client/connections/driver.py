@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 from functools import partial, wraps
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, cast, overload
@@ -73,6 +73,15 @@ def _declare(kind: type, returns: Callable[[str], object]) -> None:
             setattr(kind, name, method)
 
 
+class Begun(Protocol):
+    """A request that is on its way."""
+
+    def __await__(self) -> Generator[Any, Any, Reply | DidaError]: ...
+
+    def cancel(self) -> object:
+        """Give it up."""
+
+
 class Driver(ABC):
     """Performs the I/O of a conversation's calls. Only one thread at a time is inside the conversation.
 
@@ -98,6 +107,7 @@ class Driver(ABC):
         """Return the result of a call."""
         lock = self._lock.get()
         given: Any = None
+        begun: dict[tuple[Address, type], Begun] = {}
         try:
             while True:
                 try:
@@ -111,12 +121,37 @@ class Driver(ABC):
                         given = await self._use_blobs(step)
                     elif isinstance(step, Compute):
                         given = await self.blocking(step.work)
+                    elif isinstance(step, Pause):
+                        given = await self.pause(step.seconds)
+                    elif begun or step.ahead:
+                        given = await self._reply_together(step, begun)
                     else:
-                        given = await (self.pause(step.seconds) if isinstance(step, Pause) else self._reply(step))
+                        given = await self._reply(step)
                 except DidaError as problem:
                     given = problem
         finally:
             call.close()
+            for each in begun.values():
+                each.cancel()
+
+    async def _reply_together(self, step: Ask, begun: dict[tuple[Address, type], Begun]) -> Reply | DidaError:
+        """Return a request's outcome, and meanwhile send those that are ahead. `begun` keeps them for the call."""
+        own = begun.pop((step.address, type(step.request)), None)
+        for ask in step.ahead:
+            key = ask.address, type(ask.request)
+            if key not in begun and (started := self.begin(partial(self._outcome, ask))) is not None:
+                begun[key] = started
+        return await (self._outcome(step) if own is None else own)
+
+    async def _outcome(self, step: Ask) -> Reply | DidaError:
+        try:
+            return await self._reply(step)
+        except DidaError as problem:
+            return problem
+
+    def begin(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> Begun | None:
+        """Start a request in the background. Return None if this driver does one thing at a time."""
+        return None
 
     def blob_store(self, location: str, gateway: str = "") -> BlobStore:
         """Return the store at a location, as this client can reach it."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from threading import Thread
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
 from dida.base.addresses import Address
@@ -15,7 +16,7 @@ from dida.client.connections import driver
 from dida.client.connections.sockets import Connection, Connections
 from dida.client.effects import Ask, Call
 from dida.client.requests.blob_calls import BlobCalls
-from dida.errors import InvalidValue
+from dida.errors import DidaError, InvalidValue, Unavailable
 from dida.protocols.clock import sleep
 from dida.protocols.security.client import Access
 from dida.protocols.wire.messages import Reply
@@ -57,11 +58,37 @@ class Driver(driver.Driver):
         with closing(Connection(address, self._access, timeout, auth=False)) as connection:
             return connection.post(data, timeout)
 
+    def begin(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> _InThread | None:
+        try:
+            return _InThread(work)
+        except RuntimeError:  # there are no threads left
+            return None
+
     async def pause(self, seconds: float) -> None:
         sleep(seconds)
 
     async def blocking(self, work: Callable[[], T]) -> T:
         return work()
+
+
+class _InThread:
+    """A request in a thread of its own. Awaiting it blocks."""
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> None:
+        self._outcome: Reply | DidaError = Unavailable("the request has met a bug")
+        self._thread = Thread(target=self._run, args=(work,), daemon=True)
+        self._thread.start()
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Reply | DidaError]]) -> None:
+        self._outcome = finish(work())
+
+    def __await__(self) -> Generator[Any, Any, Reply | DidaError]:
+        self._thread.join()
+        yield from ()
+        return self._outcome
+
+    def cancel(self) -> None:
+        """Do nothing, since the request ends at its timeout."""
 
 
 def _find_store(talk: BlobCalls, drive: ref[Driver]) -> BlobStore:

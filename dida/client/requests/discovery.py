@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from itertools import chain, count, repeat
@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 GRACE = 1.0
 """Time past its deadline in which the error of a node still arrives, in seconds."""
+MAX_AHEAD = 32
+"""The most further nodes that are asked at a time."""
 FIND = 3.0
 """Time-out for one node that is asked for the system, in seconds."""
 BACKOFF = (0.05, 0.1, 0.2, 0.4, 0.8)
@@ -178,7 +180,8 @@ class Discovery:
                 continue
             asked.add(address)
             try:
-                reply = yield Ask(address, System(), min(timeout, self.deadline))
+                ahead = [each for each in dict.fromkeys(todo) if each not in asked] if everywhere else []
+                reply = yield _together(System(), min(timeout, self.deadline), address, ahead)
                 nodes = structure(expect_ok(reply).object, KnownNodes)
             except DidaError as caught:
                 problem = problem if problem.code in (FORBIDDEN, TLS_REQUIRED) else caught  # a refusal says most
@@ -271,9 +274,11 @@ class Discovery:
         from dida.client.requests.health import with_the_dead  # a sender does without
 
         yield from self.find(everywhere=True)
-        found = []
-        for each in self.known():
-            found.append((yield from self.state(*each, self.probe_time)))  # noqa: PERF401 - a comprehension cannot yield
+        known, found, began = self.known(), [], self._now()
+        for number, each in enumerate(known, 1):
+            later = (address for role, _, address in known[number:] if role != "http")
+            ahead = [address for address in later if address.host not in self.nodes.unreachable]
+            found.append((yield from self.state(*each, self.probe_time, ahead, began)))
         return list(map(NodeInfo, with_the_dead(found)))
 
     def health(self) -> Call[Health]:
@@ -289,16 +294,27 @@ class Discovery:
             known += [(one, id, Address.parse(url)) for id, url in self.nodes.others.get(role, {}).items()]
         return known
 
-    def state(self, role: str, id: str, address: Address, seconds: float = FIND) -> Call[dict[str, Any]]:
-        """Return the state of one node, as `status` does; "silent" and its `problem` if it has none in time."""
+    def state(
+        self,
+        role: str,
+        id: str,
+        address: Address,
+        seconds: float = FIND,
+        ahead: Sequence[Address] = (),
+        asked: float | None = None,
+    ) -> Call[dict[str, Any]]:
+        """Return the state of one node, as `status` does; "silent" and its `problem` if it has none in time.
+
+        The nodes `ahead` are asked at the same time. `asked` is the earliest time at which this one may have been.
+        """
         node = {"id": id, "role": role, "url": f"http://{address}"}
         if address.host in self.nodes.unreachable:
             return {**node, "state": "silent", "problem": "its machine does not answer"}
         if role == "http":  # it speaks no lines
             return {**node, "state": "see /healthz"}
-        asked = self._now()
+        asked = self._now() if asked is None else asked
         try:
-            found = expect_ok((yield Ask(address, Status(deadline=seconds), seconds))).object
+            found = expect_ok((yield _together(Status(deadline=seconds), seconds, address, ahead))).object
         except DidaError as problem:
             return {**node, "state": "silent", "problem": " ".join(problem.words)}
         if "time" in found and self._now() < asked + 1:  # on this client's clock, the nodes' times can be compared
@@ -308,3 +324,8 @@ class Discovery:
     def ask(self, url: str, request: Request) -> Call[Ok]:
         """Return the `ok` of one node."""
         return expect_ok((yield Ask(Address.parse(url), request, request.deadline + GRACE)))
+
+
+def _together(request: Request, timeout: float, address: Address, ahead: Sequence[Address]) -> Ask:
+    """Return a request to one node, which the next ones get meanwhile. Silent nodes then cost one timeout together."""
+    return Ask(address, request, timeout, ahead=tuple(Ask(each, request, timeout) for each in ahead[:MAX_AHEAD]))
