@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from math import inf
-from typing import BinaryIO, Protocol
+from typing import Any, BinaryIO, Protocol
 
 from dida.base.disk_space import is_nearly_full
 from dida.base.file_modes import private
 from dida.base.fsync import sync_file, sync_folder, sync_parents
 from dida.base.ownership import is_root, make_directory, make_empty_file, open_file
 from dida.blobs.references import SETTING
+from dida.blobs.stalls import stalls
 from dida.errors import StorageFull, Unavailable
 
 PARTIAL = "partial-"
@@ -143,16 +145,28 @@ class Directory:
             return marker.read(100).strip()
         return ""
 
+    def noted(self, size: int = 0) -> AbstractContextManager[None]:
+        """Note a call that moves so many bytes, so that the status can say if it hangs."""
+        return stalls.call(f"the {self._what} {self.where}", size)
+
     @contextmanager
     def errors(self) -> Iterator[None]:
-        """Check that it is the right directory, and turn an OSError into a DidaError."""
+        """Note a call, check that it is the right directory, and turn an OSError into a DidaError."""
+        with self.noted(), self._translated():
+            self._check_id()
+            yield
+
+    def _check_id(self) -> None:
+        if self._id and (found := self.found_id()) != self._id:
+            restored = "; if you have just restored it, run dida restart" * bool(found)
+            raise Unavailable(
+                f"this machine does not see the blob store {self.where}: mount that directory here, connect"
+                f" through the gateway, or {SETTING} to an object store{restored}"
+            )
+
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
         try:
-            if self._id and (found := self.found_id()) != self._id:
-                restored = "; if you have just restored it, run dida restart" * bool(found)
-                raise Unavailable(
-                    f"this machine does not see the blob store {self.where}: mount that directory here, connect"
-                    f" through the gateway, or {SETTING} to an object store{restored}"
-                )
             yield
         except OSError as problem:
             if problem.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
@@ -198,13 +212,15 @@ class Directory:
             path = self._path(PARTIAL + os.urandom(8).hex())
             file = open(path, "xb", opener=self._opener or open_file)  # noqa: SIM115 - closing it may fail too
         try:
-            self._hand_over(file)
+            with self.noted():
+                self._hand_over(file)
             yield _Draft(self, file)
         finally:
-            with suppress(OSError):
-                file.close()
-            with suppress(OSError):
-                os.unlink(file.name)
+            with self.noted():
+                with suppress(OSError):
+                    file.close()
+                with suppress(OSError):
+                    os.unlink(file.name)
 
     def _hand_over(self, file: BinaryIO) -> None:
         """Give a blob of root to the account that has created the store, from which root's umask could hide it."""
@@ -236,7 +252,7 @@ class Directory:
 
     def open(self, name: str) -> BinaryIO | None:
         with self.errors(), suppress(FileNotFoundError):
-            return open(self._path(name), "rb")
+            return io.BufferedReader(_NotedFile(self._path(name), self))
         return None
 
     def modified(self, name: str) -> float | None:
@@ -248,19 +264,45 @@ class Directory:
         times = {}
         with self.errors(), os.scandir(self.where) as entries:
             for entry in entries:
+                stalls.on_progress()
                 with suppress(FileNotFoundError):
                     times[entry.name] = entry.stat().st_mtime
         return times
 
     def sizes(self) -> Iterator[tuple[str, int]]:
-        with self.errors(), os.scandir(self.where) as entries:
+        with self.errors():
+            entries = os.scandir(self.where)
+        with self._translated(), entries:
+            yield from iter(lambda: self._next_size(entries), None)
+
+    def _next_size(self, entries: Iterator[os.DirEntry[str]]) -> tuple[str, int] | None:
+        with self.noted():
             for entry in entries:
                 with suppress(FileNotFoundError):
-                    yield entry.name, entry.stat().st_size
+                    return entry.name, entry.stat().st_size
+        return None
 
     def delete(self, name: str) -> None:
         with self.errors(), suppress(FileNotFoundError):
             os.unlink(self._path(name))
+
+
+class _NotedFile(io.FileIO):
+    """A file whose reads are noted."""
+
+    def __init__(self, path: str, directory: Directory) -> None:
+        super().__init__(path)
+        self._directory = directory
+
+    def readinto(self, buffer: Any, /) -> int | None:
+        piece = memoryview(buffer).cast("B")[:PIECE]
+        with self._directory.noted(len(piece)):
+            return super().readinto(piece)
+
+    def readall(self) -> bytes:
+        with self._directory.noted():
+            stalls.on_progress(os.fstat(self.fileno()).st_size)
+            return super().readall()
 
 
 class _Draft:
@@ -271,11 +313,13 @@ class _Draft:
     def write(self, data: bytes, /) -> None:
         with self._directory.errors():
             for start in range(0, len(data), PIECE):
+                stalls.on_progress(min(PIECE, len(data) - start))
                 self._directory.check_room(len(data) - start)
                 self._file.write(memoryview(data)[start : start + PIECE])
 
     def commit(self, name: str) -> None:
         with self._directory.errors():
+            stalls.on_progress(self._file.tell())  # none of it may have reached the disk yet
             self._file.flush()
             sync_file(self._file.fileno())
             self._file.close()  # Windows cannot rename an open file

@@ -16,14 +16,13 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 from dida.blobs.files import Draft, Files
 from dida.blobs.reader import CHUNK
+from dida.blobs.stalls import SLOWEST
 from dida.errors import Unavailable
 
 T = TypeVar("T")
 
 TIMEOUT = 30.0
 """Seconds for one call, besides the time for its bytes."""
-SLOWEST = 2**20
-"""Bytes per second."""
 MAX_STUCK = 8
 """The most threads that are left behind. Further calls fail at once, until one of those returns."""
 

@@ -49,6 +49,8 @@ class LinkWatch:
         self, reactor: Any, me: NodeAddress, others: Callable[[], Iterable[Address]], recorder: Recorder
     ) -> None:
         self.witness = Witness(reactor, recorder.barrier)
+        self.on_answer: Callable[[Address], None] = lambda address: None
+        """Called when an address that is being examined has answered."""
         self._reactor = reactor
         self._me = me
         self._others = others
@@ -120,6 +122,7 @@ class LinkWatch:
             if await self._round(address):
                 if was_broken:
                     self._say(LogLevel.info, address, "works again")
+                self.on_answer(address)
                 return
             if outage.is_broken and not was_broken:
                 self._say(LogLevel.warn, address, f"is broken: {address} answers other nodes, but not {self._me.id}")

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 
 from dida import __version__
 from dida.base.addresses import Address, StorageAddress
+from dida.blobs.stalls import stalls
 from dida.client.requests.conversation import Conversation
 from dida.client.system_client import Connections
 from dida.console.application import Application
@@ -113,8 +114,12 @@ class _Port(Port):
         me = {"id": self._options["id"], "role": "http", "url": f"http://{where}", "pid": os.getpid()}
         at = where if self.metrics is None else self.metrics.address(self._options.address)
         credentials = tls.mine()
+        problems = stalls.problems()
         if credentials is not None and credentials.public is not None:
-            me |= {"public_name": credentials.public.name, "problems": credentials.public.problems(utc().timestamp())}
+            me |= {"public_name": credentials.public.name, "problems": []}
+            problems += credentials.public.problems(utc().timestamp())
+        if problems:
+            me["problems"] = problems
         return {**me, "ready": True, "release": __version__, "metrics": at, **security.status()}
 
     async def _stop(self) -> None:

@@ -36,7 +36,7 @@ SILENCE = 1.0
 PROBE_TIMEOUT = 2.0
 """Time-out for one probe, in seconds."""
 REFRESH_INTERVAL = 2.0
-"""Time between two questions to a gateway about its public certificate, in seconds."""
+"""Time between two questions to a gateway about its problems, in seconds."""
 STEADY = 60.0
 """Uptime after which a failure counts as the first one again, in seconds."""
 LAST_LOOKS = 4
@@ -89,7 +89,7 @@ class NodeProcess:
         self.again: IDelayedCall | None = None
         """Its restart, once it has failed."""
         self.status: Mapping[str, Any] = {}
-        """Its reply to `status` when it became ready, or the latest one of a gateway with a public name."""
+        """Its reply to `status` when it became ready, or the latest one of a gateway."""
         self.start_time = ""
         self.address = Address.parse(entry.url)
         self.link = link_to(reactor, entry.role, self.address)
@@ -177,7 +177,7 @@ class NodeProcess:
             await self._between_probes()
         self.status = reply.object
         self.set(state="ready")
-        if "public_name" in self.status:
+        if self.entry.role == "http":
             await self._refresh_status()
 
     async def _refresh_status(self) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
 from msgspec.structs import asdict
 
 from dida.base.addresses import Address, NodeAddress
+from dida.base.link_outage import ROUNDS
 from dida.client.storage.storage_client import StorageClient
 from dida.protocols.link_watch import LinkWatch
 from dida.protocols.links import ReconnectingClient
@@ -14,7 +16,10 @@ from dida.protocols.monitor.recorder import Recorder
 from dida.protocols.wire.reach import BrokenLink
 from dida.scheduler.core.demand import has_waiting_work
 from dida.scheduler.core.machine import SchedulerMachine
-from dida.scheduler.server.workers import Workers
+from dida.scheduler.server.workers import Worker, Workers
+
+ANSWERS_WITHIN = 15.0
+"""A worker is alive if it has answered the pings of several rounds within so many seconds."""
 
 
 class SchedulerLinks:
@@ -35,6 +40,10 @@ class SchedulerLinks:
         self._storage = storage
         self._missing: dict[Address, ReconnectingClient] = {}
         """The links to the workers that did not answer at the last tick."""
+        self._answers: dict[Address, deque[float]] = {}
+        """For those workers, when they have last answered a ping on a new connection."""
+        self._now = reactor.seconds
+        self.watch.on_answer = self._on_answer
         storage.on_failure = self.watch.on_failure
         storage.on_delay = self._on_storage_delay
 
@@ -47,12 +56,24 @@ class SchedulerLinks:
                 self._missing[worker.address] = worker.link
         for address in before.keys() - self._missing.keys():
             self.watch.release(address, before[address])
+            self._answers.pop(address, None)
+
+    def _on_answer(self, address: Address) -> None:
+        if address in self._missing:
+            self._answers.setdefault(address, deque(maxlen=ROUNDS)).append(self._now())
+
+    def _is_unused(self, worker: Worker) -> bool:
+        """Return True for a worker that keeps answering pings, and yet is given up, as behind a wrong MTU."""
+        answers = self._answers.get(worker.address, deque())
+        is_alive = len(answers) == ROUNDS and answers[0] > self._now() - ANSWERS_WITHIN
+        return is_alive and not (worker.there or worker.stranger or self._machine.election.standby)
 
     def status(self) -> dict[str, Any]:
         """Return the members of `status`."""
         links = {link.url: link for link in self.watch.broken()}
         cut_off = {url: link.id for url, link in links.items() if self.watch.role_at(Address.parse(url)) == "worker"}
         cut_off |= {str(worker.address): worker.id for worker in self._workers if worker.cannot_report}
+        cut_off |= {str(worker.address): worker.id for worker in self._workers if self._is_unused(worker)}
         if cut_off:
             delays_work = self._lacks_workers()
             links |= {url: BrokenLink(id, url, delays_work) for url, id in cut_off.items()}

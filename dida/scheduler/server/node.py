@@ -18,6 +18,7 @@ from twisted.logger import Logger
 
 from dida.base.addresses import Address, NodeAddress, StorageAddress, is_transient, node_id
 from dida.base.metrics import Metric, counter, gauge
+from dida.blobs.stalls import stalls
 from dida.client.storage.storage_client import StorageClient
 from dida.errors import BadRequest, DidaError, Unavailable, UserError
 from dida.protocols.clock import time_of_day
@@ -319,8 +320,8 @@ class SchedulerNode(ClientVerbs):
         if self.machine.term is not None and (late := self.workers.late_reporters):
             problem = f"durable runs are waiting for {', '.join(late[:MAX_NAMED])} to report to the new leader"
             members["problems"] = [*members.get("problems", ()), f"{problem}: check the load and the network"]
-        if cuts := self._cuts.problems():
-            members["problems"] = [*cuts, *members.get("problems", ())]
+        if own := [*self._cuts.problems(), *stalls.problems()]:
+            members["problems"] = [*own, *members.get("problems", ())]
         return members
 
     def _needs_workers(self) -> bool:

@@ -6,12 +6,14 @@ import json
 import os
 import signal
 from contextlib import suppress
+from itertools import count
 from typing import Any
 
 import msgspec
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
+from dida.blobs.stalls import stalls
 from dida.protocols.wire import grammar
 from dida.protocols.writing import Writer
 from dida.worker.runner import messages as m
@@ -19,6 +21,9 @@ from dida.worker.runner.process.crashes import MAX_DUMP
 
 MAX_REST = 64
 """The most reads of what a process has left in a pipe."""
+
+
+_numbers = count()
 
 
 class ChildProcess(ProcessProtocol):
@@ -33,6 +38,7 @@ class ChildProcess(ProcessProtocol):
         self._lines = grammar.LineBuffer(max_line)
         self._decode = grammar.decoder_of(m.ToWorker).decode
         self._pid = 0
+        self._number = next(_numbers)
 
     @property
     def pid(self) -> int:
@@ -94,7 +100,8 @@ class ChildProcess(ProcessProtocol):
         if 0 in self._pipes:
             self._pipes[0].loseConnection()
         self._writer = Writer(self._pipes[m.FROM_WORKER])
-        self._writer.write(json.dumps(msgspec.to_builtins(self.launch)).encode() + b"\n")  # paths need not be UTF-8
+        launch = msgspec.to_builtins(msgspec.structs.replace(self.launch, takes_stalls=True))
+        self._writer.write(json.dumps(launch).encode() + b"\n")  # paths need not be UTF-8
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
         if childFD == m.TO_WORKER:
@@ -111,7 +118,10 @@ class ChildProcess(ProcessProtocol):
             except (msgspec.DecodeError, UnicodeError, RecursionError):
                 self.on_violation("wrote to the descriptor of the connection to its worker")
                 return
-            self.on_message(message)
+            if isinstance(message, m.Stalled):
+                stalls.on_report(self._number, message.stores)
+            else:
+                self.on_message(message)
         if self._lines.overlong:
             self.on_violation(f"sent more than {self._lines.limit} bytes in one line: write less at a time")
 
@@ -119,5 +129,6 @@ class ChildProcess(ProcessProtocol):
         self.has_exited = True
         self.take_rest(m.TO_WORKER, m.CRASH_DUMP, 1, 2)
         self.close_pipes()
+        stalls.on_child_ended(self._number)
         ending: Any = reason.value
         self.on_exit(-ending.signal if ending.signal else ending.exitCode)

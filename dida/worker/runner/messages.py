@@ -78,6 +78,8 @@ class Launch(Struct, frozen=True):
     """The worker's --executor-threads, or 0 for asyncio's own size."""
     max_memory: int = 0
     """The worker's --max-runner-memory in bytes, or 0."""
+    takes_stalls: bool = False
+    """True if the worker understands `Stalled`."""
 
 
 class Message(Struct, array_like=True, tag=True, gc=False):
@@ -404,6 +406,12 @@ class Beat(Message):
     is_loop_blocked: bool = False
 
 
+class Stalled(Message):
+    """Names the stores on which a call is stuck, whenever those change. It says nothing about the other threads."""
+
+    stores: list[str]
+
+
 ToAttempt = Result | Settle | StopSoon | End | AskStack
 FromAttempt = (
     Begun
@@ -435,4 +443,6 @@ ToRunner = (
     | Replace
     | HandBack
 )
-ToWorker = HasMathThreads | FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited
+ToWorker = (
+    HasMathThreads | FromAttempt | Loaded | Found | Answered | Refused | Declined | Beat | Forked | Exited | Stalled
+)

@@ -9,6 +9,7 @@ from queue import SimpleQueue
 from threading import RLock, Thread
 
 from dida.base import decoding
+from dida.blobs.stalls import stalls
 from dida.protocols.clock import sleep
 from dida.protocols.wire import grammar
 from dida.worker.runner import messages as m
@@ -68,6 +69,13 @@ class Pipes:
                 os._exit(1)
             self._early += self._buffer.take(data)
         return decoding.convert(json.loads(self._early.pop(0)), m.Launch)
+
+    def report_stalls(self, launch: m.Launch) -> None:
+        """From now on, tell the worker of calls that hang in the blob store."""
+        if launch.takes_stalls:
+            stalls.report_to(
+                lambda stores: self.send(m.Stalled(0, [each.encode(errors="replace").decode() for each in stores]))
+            )
 
     @property
     def has_unread(self) -> bool:

@@ -308,6 +308,7 @@ def main(inherited: AppCode | None = None) -> NoReturn:
     reactor: Any = steady(installed)
     leave_nothing_to_children(reactor, lambda: (m.FROM_WORKER, m.TO_WORKER, m.CRASH_DUMP), pipes.after_fork, spared)
     prepare_process(launch)
+    pipes.report_stalls(launch)
     _show_twisted_log()
     if inherited is None:
         Streams().start()

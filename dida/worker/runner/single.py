@@ -201,6 +201,7 @@ def _load(
     pipes: Pipes, launch: m.Launch, role: Role, printed: Printed | None, inherited: AppCode | None = None
 ) -> tuple[SingleRunner, Code]:
     runner = SingleRunner(pipes, launch, printed)
+    pipes.report_stalls(launch)
     reader = Thread(target=_read, args=(pipes, runner), name="worker", daemon=True)
     reader.start()
     code = load_code(launch, m.CRASH_DUMP, lambda why: pipes.send(m.Refused(0, why)), role, inherited)
