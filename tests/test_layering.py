@@ -71,6 +71,7 @@ DATES = {
     "dida.supervisor.backup.summary",
     "dida.functions.live",  # the types that `once` records
     "dida.blobs.objects",  # the durations that obstore takes, its retries, and the exact time in a lease
+    "dida.blobs.stalls",  # it lies below the protocols' clock, and a machine's sleep is no stall
     "dida.client.requests.filters",  # the dates that searches take
     "dida.celery.periodic",  # the expiry of a task, which counts from its scheduled time
     "dida.celery.timetable",  # only UTC
