@@ -57,6 +57,7 @@ from dida.functions.failure import FAILURE_FORM, Failure
 from dida.functions.json_text import TOO_DEEP, dump, to_json
 from dida.functions.pydantic_types import is_field_info
 from dida.functions.signature_advice import SUPPLIED, USE_WRAPS, annotation_problem, check_not_method_call
+from dida.functions.surplus import has_surplus
 from dida.functions.unset_fields import TOO_MANY, describe_unset, in_received_order, may_have_unset, restore_unset
 from dida.functions.warnings import advise, warn
 from dida.protocols.wire.runs import Input as Input
@@ -285,9 +286,12 @@ class Signature:
 
     def _could_be_spread(self, text: str) -> bool:
         """Return True if an input that names no parameter in its form might be read as a list of arguments."""
-        if text.lstrip().startswith(("[", "{")):
-            with suppress(InvalidValue):
-                return self._spread(text).keys() <= self._parameters.keys()
+        if not text.lstrip().startswith(("[", "{")):
+            return False
+        if has_surplus(text, tuple(self._parameters), len(self._positional)):  # splitting it all takes much memory
+            return False
+        with suppress(InvalidValue):
+            return self._spread(text).keys() <= self._parameters.keys()
         return False
 
     def as_received(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
