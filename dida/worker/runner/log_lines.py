@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from dida.protocols.clock import monotonic
 from dida.protocols.wire.logs import GAP, STDOUT
+from dida.worker.runner.redraws import RedrawnLine, whole_characters
 
 MAX_LINE = 4000
 """The most bytes of a line. A longer one is wrapped."""
@@ -60,6 +61,8 @@ class LineCutter:
         self._take = take
         self._rest = b""
         self._level = ""
+        self._redrawn: dict[str, RedrawnLine] = {}
+        """For each level, its progress bar. Output of other levels does not end it."""
         self._allowance = float(BURST)
         self._counted = 0.0
         self._skipped = 0
@@ -67,16 +70,45 @@ class LineCutter:
     def write(self, data: bytes, level: str) -> None:
         """Take any piece of output."""
         if self._rest and level != self._level:
-            self._line(self._rest)
+            self._line(self._rest, self._level)
             self._rest = b""
         *lines, rest = (self._rest + data).split(b"\n")
-        whole = len(rest) - len(rest) % MAX_LINE
-        self._rest, self._level = rest[whole:], level
-        for line in (*lines, rest[:whole]) if whole else lines:
-            for start in range(0, len(line) or 1, MAX_LINE):
-                self._line(line[start : start + MAX_LINE])
+        self._level = level
+        redrawn = self._redrawn.get(level)
+        if lines and redrawn is not None:
+            lines[0] = redrawn.end(lines[0])
+        for line in lines:
+            self._whole_line(line, level)
 
-    def _line(self, line: bytes) -> None:
+        if b"\r" in rest or (redrawn is not None and redrawn.is_open):
+            rest = self._redraw(rest, level)
+        self._rest = self._wrap(rest, level)
+
+    def _redraw(self, data: bytes, level: str) -> bytes:
+        """Add to a redrawn line. Return its text if it has turned out to be an ordinary long line."""
+        if level not in self._redrawn:
+            self._redrawn[level] = RedrawnLine(MAX_LINE)
+        redrawn = self._redrawn[level]
+        state = redrawn.add(data, monotonic())
+        if redrawn.is_overlong:
+            return redrawn.end(b"")
+        if state:
+            self._whole_line(state, level)
+        return b""
+
+    def _whole_line(self, line: bytes, level: str) -> None:
+        self._line(self._wrap(line, level), level)
+
+    def _wrap(self, text: bytes, level: str) -> bytes:
+        """Pass on pieces of at most MAX_LINE bytes until the rest fits, and return that rest."""
+        start = 0
+        while len(text) - start > MAX_LINE:
+            piece = whole_characters(text[start : start + MAX_LINE])
+            self._line(piece, level)
+            start += len(piece)
+        return text[start:]
+
+    def _line(self, line: bytes, level: str) -> None:
         now = monotonic()
         self._allowance, self._counted = min(BURST, self._allowance + (now - self._counted) * PER_SECOND), now
         if self._allowance < (PER_SECOND / 10 if self._skipped else 1):
@@ -84,7 +116,7 @@ class LineCutter:
             return
         self._report_gap()
         self._allowance -= 1
-        self._take(self._level, line.decode(errors="replace"))
+        self._take(level, line.decode(errors="replace"))
 
     def _report_gap(self) -> None:
         skipped, self._skipped = self._skipped, 0
@@ -92,8 +124,11 @@ class LineCutter:
             self._take(GAP, f"{skipped:,} lines came faster than {PER_SECOND:,} a second, and were dropped")
 
     def end(self) -> None:
-        """Pass on an unfinished line."""
+        """Pass on the unfinished lines."""
+        for level, redrawn in self._redrawn.items():
+            if line := redrawn.end(b""):
+                self._whole_line(line, level)
         rest, self._rest = self._rest, b""
         if rest:
-            self._line(rest)
+            self._line(rest, self._level)
         self._report_gap()

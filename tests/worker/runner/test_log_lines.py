@@ -1,0 +1,71 @@
+"""How output is cut into lines, also while a progress bar redraws one."""
+
+import pytest
+
+from dida.worker.runner import log_lines
+from dida.worker.runner.log_lines import MAX_LINE, LineCutter
+
+
+class Output:
+    def __init__(self):
+        self.now = 1000.0
+        self.lines = []
+        self.cutter = LineCutter(lambda level, text: self.lines.append(text))
+
+    def write(self, *pieces, after=0.0, level="stderr"):
+        for piece in pieces:
+            self.now += after
+            self.cutter.write(piece if isinstance(piece, bytes) else piece.encode(), level)
+
+
+@pytest.fixture
+def output(monkeypatch):
+    made = Output()
+    monkeypatch.setattr(log_lines, "monotonic", lambda: made.now)
+    return made
+
+
+@pytest.mark.parametrize("form", ["\r{}", "{}\r", "\r{}\r   \r"])
+def test_a_bar_shows_its_latest_state_every_few_seconds(output, form):
+    for number in range(20):
+        output.write(form.format(number), after=1)
+        assert number < 4 or number - 4 < int(output.lines[-1]) <= number
+    output.write("\n")
+    assert output.lines[-1] == "19"
+    assert len(output.lines) <= 10
+
+
+def test_a_bar_of_a_day_takes_few_lines_even_between_other_lines(output):
+    for number in range(8640):
+        output.write(f"\r{number:80}", after=10)
+        output.write("other\n", level="stdout")
+    assert output.lines.count("other") == 8640
+    assert 20 < len(output.lines) - 8640 < 150
+
+
+def test_a_quick_bar_is_not_wrapped_and_ends_on_its_last_state(output):
+    output.write(*(f"\r{number:80}" for number in range(1000)))
+    output.cutter.end()
+    assert output.lines == [f"{999:80}"]
+
+
+@pytest.mark.parametrize("line", ["a\rb", "a\r", "", "x\r" * 3000])
+def test_whole_lines_stay_as_they_are(output, line):
+    output.write(line + "\n", line, "\n", after=60)
+    assert "".join(output.lines) == line * 2
+
+
+def test_an_unfinished_line_without_a_carriage_return_waits(output):
+    output.write(*"...", after=60)
+    assert output.lines == []
+
+
+def test_no_character_is_split(output):
+    output.write("\ra", "\rb█".encode()[:-1], "█".encode()[-1:], "\n", after=60)
+    assert (output.lines[0], output.lines[-1]) == ("b", "b█")
+
+    output.lines.clear()
+    text = "█" * MAX_LINE
+    output.write(*(text.encode()[start : start + 1000] for start in range(0, 3 * MAX_LINE, 1000)), "\n", text + "\n")
+    assert "".join(output.lines) == text * 2
+    assert max(len(line.encode()) for line in output.lines) <= MAX_LINE
