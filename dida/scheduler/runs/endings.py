@@ -58,6 +58,7 @@ def on_failed(
     kind: str = "",
     expected: bool = False,
     parts: ReasonParts | None = None,
+    traceback: str = "",
 ) -> RunRecord | None:
     """Fail a run. Return None if it had ended before, or goes on elsewhere. `epoch`: of the worker that reports.
 
@@ -77,6 +78,7 @@ def on_failed(
     run.steps = steps(chain, run.why, run.printed) if chain else run.executed
     run.reason, run.failure_kind, run.expected = reason, kind, expected
     run.reason_parts = parts
+    run.traceback = traceback
     run.failed_at = position
     run.lost_updates = {s: n for s, n in (lost or {}).items() if s in run.since}
     if after is not None:

@@ -57,6 +57,9 @@ class KeptRun(Struct, frozen=True, omit_defaults=True):
     failures: int = 0
     tags: dict[str, str] = {}
     reason_parts: ReasonParts | None = None
+    untouched: bool = False
+    error: tuple[str, str] | None = None
+    failed_attempt: int = 0
 
 
 def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
@@ -100,6 +103,9 @@ def kept(run: RunRecord, now: float = 0.0) -> KeptRun:
         traceback=run.traceback,
         failure_kind=run.failure_kind,
         expected=run.expected,
+        untouched=run.untouched,
+        error=run.error,
+        failed_attempt=run.failed_attempt,
         round=run.round,
         after=run.after,
         gone=run.lost_updates,
@@ -136,6 +142,9 @@ def restored(kept: KeptRun, now: float) -> RunRecord:
         traceback=kept.traceback,
         failure_kind=kept.failure_kind,
         expected=kept.expected,
+        untouched=kept.untouched,
+        error=kept.error,
+        failed_attempt=kept.failed_attempt,
         round=kept.round,
         client_id=kept.client_id,
         application=kept.application,

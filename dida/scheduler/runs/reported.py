@@ -91,7 +91,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
         record = runs[it.run]
         record.stopped, record.flow_commands, record.ended_in, record.result = it.stop, it.turned, it.epoch, it.result
         return endings.on_ended(runs, it.run, it.chain, it.after, now, it.ago, epoch)
-    on_printed(runs, it.run, it.position, it.printed, it.traceback)
+    on_printed(runs, it.run, it.position, it.printed)
     run = endings.on_failed(
         runs,
         it.run,
@@ -108,6 +108,7 @@ def on_outcome(runs: Runs, it: Ended | Failed, epoch: Epoch, now: float) -> RunR
         kind=it.kind,
         expected=it.expected,
         parts=it.reason_parts,
+        traceback=it.traceback,
     )
     if run is not None:
         before = it.chain[-1].mark.updates if it.chain else 0
@@ -183,11 +184,9 @@ def on_holding(runs: Runs, worker: str, id: str, left: float, queued: bool, now:
     return run is None or run.state != FAILED
 
 
-def on_printed(runs: Runs, id: str, position: int, text: str, traceback: str = "") -> None:
-    """Keep what an operator has printed, up to a limit for each run, and the traceback if it has failed."""
+def on_printed(runs: Runs, id: str, position: int, text: str) -> None:
+    """Keep what an operator has printed, up to a limit for each run."""
     run = runs.reported(id)
-    if run.state == GOING_ON:
-        run.traceback = traceback
     if text and run.state == GOING_ON and position < len(run.chain):
         run.printed.pop(position, None)
         room = MAX_PRINTED - sum(map(len, run.printed.values()))
