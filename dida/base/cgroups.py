@@ -18,6 +18,15 @@ def limits(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> Iterator[int]:
                 yield int((group / name).read_bytes())
 
 
+def inherited_limits(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> Iterator[int]:
+    """Yield the memory limits of version 1 that include those of ancestors which a container cannot see."""
+    for group in groups("memory", root, of_process):
+        with suppress(OSError, ValueError):
+            for line in (group / "memory.stat").read_bytes().splitlines():
+                if line.startswith(b"hierarchical_memory_limit "):
+                    yield int(line.partition(b" ")[2])
+
+
 def groups(controller: str, root: str, of_process: str) -> Iterator[Path]:
     """Yield the directories of this process's control group and its ancestors. In a container, some do not exist."""
     try:

@@ -8,7 +8,9 @@ from contextlib import suppress
 from math import ceil
 from pathlib import Path
 
-from dida.base.cgroups import CGROUPS, OWN_GROUPS, groups, limits
+from twisted.logger import Logger
+
+from dida.base.cgroups import CGROUPS, OWN_GROUPS, groups, inherited_limits, limits
 from dida.errors import UserError
 
 MIB = 2**20
@@ -19,6 +21,8 @@ BUFFERS = 8 * MIB
 SHARE_OF_OWN = 0.75
 """Largest share of the limit that a node's own memory counts for: so a small limit leaves room for some records."""
 _UNITS = {"": 1, "k": 2**10, "m": 2**20, "g": 2**30, "t": 2**40}
+
+_log = Logger()
 
 
 def memory_size(text: str) -> int:
@@ -34,6 +38,23 @@ def half_of_memory() -> int:
     """Return half of the memory of the machine, or of this process's control group, in bytes."""
     machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min([machine, *limits()]) // 2
+
+
+def default_max_memory(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:
+    """Return half of the memory that this process can see, and warn if a parent control group allows less.
+
+    That limit does not lower the result, since a node that already holds more would then refuse writes.
+    """
+    machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    visible = min([machine, *limits(root, of_process)])
+    inherited = min([visible, *inherited_limits(root, of_process)])
+    if inherited < visible:
+        text = (
+            "a parent control group limits the memory to {limit} MiB, but the storage counts on {default} MiB:"
+            " set max-memory (--max-memory for a daemon) to at most half of that limit"
+        )
+        _log.warn(text, limit=inherited // MIB, default=visible // 2 // MIB)
+    return visible // 2
 
 
 def cores(root: str = CGROUPS, of_process: str = OWN_GROUPS) -> int:

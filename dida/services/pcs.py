@@ -37,7 +37,7 @@ from dida.machine.pcs.shutdown import OrderlyStop
 from dida.machine.pcs.table import Processes
 from dida.protocols.shared_streams import StreamReader
 from dida.protocols.wire.messages import DRAIN
-from dida.services.memory import half_of_memory, memory_size
+from dida.services.memory import default_max_memory, memory_size
 from dida.services.node import NodeOptions, NodeService, default_reactor, number
 from dida.services.ports import fail
 
@@ -166,7 +166,7 @@ def makeService(options: Options, reactor: Any = None) -> NodeService:
         bool(options["keep"]),
         operators,
         kept,
-        max_memory=half_of_memory() if options["max-memory"] is None else options["max-memory"],
+        max_memory=default_max_memory() if options["max-memory"] is None else options["max-memory"],
         drain=options["drain"],
         restart=options["restart"] == "on-failure",
         console=None if options["quiet"] else LineWriter(sys.stdout.buffer),
