@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Container, Iterator
 from types import FunctionType
@@ -208,3 +209,14 @@ def _pool(app: Any, tasks: list[Any]) -> Iterator[str]:
 def _named(tasks: list[Any]) -> str:
     names = ", ".join(task.name for task in tasks[:MAX_NAMED])
     return f"{names} and {len(tasks) - MAX_NAMED} more" if len(tasks) > MAX_NAMED else names
+
+
+def pickle_advice(app: Any) -> list[str]:
+    """Return a warning if this process is root and the application accepts pickle."""
+    is_root = hasattr(os, "getuid") and 0 in (os.getuid(), os.geteuid())
+    if not is_root or {"pickle", "application/x-python-serialize"}.isdisjoint(app.conf.accept_content or ()):
+        return []
+    return [
+        "accept_content allows pickle as root, so whoever can send a task can run any code as root."
+        " Celery's worker refuses that, but DIDA's does not: run the workers as another user, or accept only JSON"
+    ]

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from dida.base.addresses import HERE, is_loopback
 from dida.base.private_names import library_warnings
-from dida.celery.checks import setup_advice, warnings_for
+from dida.celery.checks import pickle_advice, setup_advice, warnings_for
 from dida.celery.client import SCHEME
 from dida.celery.debugging import isolate
 from dida.celery.definition import definition_of_task, epilogue_for
@@ -139,6 +139,10 @@ class Project(Integration):
     def pool_defaults(self) -> PoolDefaults:
         """Return the settings of the pool. Raises UserError."""
         return pool_defaults(self.app)
+
+    def advice(self) -> list[str]:
+        """Return a warning if the application accepts pickle as root."""
+        return pickle_advice(self.app)
 
     def suits_forking(self) -> bool:
         """Return True for the prefork pool. People choose `solo` or `spawn` for code that does not survive a fork."""

@@ -470,6 +470,10 @@ class AppCode:
             if as_bound(target).tolerates_invalid_hook and (problem := target.hook_problem()):
                 yield problem
 
+    def advice(self) -> list[str]:
+        """Return the frameworks' warnings that only `dida check` prints."""
+        return [text for each in self._integrations.values() for text in each.advice()]
+
     def suits_forking(self) -> bool:
         """Return True if the application's own worker forks, and forking would lose no thread. Raises LoadingError."""
         is_forked_elsewhere = any(each.suits_forking() for each in self._integrations.values())

@@ -116,6 +116,10 @@ class Integration(ABC):
         """Return the framework's settings for the process pool, if it has any. Raises UserError."""
         return None
 
+    def advice(self) -> list[str]:
+        """Return the warnings that only `dida check` prints."""
+        return []
+
     def suits_forking(self) -> bool:
         """Return True if the framework's own worker would fork its pool."""
         return False

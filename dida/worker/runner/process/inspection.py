@@ -242,6 +242,8 @@ def _inspect_app(code: AppCode, check: Check | None) -> Manifest:
     if check:
         _check_inputs(code, check, dict(code.files))
     warnings = [] if only else code.warnings()
+    if check and not only:
+        warnings += code.advice()
     if code.outbox_methods and not only:
         warnings += commit_hook_warnings(code.path, code.app.path, code.outbox_methods)
     with_flows = {code.files[name] for name in code.files if manifest.specs[name].is_flow}
