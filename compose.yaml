@@ -8,10 +8,11 @@ x-server: &server
   build: .
   command: [server]
   environment:
-    DIDA_SERVERS: host1,host2,host3
-    DIDA_SERVER_SECRET: ${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
-    # Add this to dida.env, so that backups include the cluster's keys and tokens.
-    DIDA_BACKUP_PASSPHRASE: ${DIDA_BACKUP_PASSPHRASE:-}
+    - DIDA_SERVERS=host1,host2,host3
+    - DIDA_SERVER_SECRET=${DIDA_SERVER_SECRET:?run dida secrets > dida.env, and pass --env-file dida.env}
+    # Add DIDA_BACKUP_PASSPHRASE='your phrase' to dida.env, so that backups include the cluster's keys and tokens.
+    # Without that, this entry sets the unused name DIDA_BACKUP_PASS, which leaves your own env_file's value alone.
+    - DIDA_BACKUP_PASS${DIDA_BACKUP_PASSPHRASE:+PHRASE}=${DIDA_BACKUP_PASSPHRASE:-}
   configs:
     - {source: settings, target: /var/lib/dida/dida.toml}
   healthcheck:

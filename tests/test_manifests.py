@@ -3,8 +3,10 @@
 import re
 from pathlib import Path
 
+import pytest
 import yaml
 
+from tests.support.containers.compose import environment_of
 from tests.support.containers.kubernetes import read_manifests
 from tests.support.containers.runtime import Image
 from tools.harness.nodes import ROOT
@@ -89,7 +91,8 @@ def services_of(name):
 
 def test_a_single_server_and_its_worker_are_run_like_those_of_a_cluster():
     cluster = services_of("compose.yaml")
-    cluster["host1"]["environment"]["DIDA_SERVERS"] = cluster["worker"]["environment"]["DIDA_URL"] = "host1"
+    cluster["host1"]["environment"][0] = "DIDA_SERVERS=host1"
+    cluster["worker"]["environment"]["DIDA_URL"] = "host1"
     cluster["worker"]["depends_on"] = ["host1"]
     del cluster["worker"]["deploy"]
     assert services_of("compose.single.yaml") == {name: cluster[name] for name in ("host1", "worker")}
@@ -119,8 +122,10 @@ def test_the_guide_mounts_its_backups_where_the_image_lets_a_server_write():
     assert destination in Image.read().own_directories
 
 
-def test_only_servers_get_the_passphrase_and_it_is_optional():
+@pytest.mark.parametrize("given", [{}, {"DIDA_BACKUP_PASSPHRASE": ""}, {"DIDA_BACKUP_PASSPHRASE": "a=b #1"}])
+def test_only_servers_get_the_passphrase_and_without_one_the_users_own_stays(given):
     services = services_of("compose.yaml")
     assert "PASSPHRASE" not in str(services.pop("worker"))
     for server in services.values():
-        assert server["environment"]["DIDA_BACKUP_PASSPHRASE"] == "${DIDA_BACKUP_PASSPHRASE:-}"
+        environment = environment_of(server, {"DIDA_SERVER_SECRET": "s", **given})
+        assert environment.get("DIDA_BACKUP_PASSPHRASE") == (given.get("DIDA_BACKUP_PASSPHRASE") or None)

@@ -10,6 +10,20 @@ from tests.support.containers.runtime import Image
 from tools.harness.nodes import ROOT
 
 
+def interpolated(text, variables):
+    text = re.sub(r"\$\{(\w+):\+(\w+)\}", lambda match: match[2] if variables.get(match[1]) else "", text)
+    text = re.sub(r"\$\{(\w+):-\}", lambda match: variables.get(match[1], ""), text)
+    return re.sub(r"\$\$|\$\{(\w+):\?[^}]*\}", lambda match: variables[match[1]] if match[1] else "$", text)
+
+
+def environment_of(service, variables):
+    """Return what a service's `environment` sets. Only in a list does Compose interpolate the names too."""
+    entries = service.get("environment", {})
+    if isinstance(entries, dict):
+        return {name: interpolated(value, variables) for name, value in entries.items()}
+    return dict(interpolated(entry, variables).split("=", 1) for entry in entries)
+
+
 class Compose:
     def __init__(self, runtime, path, variables, source=ROOT):
         """`variables` is the content of `--env-file`, and `source` the release of DIDA in the images."""
@@ -42,15 +56,12 @@ class Compose:
             assert volume in self._file["volumes"]
             owner = image.user if target in image.own_directories else 0
             volumes[target] = self._runtime.volume(volume, owner, owner, 0o700)
-        command = [self._interpolate(word) for word in service.get("entrypoint", image.entrypoint) + service["command"]]
-        variables = {key: self._interpolate(value) for key, value in service.get("environment", {}).items()}
+        words = service.get("entrypoint", image.entrypoint) + service["command"]
+        command = [interpolated(word, self.variables) for word in words]
+        variables = environment_of(service, self.variables)
         container = self._runtime.run(service.get("hostname", "3f2a9c81d7e4"), image, command, variables, volumes)
         self._runtime.publish(name, container.address)
         return container
-
-    def _interpolate(self, text):
-        text = re.sub(r"\$\{(\w+):-\}", lambda match: self.variables.get(match[1], ""), text)
-        return re.sub(r"\$\$|\$\{(\w+):\?[^}]*\}", lambda match: self.variables[match[1]] if match[1] else "$", text)
 
     def _await_health(self, service, container):
         form, *command = service["healthcheck"]["test"]
