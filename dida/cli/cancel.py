@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dida.cli.connection import asks, system
-from dida.cli.output import emit, warn
+from dida.cli.output import emit, is_terminal, warn
 from dida.cli.runs import FAILED, all_pages, emit_runs, selection, whole_id, with_filters, with_key
 from dida.errors import NO_SUCH_RUN, BadRequest, DidaError, NoSuchRun
 
@@ -109,7 +109,12 @@ def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
         for refusal in refusals:
             warn(refusal)
         cancelled = [run for run, is_accepted in done.items() if is_accepted]
-        line = f"cancelled {counted(len(cancelled), 'run')}"
+        compensating = sum(1 for each in runs if each.get("phase") == "compensating" and done.get(each.run))
+        line = f"cancelled {counted(len(cancelled) - compensating, 'run')}"
+        if compensating == 1:
+            line += "; 1 was already compensating, and goes on with that"
+        elif compensating:
+            line += f"; {compensating} were already compensating, and go on with that"
         if len(cancelled) < len(done):
             line += f"; {len(done) - len(cancelled)} had ended meanwhile"
         emit(form, {"cancelled": done}, lambda page: [line], cancelled)
@@ -119,7 +124,7 @@ def _cancel_all(d: Client, runs: list[RunInfo], form: str) -> bool:
 @contextmanager
 def _progress(total: int) -> Iterator[Callable[[int], None]]:
     """Yield a function that advances a progress bar, which only a terminal gets."""
-    if not total or not sys.stderr.isatty():
+    if not total or not is_terminal(sys.stderr):
         yield lambda count: None
         return
     with click.progressbar(length=total, label="cancelling", file=sys.stderr, show_pos=True) as bar:

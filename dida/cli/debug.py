@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dida.cli.connection import system, with_url
-from dida.cli.output import displayed, warn
+from dida.cli.output import displayed, is_terminal, warn
 from dida.cli.runs import FAILED, run_named
 from dida.errors import UserError
 
@@ -66,7 +66,7 @@ def _confirm() -> None:
         is_confirmed = click.confirm("Execute it?", err=True)
     except click.Abort:
         click.echo(err=True)
-        if sys.stdin.isatty():
+        if is_terminal(sys.stdin):
             raise
         is_confirmed = False
     if not is_confirmed:

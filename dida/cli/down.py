@@ -166,7 +166,7 @@ def _report(runs: list[RunInfo], memory_only: bool | None, has_waited: bool = Fa
     advice = "" if has_waited else " (--wait SECONDS lets runs finish)"
     if all(run.get("phase") == "queued" for run in runs):
         click.echo(f"leaving {count} in the queues{fate}:")
-    elif all(run.get("phase") in ("queued", "waiting", "parked") for run in runs):
+    elif all(run.get("phase") in ("queued", "waiting", "parked", "compensating") for run in runs):
         click.echo(f"leaving {count} waiting{fate}:")
     else:
         click.echo(f"interrupting {count}{fate}{advice}:")

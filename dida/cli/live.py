@@ -10,7 +10,7 @@ import click
 
 from dida.cli.connection import asks, system
 from dida.cli.inputs import Seconds, TakesNumbers, argument_text
-from dida.cli.output import as_table, displayed, emit, warn
+from dida.cli.output import as_table, displayed, emit, is_terminal, warn
 from dida.cli.runs import FAILED, run_named, whole_id
 from dida.errors import TIMED_OUT, UNAVAILABLE, DidaError, plain
 
@@ -58,7 +58,7 @@ def _follow_work(url: str | None, form: str) -> None:
         try:
             if not workers:
                 warn("this system has no workers: waiting for one")
-            elif sys.stderr.isatty():
+            elif is_terminal(sys.stderr):
                 warn("showing all runs from now on; Ctrl-C ends this, and the system keeps running")
             if form == "table":
                 for text in work_as_text(follower):

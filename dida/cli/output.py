@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 
@@ -21,13 +21,18 @@ _RAW_CONTROLS = re.compile(r"[\x7f-\x9f]")
 """The control characters that JSON encoders leave as they are."""
 
 
+def is_terminal(stream: TextIO | None) -> bool:
+    """Return True if a standard stream is a terminal. A closed one is None."""
+    return stream is not None and stream.isatty()
+
+
 def page() -> Page:
     """Return how wide the standard output is, and whether it has colours; a pipe has neither width nor colours."""
     from shutil import get_terminal_size  # a command that only prints its help, or a value, needs none of these
 
     from dida.console.style import Page, Style
 
-    if not sys.stdout.isatty():
+    if not is_terminal(sys.stdout):
         return Page()
     return Page(get_terminal_size().columns, Style(not os.environ.get("NO_COLOR")))
 
@@ -86,7 +91,7 @@ def emit(
 
 def displayed(value: str) -> str:
     """Return a user's value for standard output: exact in a pipe, with control characters escaped on a terminal."""
-    return escape_controls(value) if sys.stdout.isatty() else value
+    return escape_controls(value) if is_terminal(sys.stdout) else value
 
 
 def as_table(rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> Callable[[Page], list[str]]:

@@ -9,7 +9,9 @@ import os
 import tomllib
 from pathlib import Path
 
-PYTEST_INI = """[pytest]
+PYTEST_INI = """# While this file exists, pytest ignores its settings in pyproject.toml. To use that file instead,
+# add dida_connect = "test" under [tool.pytest.ini_options] there, and then delete this one.
+[pytest]
 # In tests, dida.connect() reaches the system of the dida_client fixture instead of your real one.
 dida_connect = test
 """

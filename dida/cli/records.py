@@ -134,7 +134,7 @@ def commit(
     from dida.console.commits import conflict_text, parse_transaction
 
     if json is None:
-        json = "{}" if check or write or delete or sys.stdin.isatty() else "-"
+        json = "{}" if check or write or delete or sys.stdin is None or sys.stdin.isatty() else "-"
     given = parse_transaction(argument_text(json) or "{}")
     for key, version in (_pair(word, "--check KEY=VERSION") for word in check):
         _add_once(given.checks, key, None if version in ("", "null") else VERSION(version))

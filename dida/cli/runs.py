@@ -17,7 +17,7 @@ from dida.base.platforms import WINDOWS
 from dida.cli.connection import F, asks, system
 from dida.cli.filters import filter_option
 from dida.cli.inputs import MAX_INPUT, Seconds, TakesNumbers, argument_text, input_name, read_input
-from dida.cli.output import displayed, emit, warn
+from dida.cli.output import displayed, emit, is_terminal, warn
 from dida.errors import (
     STATUS,
     TIMED_OUT,
@@ -420,12 +420,12 @@ def _shrink_threads() -> None:
 
 def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
     """Yield the outcomes, with a progress bar below what is printed of them if a person would see it."""
-    if not sys.stderr.isatty():
+    if not is_terminal(sys.stderr):
         yield from outcomes
         return
     with click.progressbar(outcomes, size, file=sys.stderr, show_pos=True) as shown:
         for outcome in shown:
-            if sys.stdout.isatty():
+            if is_terminal(sys.stdout):
                 click.echo("\r\x1b[K", err=True, nl=False)
             yield outcome
 

@@ -252,3 +252,17 @@ async def order(flow: dida.Flow) -> None:
         daemons.node("worker", "w1", f"--scheduler {url} --operators operators")
         assert run.outcome().shown["phase"] == "cancelled"
         assert not (tmp_path / "fallback").exists()
+
+
+def test_a_closed_standard_error_does_not_stop_it(d, monkeypatch):
+    run = charge.options(tags=TAGS).enqueue()
+    monkeypatch.setattr("sys.stderr", None)
+    main.get_command(None, "cancel").main(["--tag", "batch=b"], standalone_mode=False)
+    assert run.status().phase == "cancelled"
+
+
+def test_a_compensating_workflow_is_not_said_to_be_cancelled(d):
+    refunded.options(tags=TAGS).enqueue(False)
+    charge.options(tags=TAGS).enqueue()
+    result = CliRunner().invoke(main, ["cancel", "--tag", "batch=b"])
+    assert result.stdout == "cancelled 1 run; 1 was already compensating, and goes on with that\n"

@@ -67,6 +67,11 @@ def test_runs_that_only_wait_are_not_said_to_be_interrupted(dida_client, capsys)
     assert capsys.readouterr().out.startswith("leaving 2 runs waiting, which will resume at the next dida up:")
 
 
+def test_a_compensating_workflow_is_not_said_to_be_interrupted(capsys):
+    _report([{"run": "r1", "operators": [], "phase": "compensating"}], memory_only=False)
+    assert capsys.readouterr().out.startswith("leaving 1 run waiting")
+
+
 @pytest.mark.parametrize("other", ["queued", "waiting", "parked"])
 def test_a_running_run_among_others_is_said_to_be_interrupted(other, capsys):
     _report([{"run": phase, "operators": [], "phase": phase} for phase in (other, "running")], memory_only=False)

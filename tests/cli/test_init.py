@@ -192,6 +192,7 @@ def test_other_settings_than_those_of_manage_are_announced_and_never_guessed(
 def test_the_samples_keep_connect_in_the_test_system(tmp_path, files):
     init(write(tmp_path, files) / "new")
     assert "\ndida_connect = test\n" in (tmp_path / "new/pytest.ini").read_text()
+    assert "pyproject.toml" in (tmp_path / "new/pytest.ini").read_text()
 
 
 @pytest.mark.parametrize(
@@ -212,5 +213,5 @@ def test_a_pytest_configuration_is_neither_changed_nor_hidden(tmp_path, monkeypa
     folder = write(tmp_path, files) / "a/new"
     folder.mkdir(parents=True, exist_ok=True)
     monkeypatch.chdir(folder)
-    init(folder.relative_to(folder))
+    assert "\n  dida_connect = test\n" in CliRunner().invoke(main, ["init", "."]).output
     assert not any("dida_connect" in (tmp_path / name).read_text() for name in files_in(tmp_path))
