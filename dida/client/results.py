@@ -151,6 +151,8 @@ class ScheduleInfo(_Members):
 
     name: str
     input: str
+    input_digest: str | None
+    """Identifies an input that is too long to be listed whole."""
     operators: list[str]
     cron: str
     timezone: str

@@ -242,6 +242,9 @@ def test_a_schedule_is_run_on_demand(system, visit):
     try:
         page = visit("/schedules", "admin")
         button(page, "Run now: rare").click()
+        expect(page.get_by_role("dialog")).to_contain_text("Run schedule rare now?")
+        assert not system.client.runs(application="rare").runs
+        button(page, "Start run").click()
         expect(page.get_by_role("row", name="rare")).to_contain_text("done")
         assert len(system.client.runs(application="rare").runs) == 1
     finally:

@@ -21,10 +21,11 @@ from dida.protocols.wire.durable import ChangeQueue, ChangeSchedule
 from dida.protocols.wire.options import ScheduleOptions, sent, to_members
 from dida.protocols.wire.periodic import application_of
 from dida.protocols.wire.reservation import doubt_about
+from dida.protocols.wire.schedule_inputs import has_other_input
 from dida.protocols.wire.settings import build
 
 if TYPE_CHECKING:
-    from dida.client.results import QueueInfo
+    from dida.client.results import QueueInfo, ScheduleInfo
     from dida.client.sync import Client
 
 DEPLOYED = " (deployed)"
@@ -168,6 +169,31 @@ class Declared:
         ]
         return NOT_APPLIED.format(command, ", ".join(tables)) if tables else ""
 
+    def unapplied_change(self, schedule: ScheduleInfo) -> str:
+        """Return a warning if this file has set the schedule, and now has another task or input for it."""
+        if schedule.name not in self.schedules or not self._has_set(schedule, is_deployment=True):
+            return ""
+        wanted = self.schedule(schedule.name)
+        if list(wanted.operators) != schedule.operators:
+            what = "task"
+        elif has_other_input(schedule, wanted.input):
+            what = "input"
+        else:
+            return ""
+        command = "dida deploy" if (schedule.declared_by or "").endswith(DEPLOYED) else "dida restart"
+        return (
+            f"warning: {CONFIG} [schedules.{schedule.name}] has another {what} than the running schedule,"
+            f" which keeps its old one until you run {command}"
+        )
+
+    def _has_set(self, schedule: ScheduleInfo, is_deployment: bool) -> bool:
+        """Return True if this file has set the schedule last."""
+        declarer = schedule.declared_by or ""
+        # A build service deploys the same checkout from a new host each time.
+        if is_deployment and declarer.partition(":")[2] == self._path + DEPLOYED:
+            return True
+        return declarer.removesuffix(DEPLOYED) == self._declarer
+
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
         """Create or update them all, delete the file's former schedules, and return a line for each."""
         self._check_limits(client)
@@ -191,15 +217,8 @@ class Declared:
         """Return the schedules that end because this file no longer declares them."""
         if not self._ends_schedules:
             return []
-        dropped = []
-        for schedule in client.schedules():
-            declarer = schedule.declared_by or ""
-            # A build service deploys the same checkout from a new host each time.
-            is_own = is_deployment and declarer.partition(":")[2] == self._path + DEPLOYED
-            is_own |= declarer.removesuffix(DEPLOYED) == self._declarer
-            if is_own and schedule.name not in self.schedules:
-                dropped.append(schedule.name)
-        return dropped
+        own = (each.name for each in client.schedules() if self._has_set(each, is_deployment))
+        return [name for name in own if name not in self.schedules]
 
     def doubts_about_queues(self, named: Collection[str]) -> list[str]:
         """Return a line for each queue of a reserved worker that has no table, and is not `named` by the code."""

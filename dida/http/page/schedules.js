@@ -1,5 +1,5 @@
 // Schedules: when each runs next, and how its last run went.
-import { action, roleHint } from "./actions.js";
+import { action, confirmed, roleHint } from "./actions.js";
 import { get, path, post } from "./api.js";
 import { callOf } from "./calls.js";
 import { h } from "./dom.js";
@@ -27,8 +27,10 @@ function row(it) {
   ];
 }
 
-function runButton({ name }) {
+function runButton(it) {
+  const { name } = it;
   return action("Run now", "admin", async () => {
+    if (!(await confirmed(`Run schedule ${name} now?`, ["This starts ", code(callOf(it)), "."], "Start run"))) return "";
     const { run } = await post(path`v1/schedules/${name}/run`);
     return ["Started run ", runLink(run), ` of schedule ${name}.`];
   }, { "aria-label": `Run now: ${name}` });

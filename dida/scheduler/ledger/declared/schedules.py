@@ -15,6 +15,7 @@ from dida.protocols.wire.options import ScheduleOptions, options_of, sent
 from dida.protocols.wire.periodic import PERIODIC_FORMAT, TASK_KEY, application_of
 from dida.protocols.wire.run_ids import computed
 from dida.protocols.wire.runs import CallInfo
+from dida.protocols.wire.schedule_inputs import listed_input
 from dida.protocols.wire.sensitive import HIDDEN
 from dida.scheduler.ledger.declared.conditions import etag
 from dida.scheduler.ledger.life.jobs import Jobs
@@ -251,7 +252,7 @@ class Schedules:
         last = kept or (outcome if outcome and outcome.run == schedule.last_run else None)
         names = ("name", "operators", "cron", "timezone", "every", "overlap", "catch_up", *_OPTIONS)
         return {name: getattr(spec, name) for name in names} | {
-            "input": HIDDEN if self.is_sensitive(schedule.id) else spec.input[:200],
+            **({"input": HIDDEN} if self.is_sensitive(schedule.id) else listed_input(spec.input)),
             "priority": options_of(spec)["priority"] or 0,
             "paused": schedule.next is None,
             "manual": schedule.manual,
