@@ -94,17 +94,24 @@ async def locks(trial: Trial, d: Client) -> None:
 
 @user("write")
 async def sessions(trial: Trial, d: Client) -> None:
-    """A client reads its own plain writes, unless it is told once that they are lost. Its later calls then work."""
+    """A client reads its own plain writes, unless it is told once that they are lost. Its later calls then work.
+
+    A write without a reply may be applied at any later time, so its value may overwrite a newer one.
+    """
     least, reports = 0, 0
+    unanswered: set[int] = set()
     for number in count(1):
         if not await trial.going_on(0.3):
             return
         try:
+            unanswered.add(number)
             await trial.attempt(d.storage.write("session", str(number)))
+            unanswered.remove(number)
             least, reports = number, 0
             await trial.sleep(trial.rng.choice((0, 0.5)))
             found = await trial.attempt(d.storage.read("session"))
-            trial.check(found and int(found.value) >= least, "a client reads its own writes", f"{found} after {least}")
+            is_right = found and (int(found.value) >= least or int(found.value) in unanswered)
+            trial.check(is_right, "a client reads its own writes", f"{found} after {least}")
         except LostUpdate:
             trial.calls["lost updates"] += 1
             reports += 1

@@ -78,7 +78,9 @@ async def calls(trial: Trial, d: Client) -> None:
         try:
             await trial.attempt(d.call("count", name))
         except RunFailed as failure:  # unlike a durable run, it does not outlast a stall of the storage
-            trial.check("stall-storage" in trial.kinds, "a plain run outlasts the loss of one node", failure)
+            # Its client may have seen another client's plain write, which was then lost.
+            is_excused = "stall-storage" in trial.kinds or "updates from before the run" in str(failure)
+            trial.check(is_excused, "a plain run outlasts the loss of one node", failure)
         except PASSING:
             pass
         else:
