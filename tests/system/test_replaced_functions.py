@@ -8,6 +8,8 @@ from tools.doc_tables import DOCS
 APPLICATION = """
 import asyncio, functools, linecache, os, sys
 import dida
+from dida.protocols.wire.app import App
+from dida.worker.runner.code.import_order import ImportOrder
 
 def is_cached_from_outside(value):
     "A cache has no code of its own. A public function that the standard library itself caches is decorated."
@@ -55,7 +57,12 @@ def in_pool() -> list[str]:
 def in_process() -> list[str]:
     return list(replaced())
 
-while_importing = list(replaced())
+@dida.flow
+async def after_a_workflow(flow: dida.Flow) -> list[str]:
+    return list(replaced())
+
+with ImportOrder(App(django="settings", celery="jobs:app")).watching():  # as for a Django project with Celery
+    while_importing = list(replaced())
 
 @dida.task
 def at_import() -> list[str]:
@@ -67,7 +74,7 @@ def test_the_list_is_complete(tmp_path):
     with System(write(tmp_path, {"jobs.py": APPLICATION, "dida.toml": '[app]\nmodules = ["jobs"]'})) as system:
         system.worker()
         with system.connect(deadline=60) as d:
-            tasks = ("in_thread", "in_loop", "in_pool", "in_process", "at_import")
+            tasks = ("in_thread", "in_loop", "in_pool", "in_process", "at_import", "after_a_workflow")
             found = {name for task in tasks for name in d.call(task)}
 
     section = (DOCS / "reference/compatibility.md").read_text().partition("## What a runner replaces")[2]
