@@ -12,7 +12,7 @@ from dida.client.calls import RunOptions
 from dida.client.requests.conversation import Conversation
 from dida.protocols.security.client import Access
 from dida.protocols.wire.deployments import Upload
-from dida.protocols.wire.messages import Error, Ok, System
+from dida.protocols.wire.messages import Error, ListRecords, Ok, System, WatchKey
 
 
 class Scripted(sync.Driver):
@@ -151,3 +151,42 @@ def test_an_application_is_not_deployed_through_a_scheduler_that_would_ignore_it
     driver = Scripted(lambda it: Ok() if isinstance(it, Upload) else Error("unknown-verb", ("install",)))
     with pytest.raises(errors.BadRequest, match="too old to deploy"):
         sync.Client(driver.talk, drive=driver).deploy(tmp_path)
+
+
+def watch_after_an_older_gap(answer_listing, **members):
+    """Return the keys that a watch of `p/*` reports, after a gap as release 0.11 reports it."""
+    position = {"1:a": 7}
+
+    def answer(request):
+        if isinstance(request, ListRecords):
+            return answer_listing(request)
+        if not isinstance(request, WatchKey):
+            return Ok((), {"view": "1"})
+        if request.after == position:
+            raise errors.Forbidden("that is all")
+        gap = {"changes": [["p/a", "1.1", "v"]], "gap": True, "after": position}
+        return Ok((), ({"changes": [], "after": {}} if request.after is None else gap) | members)
+
+    driver, keys = Scripted(answer), []
+    with pytest.raises(errors.Forbidden):
+        keys.extend(change.key for change in sync.Storage(driver.talk, driver).watch("p/*"))
+    return keys
+
+
+BOTH_RECORDS = Ok((), {"records": {"p/a": [["1.1", "v"]], "p/b": [["1.1", "v"]]}})
+
+
+def test_a_watch_lists_all_records_although_an_older_gateway_drops_its_new_members_silently():
+    assert watch_after_an_older_gap(lambda request: BOTH_RECORDS) == ["p/a", "p/b"]
+
+
+def test_the_listing_after_an_older_gap_includes_the_position_from_which_the_watch_goes_on():
+    def answer_as_lagging_node(request):
+        return BOTH_RECORDS if request.after == {"1:a": 7} else Ok((), {"records": {}})
+
+    assert watch_after_an_older_gap(answer_as_lagging_node, ignored=["paged"]) == ["p/a", "p/b"]
+
+
+def test_a_watch_asks_again_if_that_position_is_lost_before_the_listing():
+    replies = iter([Error(errors.LOST_UPDATE, ("gone",), {"lost": {"1:a": 7}}), BOTH_RECORDS])
+    assert watch_after_an_older_gap(lambda request: next(replies), ignored=["paged"]) == ["p/a", "p/b"]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dida.base.addresses import Address
 from dida.base.records import Change, Page
+from dida.base.timestamps import Timestamp
 from dida.client.effects import Ask, Call, Pause
 from dida.client.requests.blob_calls import BlobCalls
 from dida.client.requests.discovery import FIND
@@ -97,15 +98,18 @@ class StorageCalls(BlobCalls):
 
         return self._storage(lambda _: WatchOperation(self._group(group), self.seen, self._now() + seconds, request))
 
-    def newest_records(self, prefix: str, group: int | None) -> Call[list[Change]]:
-        """Return the newest version of each of a group's records with a prefix, whatever this client has seen."""
+    def newest_records(self, prefix: str, group: int | None, after: Timestamp) -> Call[list[Change]]:
+        """Return the newest version of each of a group's records with a prefix, from a node that has reached `after`.
+
+        What else this client has seen does not count. Raises lost-update.
+        """
         from dida.client.storage.operations import ListOperation
         from dida.client.storage.sessions import CausalContext
 
         records: list[Change] = []
         start: str | None = ""
         while start is not None:
-            request, ends = ListRecords(from_=start, prefix=prefix), self._now() + self.deadline
+            request, ends = ListRecords(from_=start, prefix=prefix, after=after), self._now() + self.deadline
             page = yield from self._carry_out(ListOperation(self._group(group), CausalContext(), ends, request))
             records += [Change(key, value, version) for key, ((version, value), *_) in page.records.items()]
             start = page.next

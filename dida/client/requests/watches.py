@@ -14,7 +14,7 @@ from dida.base.records import Change
 from dida.base.timestamps import Timestamp
 from dida.base.versions import Version
 from dida.client.effects import Call, Pause
-from dida.errors import DidaError, Unavailable, Untrusted
+from dida.errors import DidaError, LostUpdate, Unavailable, Untrusted
 from dida.protocols.wire.messages import WatchKey
 from dida.protocols.wire.texts import plain
 
@@ -64,8 +64,13 @@ class _Feed:
         request = WatchKey(self._key, after=self.position, paged=True, from_=self._next_key, wait=wait)
         reply = yield from self._talk.poll_changes(request, self.group, seconds)
         changes, has_gap = _changes(reply["changes"]), reply.get("gap", False)
-        if "paged" in reply.get("ignored", ()) and (has_gap or self._next_key is not None):
-            batch = self._compare((yield from self._list_at_older_node(changes, has_gap)))
+        # An older gateway drops `paged` without saying so.
+        is_unpaged = "paged" in reply.get("ignored", ()) or (has_gap and "records" not in reply)
+        if is_unpaged and (has_gap or self._next_key is not None):
+            try:
+                batch = self._compare((yield from self._list_at_older_node(changes, has_gap, reply["after"])))
+            except LostUpdate:  # the node has died since its reply, so the next poll asks another
+                return Batch([])
         elif has_gap or self._next_key is not None:
             batch = self._take_page(changes, reply)
         else:
@@ -84,11 +89,11 @@ class _Feed:
             self._next_key = reply.get("next")
         return self._compare(self._listed.values()) if self._next_key is None else Batch([])
 
-    def _list_at_older_node(self, changes: list[Change], has_gap: bool) -> Call[list[Change]]:
+    def _list_at_older_node(self, changes: list[Change], has_gap: bool, position: Timestamp) -> Call[list[Change]]:
         """Return all records. Release 0.11 reports a gap with only their first page."""
         if has_gap and not self._key.endswith("*"):
             return changes
-        return (yield from self._talk.newest_records(self._key[:-1], self.group))
+        return (yield from self._talk.newest_records(self._key[:-1], self.group, position))
 
     def _compare(self, records: Iterable[Change]) -> Batch:
         """End a listing. A record that it lacks has been deleted, at a version that nobody knows any more."""
