@@ -181,6 +181,9 @@ class LocalSystem(Driver):
         with self.lock.held():
             return await super().result(call)
 
+    def begin(self, work: object) -> None:
+        """Send nothing ahead. A step has the lock, which a request in another thread would never get."""
+
     async def pause(self, seconds: float) -> None:
         with self.lock.held():
             self.storage.node.tick(seconds)

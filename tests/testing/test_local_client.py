@@ -1,6 +1,10 @@
 """`dida_client` treats durable runs as a scheduler does."""
 
+from threading import get_ident
+
 import dida
+from dida.client.connections.driver import Driver
+from dida.testing.client import LocalSystem
 from tests.support.flows import do, log
 
 
@@ -30,3 +34,20 @@ def test_a_durable_step_may_fail_after_seconds_of_virtual_time(dida_client):
         raise ValueError("late")
 
     assert "ValueError: late" in dida_client.options(durable=True).submit(slow, 1).outcome().reason
+
+
+def test_the_status_is_answered_in_the_callers_thread(dida_client, monkeypatch):
+    """A step has the system's lock, so it would wait forever for the request of another thread."""
+    threads, ask = set(), LocalSystem.ask
+    monkeypatch.setattr(LocalSystem, "ask", lambda system, step: threads.add(get_ident()) or ask(system, step))
+    assert len(dida_client.status()) == 2
+    assert threads == {get_ident()}
+
+
+def test_a_stand_in_answers_the_status_in_the_callers_thread(dida_client, monkeypatch):
+    threads, ask = set(), LocalSystem.ask
+    monkeypatch.setattr(LocalSystem, "ask", lambda system, step: threads.add(get_ident()) or ask(system, step))
+    monkeypatch.setattr(Driver, "stand_in", dida_client.system)
+    with dida.connect("localhost:1") as d:
+        assert len(d.status()) == 2
+    assert threads == {get_ident()}

@@ -123,7 +123,7 @@ class Driver(ABC):
                         given = await self.blocking(step.work)
                     elif isinstance(step, Pause):
                         given = await self.pause(step.seconds)
-                    elif begun or step.ahead:
+                    elif (begun or step.ahead) and self.stand_in is None:
                         given = await self._reply_together(step, begun)
                     else:
                         given = await self._reply(step)
