@@ -4,10 +4,15 @@ import os
 from threading import Thread
 
 import pytest
+from twisted.internet.error import ProcessTerminated
+from twisted.python.failure import Failure
 
 from dida.blobs import stalls as module
 from dida.blobs.files import MARKER, Directory, prepare_directory
 from dida.blobs.stalls import Stalls, stalls
+from dida.protocols.wire.grammar import to_json
+from dida.worker.hosts import child
+from dida.worker.runner.messages import TO_WORKER, Stalled
 from tools.harness.nodes import until
 
 
@@ -85,3 +90,32 @@ def test_a_hung_directory_is_named_until_it_answers(clock, tmp_path):
     (tmp_path / MARKER).write_text(id)
     stuck.join()
     assert not stalls.stalled()
+
+
+def test_a_read_that_hangs_is_named(clock, tmp_path):
+    os.mkfifo(tmp_path / "blob")
+    with open(tmp_path / "blob", "r+b", buffering=0) as writer, Directory(str(tmp_path), "").open("blob") as file:
+        stuck = Thread(target=file.read, args=(1,))
+        stuck.start()
+
+        def is_named():
+            clock.now += 21
+            return stalls.stalled() == [f"the blob store {tmp_path}"]
+
+        try:
+            until("the store is named", is_named)
+        finally:
+            writer.write(b"x")
+            stuck.join()
+
+
+def test_a_worker_drops_the_report_of_a_process_that_has_ended(clock, monkeypatch):
+    monkeypatch.setattr(child, "stalls", noted := Stalls())
+    process = child.ChildProcess(None, 1000)
+    process.on_exit = lambda status: None
+    process.childDataReceived(TO_WORKER, to_json(Stalled(0, ["the store"])) + b"\n")
+    assert noted.stalled() == ["the store"]
+
+    process.processExited(Failure(ProcessTerminated(signal=9)))
+    clock.now += 31
+    assert not noted.stalled()

@@ -8,17 +8,23 @@ from dida.base.placement import Shards
 from dida.base.versions import Version
 from dida.client.requests.conversation import Conversation
 from dida.client.requests.health import health_of
+from dida.client.requests.watches import Watch
+from dida.client.storage.operations import groups_in
 from dida.client.storage.storage_client import StorageClient
 from dida.client.system_client import Connections
 from dida.errors import NoSuchVersion, Unavailable
 from dida.http.idempotency import commit_once, new_session
 from dida.protocols.links import ReconnectingClient
 from dida.protocols.replication.views import Member
-from dida.protocols.wire.messages import Commit, Epoch, ListRecords, Read, Status, Write
+from dida.protocols.wire.journal import History
+from dida.protocols.wire.messages import Commit, Epoch, ListRecords, Ok, Read, Status, Write
+from dida.protocols.wire.records import Meta
 from dida.storage.replication.base.config import Config
 from dida.storage.server.node import StorageNode
+from dida.worker.server.run_storage import RunStorage
 from tests.support.linked_nodes import address_of
 from tests.support.memory_network import MemoryNetwork, Pipe
+from tests.support.runs import step_request
 
 MEMBERS = [StorageAddress(n, f"s{n}", address_of(f"s{n}")) for n in (1, 2, 3, 4)]
 KEYS = [f"k{number:02}" for number in range(20)]
@@ -116,3 +122,33 @@ def test_a_dead_group_makes_the_system_down(groups):
     links = [ReconnectingClient(groups, address_of(id).host, 1) for id in groups.nodes]
     health = health_of([{**groups.result(link.ask(Status(), 5)).object, "state": "ready"} for link in links])
     assert (health.verdict, health.reasons[0]) == ("down", "no storage node of group 2 is serving")
+
+
+def test_a_new_worker_labels_its_first_update_with_the_right_group(groups, monkeypatch):
+    labels, journal = [], History.journal
+    monkeypatch.setattr(
+        History, "journal", lambda history, call, group: labels.append(group) or journal(history, call, group)
+    )
+    meta = Meta(run="r1-x", scheduler="localhost:2000")
+    storage = RunStorage(StorageClient(groups, MEMBERS[:1]), meta, 10.0, History(step_request(meta)))
+    groups.result(storage.write(SECOND, "w"))
+    assert labels == [1]
+
+
+def test_a_new_client_confirms_nothing_while_a_group_is_dead(groups):
+    groups.stop("s3", "s4")
+    with pytest.raises(Unavailable, match="group 2 of 2"):
+        groups.result(Deferred.fromCoroutine(StorageClient(groups, MEMBERS[:1]).confirm({}, 5.0)))
+
+
+def test_a_starting_node_that_cannot_name_its_members_does_not_name_the_groups():
+    assert groups_in(Ok((), {"view": "", "groups": [[1, 2], [3, 4]], "members": []})) is None
+
+
+def test_a_watch_of_a_prefix_covers_all_groups(groups):
+    watch, driver, call = Watch(groups.talk(), "k*", None), Connections(groups), groups.twisted()
+    groups.result(driver.drive(watch.start()))
+    for key in KEYS:
+        call(Write(key, "w"))
+    batches = [groups.result(driver.drive(watch.poll())) for _ in range(10)]
+    assert sorted(change.key for batch in batches for change in batch.changes) == KEYS

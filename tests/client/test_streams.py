@@ -10,6 +10,7 @@ from dida import errors
 from dida.client import awaited, sync
 from dida.client.calls import RunOptions
 from dida.client.requests.conversation import Conversation
+from dida.client.requests.watches import SKIPPED
 from dida.protocols.security.client import Access
 from dida.protocols.wire.deployments import Upload
 from dida.protocols.wire.messages import Error, ListRecords, Ok, System, WatchKey
@@ -190,3 +191,24 @@ def test_the_listing_after_an_older_gap_includes_the_position_from_which_the_wat
 def test_a_watch_asks_again_if_that_position_is_lost_before_the_listing():
     replies = iter([Error(errors.LOST_UPDATE, ("gone",), {"lost": {"1:a": 7}}), BOTH_RECORDS])
     assert watch_after_an_older_gap(lambda request: next(replies), ignored=["paged"]) == ["p/a", "p/b"]
+
+
+@pytest.mark.parametrize("kind", ["blocking", "plain function", "coroutine function"])
+def test_a_program_hears_of_a_gap_before_its_changes(kind):
+    def answer(request):
+        found = {} if request.after is None else {"changes": [["k", "9.1", "v"]], "skipped": True}
+        return Ok((), {"changes": [], "after": {}} | found)
+
+    driver, gaps = Scripted(answer), []
+
+    async def note(gap):
+        gaps.append(gap)
+
+    async def first_change(on_gap):
+        return await anext(await awaited.Storage(driver.talk, driver.result).watch("k", on_gap=on_gap))
+
+    if kind == "blocking":
+        change = next(sync.Storage(driver.talk, driver).watch("k", on_gap=gaps.append))
+    else:
+        change = asyncio.run(first_change(gaps.append if kind == "plain function" else note))
+    assert (change.value, gaps) == ("v", [SKIPPED])

@@ -60,6 +60,15 @@ def test_a_run_with_its_own_deadline_never_waits():
     assert times_of_attempts(fleet) == [0, 1, 3, 7]
 
 
+def test_a_worker_that_has_succeeded_again_gets_retries_at_once():
+    fleet, _ = behind_long_tasks()
+    fleet.run(5)
+    fleet.case = fleet.case._replace(broken=(), seconds=(0.1,))
+    fleet.send("healed")
+    fleet.run(1)
+    assert times_of_attempts(fleet) == [0, 5]
+
+
 def choice(places, free=WORKERS, waits_until=30.0):
     chosen = places.choose("r1", "a", WORKERS, free.__contains__, waits_until, 0.0)
     return chosen and set(chosen)

@@ -5,10 +5,11 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
-from twisted.internet.defer import maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import Clock
 
 from dida.base.addresses import Address
+from dida.blobs.stalls import stalls
 from dida.blobs.store import prepare, store_at
 from dida.protocols.clock import time_of_day
 from dida.protocols.wire.grammar import unstructure
@@ -174,3 +175,18 @@ def test_the_first_sweep_after_an_outage_of_the_store_deletes_nothing(swept, tmp
     (tmp_path / "away").rename(tmp_path / "dida-blobs")
     assert not swept.sweep() and old.exists()
     assert not swept.sweep() and not old.exists()
+
+
+def test_a_call_that_hangs_in_the_history_is_named(dida_client, clock, tmp_path, monkeypatch):
+    monkeypatch.setattr(archiving, "deferToThreadPool", lambda reactor, pool, *call: maybeDeferred(*call))
+    monkeypatch.setattr("dida.blobs.stalls.monotonic", clock.seconds)
+    named = []
+
+    def hang():
+        clock.advance(21)
+        named.extend(stalls.stalled())
+
+    with closing(Archive(tmp_path, 30 * DAY, 2**31)) as archive:
+        archiver = archiving.Archiver(clock, archive, Ended(dida_client.system.durable.machine), list)
+        Deferred.fromCoroutine(archiver.read(hang))
+    assert named == [f"the history {archive.path}"]
