@@ -21,6 +21,7 @@ from dida.machine.project.config import CONFIG, Project, app_config, load
 from dida.machine.project.files import FOLDER, StateFolder
 from dida.machine.project.membership import replication_factor, with_default_membership
 from dida.machine.project.state import claim, refuse_second_system, stopped_cleanly
+from dida.protocols.optional_tls import import_twisted_lightly
 from dida.protocols.security.client import require_tls
 from dida.supervisor.layout import FreePorts, on_one_machine
 from dida.supervisor.review import check_blob_store, review
@@ -68,6 +69,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
     if detach:
         continue_in_background(given_flags(given), script, browser)
 
+    import_twisted_lightly()
     from dida.cli.existing_project import warn_of_missing_config
     from dida.machine.pcs.data_root import check_data_root
     from dida.storage.disk import shrinking

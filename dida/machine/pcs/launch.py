@@ -17,6 +17,7 @@ from urllib.parse import quote
 from dida.base.addresses import Address, NodeAddress, StorageAddress, node_id
 from dida.errors import BadRequest, UserError
 from dida.machine.pcs.messages import ROLES, Start
+from dida.protocols.optional_tls import import_twisted_lightly
 from dida.protocols.wire.settings import parse_duration
 
 OUTPUT = "--output="
@@ -28,12 +29,19 @@ def command_line(*words: str, output: str | None = None) -> list[str]:
     return [sys.executable, "-m", "dida.machine.pcs.launch", *to, *words]
 
 
+def runs_users_code(words: Sequence[str]) -> bool:
+    """Return True if a command line may start a worker that executes an operators folder in its own process."""
+    return "dida-worker" in words and not any(word.startswith("--app=") for word in words)
+
+
 def main(words: Sequence[str]) -> None:
     """Become twistd. No garbage collection while it imports, which saves a tenth of the time."""
     gc.disable()  # dida.services.own_process enables it
     for number in (signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda number, frame: None)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    if not runs_users_code(words):
+        import_twisted_lightly("twisted.scripts.twistd")
     from twisted.scripts.twistd import run
 
     import_module("dida.protocols.endpoints")  # before twistd loads Twisted's own plugins, which need them
