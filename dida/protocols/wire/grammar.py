@@ -19,6 +19,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import islice
+from json.decoder import JSONDecoder
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -65,7 +66,12 @@ _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 _NOT_IN_STRINGS = re.compile(r"[\x00-\x1f]")
 """Characters that JSON requires to be escaped."""
 _BARE = re.compile(r'[^#\s"\{\[\x00-\x1f\x7f-\x9f][^\s"\{\[\x00-\x1f\x7f-\x9f]*')
-_SPELLED = re.compile(r"[\u0080-\u009f\u2028\u2029\x7f]")
+_SPELLED_CHARACTERS = "".join(map(chr, (*range(0x7F, 0xA0), 0x2028, 0x2029)))
+"""Characters that JSON leaves as they are, but that a line has as escapes."""
+_SPELLED = re.compile(f"[{_SPELLED_CHARACTERS}]")
+_SHORT_WORD = 500
+"""In a longer word, searching for each of those characters is quicker than the regular expression."""
+_NOT_SEPARATORS = bytes(set(range(256)) - set(b",:[{"))
 _TAGGED = re.compile(r"[ \t]*#([^\s\x00-\x1f\x7f-\x9f]{1,64})(?=[ \t]|\Z)")
 
 SURROGATES = "half a surrogate pair: text that can't be encoded as UTF-8"
@@ -77,6 +83,8 @@ _CR = ord("\r")
 """`in` finds a number in a short line several times faster than it finds a bytes object."""
 
 _parse_json = msgspec.json.Decoder().decode
+_scan_json = JSONDecoder().raw_decode
+"""It takes three times as long as `_parse_json`, but finds the end of a value by itself."""
 
 
 class LineBuffer:
@@ -155,7 +163,10 @@ def quote(word: str) -> str:
     """Return the word as it goes on a line: bare if possible, else as a JSON string."""
     if word.isalnum() or _BARE.fullmatch(word):
         return word
-    return _SPELLED.sub(lambda m: f"\\u{ord(m[0]):04x}", _json(word).decode())
+    quoted = _json(word).decode()
+    if len(word) > _SHORT_WORD and not any(each in word for each in _SPELLED_CHARACTERS):
+        return quoted
+    return _SPELLED.sub(lambda m: f"\\u{ord(m[0]):04x}", quoted)
 
 
 def tag_of(line: bytes) -> str | None:
@@ -166,8 +177,9 @@ def tag_of(line: bytes) -> str | None:
 
 def _split(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
     """Return tag, words and object of a line. The text of a BadRequest says what is malformed."""
-    at = line.find(b" {")
-    if line.find(b'"', 0, len(line) if at < 0 else at) >= 0:
+    first_quote = line.find(b'"')
+    at = line.find(b" {", 0, len(line) if first_quote < 0 else first_quote)
+    if at < 0 <= first_quote:
         return _scan(line)
     try:
         text = (line if at < 0 else line[:at]).decode()
@@ -213,12 +225,13 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
             tag = match[1]
             at = match.end()
             continue
-        if text[at] == '"' and may_guess:
-            if string := _usual_string(text, at):
+        if text[at] == '"':
+            string = _usual_string(text, at) if may_guess else None
+            may_guess = string is not None  # every wrong guess may read the whole rest of the line
+            if string := string or _any_string(text, at):
                 words.append(string[0])
                 at = string[1]
                 continue
-            may_guess = False  # every wrong guess may read the whole rest of the line
         match = _TOKEN.match(text, at)
         if match is None or (match.end() < end and text[match.end()] not in " \t"):
             raise BadRequest(_what_is_wrong(text, at))
@@ -238,12 +251,25 @@ def _scan(line: bytes) -> tuple[str | None, list[str], dict[str, Any]]:
 
 
 def _usual_string(text: str, start: int) -> tuple[str, int] | None:
-    """Return the word in quotes at a column, and its end, if the next quote before a space closes it. This is quick."""
-    end = text.find('" ', start + 1) + 1
+    """Return the word in quotes at a column, and its end, if the next quote before a space or the end closes it."""
+    end = text.find('" ', start + 1) + 1 or len(text)
+    if text[end - 1] != '"':
+        return None
     try:
-        return (_parse_json(text[start:end]), end) if end else None
+        return _parse_json(text[start:end]), end
     except msgspec.DecodeError:
         return None
+
+
+def _any_string(text: str, start: int) -> tuple[str, int] | None:
+    """Return the word in quotes at a column, and its end. Return None if it is malformed."""
+    try:
+        word, end = _scan_json(text, start)
+        if not word.isascii():
+            word.encode()  # this parser accepts half a surrogate pair
+    except ValueError:
+        return None
+    return (word, end) if text[end : end + 1] in ("", " ", "\t") else None
 
 
 def _json_at(text: str, start: int, end: int, what: str) -> Any:
@@ -374,8 +400,13 @@ def decode_wordless(verb: str, members: msgspec.Raw, vocabulary: Mapping[str, ty
 
 def _has_many_parts(line: bytes) -> bool:
     """Return True if the object of a line has more than `MAX_PARTS` strings, commas, colons and brackets, and so may
-    have that many members and elements. The object is not parsed for that, and no part of it is copied."""
-    if sum(map(line.count, (b",", b":", b"[", b"{"))) <= MAX_PARTS // 2:
+    have that many members and elements. The object is not parsed for that."""
+    last_start = len(line) - MAX_PARTS + 2  # an object that begins later is too short
+    if line.find(b"{", 0, last_start) < 0:
+        return False
+    if not line.startswith(b"{") and all(line.find(each, 0, last_start) < 0 for each in (b" {", b"\t{")):
+        return False
+    if len(line.translate(None, _NOT_SEPARATORS)) <= MAX_PARTS // 2:
         return False
     for found in islice(_BEGIN.finditer(line), MAX_WORDS):
         if found[0].endswith(b"{"):

@@ -72,8 +72,9 @@ class Found(NamedTuple):
 
 def encode(position: int, mark: int, content: bytes) -> bytes:
     """Return a frame, filled up to the alignment."""
-    checked = HEADER.pack(0, len(content), position, mark)[UNCHECKED:] + content
-    return crc32(checked).to_bytes(UNCHECKED, "little") + checked + bytes(-(UNCHECKED + len(checked)) % ALIGNMENT)
+    header = HEADER.pack(0, len(content), position, mark)[UNCHECKED:]
+    checksum = crc32(content, crc32(header)).to_bytes(UNCHECKED, "little")
+    return b"".join((checksum, header, content, bytes(-(HEADER.size + len(content)) % ALIGNMENT)))
 
 
 def decode(data: bytes, start: int, position: int) -> Frame | None:

@@ -439,7 +439,9 @@ def _fits(batch: Writes) -> bool:
     """Return True if one commit can hold a batch. Most are too small for it to be worth encoding them to find out."""
     if len(batch) > MAX_KEYS:
         return False
-    most = 6 * sum(map(len, batch)) + 4 * sum(map(len, filter(None, batch.values()))) + 10 * len(batch) + 2
+    # A row has no control characters, so escaping at most doubles one of ASCII.
+    texts = sum((2 if text.isascii() else 4) * len(text) for text in batch.values() if text)
+    most = 6 * sum(map(len, batch)) + texts + 10 * len(batch) + 2
     return most <= MAX_BYTES or len(msgspec.json.encode(batch)) <= MAX_BYTES
 
 

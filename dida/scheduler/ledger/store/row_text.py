@@ -55,6 +55,12 @@ def _repeats_arguments(row: Row) -> bool:
 
 def _escaped(json: str) -> str:
     """Return the same JSON in ASCII."""
-    # Quoting it is the only fast way. It also escapes backslashes and quotes, which is undone. JSON never has a NUL.
+    if "\\x" not in json and "\x7f" not in json:
+        # Python's escapes are JSON's, except for the short form and for characters beyond 16 bits.
+        escaped = json.encode("ascii", "backslashreplace")
+        if b"\\U" not in escaped:
+            return escaped.replace(b"\\x", b"\\u00").decode()
+
+    # Quoting it is the next fastest way. It also escapes backslashes and quotes, which is undone. JSON never has a NUL.
     quoted = encode_basestring_ascii(json)[1:-1]
     return quoted.replace("\\\\", "\0").replace('\\"', '"').replace("\0", "\\")
