@@ -2,6 +2,9 @@
 
 The most recently used flows are always kept. In a larger batch, that alone would evict each flow just before its turn.
 So older ones that wait for a call are kept too, while there is room. These extra flows never displace a recent one.
+
+A process seldom gets memory back from the flows that it evicts. So the cache stops growing before the room runs out,
+and from then on only reuses what it has.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ TRIMMED_PER_TURN = 4
 class Sessions:
     """The least recently used flows are moved to `evicted`. The owner closes them, since that runs their code.
 
-    `has_room` says whether there is memory for extra flows, and `now` returns the time in seconds.
+    `has_room` says whether there is memory for extra flows, `may_grow` whether there is enough for even more of them,
+    and `now` returns the time in seconds.
     """
 
     def __init__(
@@ -34,17 +38,21 @@ class Sessions:
         max_flows: int = MAX_FLOWS,
         has_room: Callable[[], bool] = lambda: False,
         now: Callable[[], float] = lambda: 0.0,
+        may_grow: Callable[[], bool] = lambda: True,
     ) -> None:
         self.evicted: list[Replay] = []
         self._max_flows = max_flows
         self._has_room = has_room
         self._now = now
+        self._may_grow = may_grow
         self._kept: dict[str, tuple[tuple[str, int], Replay]] = {}
         """By run: the session and number of its next turn, and its flow. Each run is either recent or extra."""
         self._recent: OrderedDict[str, None] = OrderedDict()
         self._extra: OrderedDict[str, float] = OrderedDict()
         """By run: the time at which it expires."""
         self._bytes = 0
+        self._fitting_bytes = 0
+        """The most bytes of events that the kept flows have had while the cache could still grow."""
 
     def take(self, turn: Turn) -> Replay | None:
         """Remove and return the flow that a turn continues, if it is here."""
@@ -74,6 +82,8 @@ class Sessions:
 
         if len(self._recent) > self._max_flows:
             self._demote(next(iter(self._recent)))
+        if self._extra and replay.open_calls:  # otherwise this is no turn of a batch
+            self._evict_surplus()
         while self._bytes > MAX_BYTES:
             self._evict_oldest()
         if self._extra:
@@ -100,6 +110,13 @@ class Sessions:
             self._extra[run] = self._now() + EXTRA_SECONDS
         else:
             self._evict_run(run)
+
+    def _evict_surplus(self) -> None:
+        """Evict the newest extra flows until the rest fit. In a batch, the turns of the oldest come first."""
+        if self._may_grow():
+            self._fitting_bytes = min(MAX_BYTES, max(self._fitting_bytes, self._bytes))
+        while self._extra and self._bytes > self._fitting_bytes:
+            self._evict_run(next(reversed(self._extra)))
 
     def _evict_oldest(self) -> None:
         self._evict_run(next(iter(self._extra or self._recent)))

@@ -14,6 +14,8 @@ from dida.worker.runner.process.table import resident_memory
 
 MAX_RESIDENT_BYTES = 256 * 2**20
 """A process of this size keeps no extra flows."""
+GROWING_SHARE = 0.875
+"""The share of the bound up to which more flows are kept. The rest is for the work of those that already are."""
 INTERVAL_SECONDS = 0.05
 """How long a measurement is used, so that not every turn pays for one."""
 
@@ -39,3 +41,7 @@ class FlowMemory:
             self._resident = resident_memory(os.getpid())
             self._measured_at = now
         return 0 < self._resident < self._bound
+
+    def may_grow(self) -> bool:
+        """Return True if the resident memory is so far below the bound that more flows can be kept."""
+        return self.has_room() and self._resident < GROWING_SHARE * self._bound

@@ -87,7 +87,8 @@ class Turns:
         self._limit = limit
         self._threads = Threads(reactor, THREADS, spare=10 * THREADS)
         self._transfers = Threads(reactor, THREADS, spare=THREADS)
-        self._sessions = Sessions(has_room=FlowMemory(self._now, max_memory).has_room, now=self._now)
+        memory = FlowMemory(self._now, max_memory)
+        self._sessions = Sessions(has_room=memory.has_room, now=self._now, may_grow=memory.may_grow)
         self._meter = StarvationMeter()
         self._running: dict[Replay, tuple[int, float]] = {}
         """With the thread and the start of each."""

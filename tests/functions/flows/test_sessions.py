@@ -26,7 +26,8 @@ class Process:
 
     def __init__(self, has_room=True):
         self.has_room, self.now, self.begun = has_room, 0.0, []
-        self.sessions = Sessions(2, lambda: self.has_room, lambda: self.now)
+        self.may_grow = True
+        self.sessions = Sessions(2, lambda: self.has_room, lambda: self.now, lambda: self.may_grow)
 
     def start(self, runs, how="call"):
         for run in runs:
@@ -93,6 +94,27 @@ def test_further_flows_go_gradually_when_memory_is_short(process):
     assert process.kept == "cde"
     process.start("f")
     assert process.kept == "ef"
+
+
+def test_the_flows_that_fit_stay_once_the_cache_may_not_grow(process):
+    process.start("abcd")
+    process.may_grow = False
+    process.start("efgh")
+    assert process.kept == "abgh"
+
+
+def test_a_full_cache_gives_a_freed_place_to_another_flow(process):
+    process.start("abcd")
+    process.may_grow = False
+    process.sessions.take(Turn("a", "waiting", "another session", 1, ()))
+    process.start("ef")
+    assert process.kept == "bcef"
+
+
+def test_the_newest_further_flow_goes_for_the_size_of_events(process, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_BYTES", 800)
+    process.start("abcdefgh")
+    assert process.kept == "abgh"
 
 
 def test_a_further_flow_whose_turn_never_comes_expires(process):

@@ -53,6 +53,12 @@ def test_a_runner_leaves_most_of_a_small_machine_free(resident, monkeypatch, lim
     assert FlowMemory(Clock().seconds, 0).has_room() == has_room
 
 
+@pytest.mark.parametrize(("used", "may_grow"), [(223, True), (224, False), (0, False)])
+def test_growth_stops_before_the_room_runs_out(resident, used, may_grow):
+    resident.return_value = used * MIB
+    assert FlowMemory(Clock().seconds, 0).may_grow() == may_grow
+
+
 def test_turns_in_quick_succession_share_a_measurement(resident):
     clock = Clock()
     memory = FlowMemory(clock.seconds, 0)
