@@ -10,9 +10,12 @@ from types import UnionType
 from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from dida.functions.annotations import annotation_of, fields_of, is_model, reachable, unwrap
+from dida.functions.columns import are_identical
 from dida.functions.json_text import SCALARS, builtin, dump, is_plain
 from dida.functions.leaves import JSON_LEAVES, is_leaf
 
+MIN_ROWS = 10
+"""The items of a container from which a comparison by columns is tried first."""
 _SEQUENCES = (list, tuple, deque)
 _BINARY = (bytes, bytearray, memoryview)
 _JSON_TYPES = (str, int, float, list, dict)
@@ -72,6 +75,8 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             same = sent == received
         elif type(sent) is not type(received) and _is_other_member(place, sent, received):
             same = False
+        elif _is_long(sent) and are_identical(sent, received, _is_unchanged):
+            continue
         elif (parts := _parts(sent, received, place, classes)) is not None:
             levels.append(_in_doubt(parts, path, place, received))
             continue
@@ -79,6 +84,10 @@ def differences(sent: Any, received: Any, annotation: Any, classes: Container[ty
             same = _same_leaf(builtin(sent), received)
         if not same:
             yield _difference(path, sent, received)
+
+
+def _is_long(value: Any) -> bool:
+    return type(value) in (list, tuple, dict) and len(value) >= MIN_ROWS
 
 
 def _in_doubt(parts: _Parts, path: _Path, place: _Place, owner: Any) -> Iterator[_Pair]:

@@ -17,6 +17,7 @@ import msgspec
 from dida.base.scalars import as_base_type, scalar_base
 from dida.errors import InvalidValue
 from dida.functions.annotations import is_model, type_name
+from dida.functions.columns import is_written_as_is
 
 MAX_DEPTH = 800
 """The most levels of arrays and objects. Python's recursion limit leaves room for little more."""
@@ -30,6 +31,8 @@ MASK = "**********"
 """What pydantic writes in place of a secret."""
 SCALARS = frozenset({str, int, bool, type(None)})
 """The types whose values JSON always keeps."""
+MIN_FOR_COLUMNS = 1000
+"""The characters of JSON from which a check by columns is quicker than a walk."""
 
 Writer = Callable[[Any], bytes]
 
@@ -79,7 +82,8 @@ def to_json(value: Any, what: str, write: Writer | None = None) -> str:
         text = (write or dump)(value).decode()
         if is_too_deep(text):
             raise RecursionError
-        if "[" in text or "null" in text or MASK in text:
+        may_need_walk = "[" in text or "null" in text or MASK in text
+        if may_need_walk and not (len(text) >= MIN_FOR_COLUMNS and is_written_as_is(value)):
             data = json.loads(text)
             if not is_plain(value, data) and _sort_sets(value, data):
                 return dump(data).decode()

@@ -1,46 +1,20 @@
-"""Values have the same texts, warnings and errors as in release 0.10.0. Run ids and replays depend on the texts.
+"""Values have the same texts, warnings and errors as in earlier releases. Run ids and replays depend on the texts.
 
 VALUE_SEEDS in the environment sets the number of generated annotations.
 """
 
 import os
 import re
-import subprocess
-import sys
 from importlib import import_module
-from io import BytesIO
 from typing import Any
-from zipfile import ZipFile
 
 import pydantic
 import pytest
 
 from tests.support.random_values import Values
-from tools.harness.nodes import ROOT
+from tests.support.released_packages import released_package
 
-RELEASE = "b201ddc5"
-OLD = "released_dida"
 SEEDS = int(os.environ.get("VALUE_SEEDS", "100"))
-
-
-@pytest.fixture
-def old_package(tmp_path, monkeypatch):
-    """The release under another name, so that both sides get the very same objects in one process."""
-    command = ["git", "archive", "--format=zip", "-0", f"--prefix={OLD}/", f"{RELEASE}:dida"]
-    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"the git history lacks {RELEASE}")
-
-    with ZipFile(BytesIO(archive.stdout)) as source, ZipFile(tmp_path / "old.zip", "w") as renamed:
-        for name in source.namelist():
-            if name.endswith("/__init__.py"):
-                renamed.writestr(name, "")
-            elif name.endswith(".py"):
-                renamed.writestr(name, re.sub(r"from dida\b", f"from {OLD}", source.read(name).decode()))
-    monkeypatch.syspath_prepend(tmp_path / "old.zip")
-    yield OLD
-    for name in [name for name in sys.modules if name.startswith(OLD)]:
-        del sys.modules[name]
 
 
 class Side:
@@ -78,8 +52,16 @@ class Side:
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # pydantic's, about values that do not fit
-def test_values_keep_their_texts_warnings_and_errors(old_package, monkeypatch):
-    old, new = Side(old_package, monkeypatch), Side("dida", monkeypatch)
+@pytest.mark.parametrize(("release", "by_columns"), [("b201ddc5", False), ("ea2b78c6", True)])
+def test_values_keep_their_texts_warnings_and_errors(release, by_columns, tmp_path, monkeypatch):
+    if by_columns:  # generated values are small
+        monkeypatch.setattr("dida.functions.comparison.MIN_ROWS", 0)
+        monkeypatch.setattr("dida.functions.json_text.MIN_FOR_COLUMNS", 0)
+    with released_package(release, tmp_path) as package:
+        compare(Side(package, monkeypatch), Side("dida", monkeypatch))
+
+
+def compare(old, new):
     kinds = set()
     for seed in range(SEEDS):
         source = Values(seed)

@@ -1,0 +1,99 @@
+"""Checks a large value by columns, such as one field of all records in a list, so that a slower walk can be skipped.
+
+A column is examined in C, where a walk runs Python for each part. Any doubt gives False, and leaves it to that walk.
+Both checks expect a value that has been written as JSON, and so does not contain itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from enum import Enum
+from functools import lru_cache
+from itertools import chain, compress, repeat
+from math import isfinite
+from operator import attrgetter, is_
+from typing import Any
+
+from dida.functions.annotations import fields_of, is_pydantic_dataclass
+from dida.functions.leaves import JSON_LEAVES, is_leaf
+
+Column = list[Any]
+_WRITTEN_AS_BASE = (Collection, Enum)
+"""A dataclass that is also one of these may be written as that, and not by its fields."""
+
+
+def is_written_as_is(value: Any) -> bool:
+    """Return True if a value has no set, secret or float that JSON lacks, and no class that could hide one."""
+    columns = [[value]]
+    try:
+        while columns:
+            for kind, parts in _by_class(columns.pop()):
+                if kind is float and not all(map(isfinite, parts)):
+                    return False
+                if _is_transparent(kind):
+                    columns += _inner_columns(kind, parts)
+                elif not is_leaf(kind) or hasattr(kind, "get_secret_value"):
+                    return False
+    except AttributeError:  # a record lacks a field
+        return False
+    return True
+
+
+def are_identical(sent: Any, received: Any, is_same_leaf: Callable[[Any, Any], bool]) -> bool:
+    """Return True if all parts of two values have the same classes and are equal.
+
+    `is_same_leaf` compares the leaves that are not of JSON's own types.
+    """
+    columns = [([sent], [received])]
+    try:
+        while columns:
+            ours, theirs = columns.pop()
+            if list(map(type, ours)) != list(map(type, theirs)):
+                return False
+            for (kind, mine), (_, other) in zip(_by_class(ours), _by_class(theirs), strict=True):
+                if _is_transparent(kind):
+                    is_same = _outline(kind, mine) == _outline(kind, other)
+                    columns += zip(_inner_columns(kind, mine), _inner_columns(kind, other), strict=True)
+                elif kind in JSON_LEAVES:
+                    is_same = mine == other
+                else:
+                    is_same = is_leaf(kind) and all(map(is_same_leaf, mine, other))
+                if not is_same:
+                    return False
+    except AttributeError:  # a record lacks a field
+        return False
+    return True
+
+
+def _by_class(column: Column) -> Iterator[tuple[type, Column]]:
+    """Yield each class of a column with its parts, in the order of their first appearance."""
+    kinds = dict.fromkeys(map(type, column))
+    for kind in kinds:
+        yield kind, column if len(kinds) == 1 else list(compress(column, map(is_, map(type, column), repeat(kind))))
+
+
+@lru_cache(maxsize=1024)
+def _is_transparent(kind: Any) -> bool:
+    """Return True for a built-in container, or an ordinary dataclass whose JSON has exactly its fields."""
+    if kind in (list, tuple, dict):
+        return True
+    if not hasattr(kind, "__dataclass_fields__") or is_pydantic_dataclass(kind) or issubclass(kind, _WRITTEN_AS_BASE):
+        return False
+    fields = fields_of(kind) or ()
+    has_pseudo_fields = len(fields) != len(kind.__dataclass_fields__)  # such as an InitVar
+    return not (has_pseudo_fields or any(field.local for field in fields))
+
+
+def _inner_columns(kind: type, parts: Column) -> list[Column]:
+    if kind is dict:
+        return [list(chain.from_iterable(map(dict.values, parts)))]
+    if kind in (list, tuple):
+        return [list(chain.from_iterable(parts))]
+    return [list(map(attrgetter(field.name), parts)) for field in fields_of(kind) or ()]
+
+
+def _outline(kind: type, parts: Column) -> list[Any]:
+    """Return what the inner columns leave out: the lengths of containers, and the keys of dictionaries."""
+    if kind is dict:
+        return list(map(list, parts))
+    return list(map(len, parts)) if kind in (list, tuple) else []

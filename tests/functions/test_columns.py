@@ -1,0 +1,56 @@
+"""A long list of records is checked by columns, and any odd part still gets the closer look."""
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+
+from dida.errors import InvalidValue
+from dida.functions import comparison, json_text
+from dida.functions.comparison import differences
+from dida.functions.encoding import codec
+from dida.functions.json_text import to_json
+
+
+@dataclass
+class Item:
+    id: int
+    price: float = 1.5
+    more: Any = None
+
+
+def items(more):
+    return [Item(number, more=[1]) for number in range(50)] + [Item(50, more=more)]
+
+
+def test_ordinary_records_need_no_walk(monkeypatch):
+    monkeypatch.setattr(json_text, "_sort_sets", pytest.fail)
+    monkeypatch.setattr(comparison, "_parts", pytest.fail)
+    assert codec(list[Item]).encode(items({"a": [None]}), "it").endswith('{"a":[null]}}]')
+
+
+def test_a_set_among_them_is_sorted():
+    assert to_json(items({"a": ({8, 1, 0},)}), "it").endswith("[[0,1,8]]}}]")
+
+
+@pytest.mark.parametrize("odd", [float("nan"), [float("inf")], pydantic.SecretStr("a")])
+def test_what_json_would_lose_is_refused(odd):
+    with pytest.raises(InvalidValue):
+        to_json(items(odd), "it")
+
+
+ZONED = datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+@pytest.mark.parametrize(
+    ("sent", "received"),
+    [(1, 2), ({"a": 1}, {"b": 1}), ([[1], []], [[], [1]]), (b"a", b"b"), (ZONED, ZONED), (Item(1), Item(1, 2.5))],
+)
+def test_a_difference_among_them_is_found(sent, received):
+    ours = items(sent)
+    theirs = [*ours[:-1], replace(ours[-1], more=received)]
+    found = list(differences(ours, theirs, list[Item], {Item}))
+    assert found and all(each.path.startswith("[50].more") for each in found)
