@@ -120,7 +120,10 @@ def _verdict(target: Target | None, value: float | None) -> str:
     """Return a target, and whether that value reaches it; empty without a target."""
     if target is None:
         return ""
-    return f"{target}  {'yes' if value is not None and target.reached(value) else 'NO'}"
+    if value is None or not target.reached(value):
+        return f"{target}  NO"
+    is_met = value >= target.limit if target.least else value <= target.limit
+    return f"{target}  {'yes' if is_met else 'near'}"
 
 
 def _said(beside: Beside | None, dida: Figure) -> tuple[str, str]:

@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import crashes, ledger, peers, scripts
-from benchmarks.active_flows import active_flows
+from benchmarks.active_flows import active_flows, large_flows
 from benchmarks.aged import aged, aged_flows, celery_backlog
 from benchmarks.backup import backup
 from benchmarks.bench import Bench
@@ -38,6 +38,7 @@ from benchmarks.load import Load, closed_loop, one_by_one, pipelined
 from benchmarks.monitor import monitor
 from benchmarks.native import native
 from benchmarks.nodes import KEYS, bare, bare_start, chains, populate, resident, storage
+from benchmarks.own_cost import own_cost
 from benchmarks.report import Beside, Figure, Row, Target
 from benchmarks.runners import pool, runners
 from benchmarks.secured import tls
@@ -389,6 +390,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "celery-backlog": celery_backlog,
     "sender": sender,
     "cost": cost,
+    "own-cost": own_cost,
     "sql": sql,
     "live": live,
     "history": history,
@@ -402,6 +404,7 @@ GROUPS: dict[str, Callable[[Bench], Iterator[Row]]] = {
     "children": ledger.children,
     "sleeping": ledger.sleeping,
     "active-flows": active_flows,
+    "large-flows": large_flows,
     "http": http,
     "metrics": metrics,
     "monitor": monitor,

@@ -1,6 +1,6 @@
 """What a task costs that takes a value and returns it, beside Celery on Redis and beside the clone of `--with`.
 
-The CPU time is that of all processes, including the sender. The targets are for a clone of b201ddc5.
+The CPU time is that of all processes, including the sender. The targets are for a clone of ea2b78c6.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from attrs import evolve, frozen
 from benchmarks import native, peers
 from benchmarks.bench import Bench
 from benchmarks.celery_systems import start_process
+from benchmarks.encoding import codec_rows
 from benchmarks.ledger import at_most
 from benchmarks.load import LoadFailed
 from benchmarks.nodes import cpu_seconds, listens
@@ -32,22 +33,24 @@ SIZES = {
     "100 B": (100, 25),
     "1 kB": (1000, 25),
     "20 kB": (20_000, 6),
+    "100 kB": (100_000, 4),
     "200 kB": (200_000, 4),
-    "2 MB": (2_000_000, 1),
     "5 MB": (5_000_000, 1),
 }
 """The bytes of a value's JSON, and the tasks in a turn for each second of `--seconds`."""
 TARGETS = (
-    ("dataclasses", "20 kB", 0.67),
-    ("dataclasses", "2 MB", 0.55),
-    ("models", "20 kB", 0.8),
-    ("models", "2 MB", 0.7),
+    ("html", "200 kB", 0.7),
+    ("html", "20 kB", 0.87),
+    ("html", "1 kB", 1.03),
+    ("prose", "100 kB", 1.0),
+    ("text", "200 kB", 1.0),
+    ("workflow", "100 kB", 0.8),
     ("record", "100 B", 1.03),
     ("dictionaries", "20 kB", 1.03),
 )
 """The most CPU time for each kind and size of value, as a share of the old clone's."""
 SHORT_TURNS = 4
-"""Small values get this many times the turns beside the old clone, so that a few percent can be told from noise."""
+"""Values get this many times the turns beside the old clone, so that a few percent can be told from noise."""
 
 
 class Cost(NamedTuple):
@@ -127,8 +130,7 @@ def _elapsed(turns: Sequence[Cost]) -> Figure:
 def _beside_old_clone(bench: Bench, ours: System, clone: Path) -> Iterator[Row]:
     with running("dida", clone, str(clone / ".venv/bin/python")) as theirs:
         for kind, size, most in TARGETS:
-            turns = bench.turns if size.endswith("MB") else SHORT_TURNS * bench.turns
-            new, old = _in_turns(evolve(bench, turns=turns), size, [(ours, kind), (theirs, kind)])
+            new, old = _in_turns(evolve(bench, turns=SHORT_TURNS * bench.turns), size, [(ours, kind), (theirs, kind)])
             beside = (Beside(clone.name, _cpu(old), at_most(most)),)
             yield Row(group="values", what=f"{kind}, {size}: CPU time", dida=_cpu(new), beside=beside)
 
@@ -150,6 +152,7 @@ def values(bench: Bench) -> Iterator[Row]:
     """One sender waits for each result before it sends the next task."""
     bench.note("a default Redis neither replicates nor syncs")
     bench.note("Celery sends dictionaries in place of dataclasses, and checks no types")
+    yield from codec_rows(bench)
     with ExitStack() as stack:
         ours = stack.enter_context(running("dida"))
         if bench.old_clone:

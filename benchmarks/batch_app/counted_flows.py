@@ -1,9 +1,11 @@
 """A workflow that counts how often its code passes a call, including in replays."""
 
+import resource
 from itertools import count
 
 import dida
 
+HOLDING_STEPS = 5
 _passes = count()
 
 
@@ -22,3 +24,15 @@ async def counted(flow: dida.Flow, steps: int) -> None:
 @dida.task
 def passes(unused: int) -> int:
     return next(_passes)
+
+
+@dida.flow
+async def holding(flow: dida.Flow, text: str) -> None:
+    for number in range(HOLDING_STEPS):
+        await flow.call(step, number)
+        next(_passes)
+
+
+@dida.task
+def peak_kib(unused: int) -> int:
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

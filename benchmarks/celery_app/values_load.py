@@ -14,8 +14,17 @@ from typing import Any
 from pydantic import BaseModel
 
 TIMEOUT = 120
+STEPS = 5
 RECORD_BYTES = 100
 """The approximate length of one record's JSON."""
+SAMPLES = {
+    "html": """<li class="item" data-id="7"><a href="/items/7" title="Tea">Tea &amp; biscuits, 4 €</a></li>
+<script>if (cart) { cart.add("7", {count: 1}); }</script>
+<p>Orders that arrive before noon are packed on the same day, and reach most addresses within two days.</p>
+""",
+    "prose": "Après le déjeuner, nous sommes allés au marché, où l'on vendait des pêches et du café déjà moulu.\n",
+}
+"""The texts that the kinds of those names repeat. A workflow passes HTML through its steps."""
 LIBRARY, URL = os.environ["BENCH_LIBRARY"], os.environ.get("BENCH_BROKER", "")
 
 
@@ -37,7 +46,14 @@ class ItemModel(BaseModel):
 
 
 if LIBRARY == "dida":
-    from dida import task
+    from dida import Flow, flow, task
+
+    @flow
+    async def workflow(flow: Flow, value: str) -> str:
+        for _ in range(STEPS):
+            value = await flow.call(text, value)
+        return value
+
 else:
     from celery import Celery
 
@@ -48,6 +64,9 @@ else:
 @task
 def text(value: str) -> str:
     return value
+
+
+html = prose = text
 
 
 @task
@@ -72,6 +91,9 @@ def models(value: list[ItemModel]) -> list[ItemModel]:
 
 def value_of(kind, size):
     """Return an argument of about so many bytes. Each is new, since DIDA stores equal large values only once."""
+    if sample := SAMPLES.get("html" if kind == "workflow" else kind):
+        return (random.randbytes(8).hex() + sample * (size // len(sample) + 1))[:size]
+
     rows = [
         {"id": number, "name": random.randbytes(15).hex(), "price": number % 400 / 4, "tags": ["new", "sale"]}
         for number in range(size // RECORD_BYTES)
