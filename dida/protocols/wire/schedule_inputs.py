@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any
+
+import msgspec
 
 from dida.protocols.wire.sensitive import HIDDEN
 
@@ -32,5 +33,5 @@ def has_other_input(listed: Mapping[str, Any], text: str) -> bool:
 
 def _normalized(text: str) -> str:
     with suppress(ValueError):
-        return json.dumps(json.loads(text), sort_keys=True)
+        return msgspec.json.encode(msgspec.json.decode(text), order="sorted").decode()
     return text
