@@ -28,7 +28,7 @@ class MockServer(ThreadingHTTPServer):
     def __init__(self, port=0):
         super().__init__(("127.0.0.1", port), Request)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.calls = Counter()
+        self.calls = Counter[str]()
         self._lock = Lock()
 
     def count(self, call):
@@ -48,6 +48,8 @@ class MockServer(ThreadingHTTPServer):
 
 
 class Request(BaseHTTPRequestHandler):
+    server: MockServer
+
     def do_POST(self):
         with suppress(ConnectionError):  # the worker has died
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

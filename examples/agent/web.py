@@ -25,8 +25,10 @@ def page() -> FileResponse:
 
 
 @app.post("/chats")
-async def start(prompt: Annotated[str, Body(embed=True)]) -> str:
-    return (await chat.aenqueue(prompt)).id
+async def start(
+    prompt: Annotated[str, Body(embed=True)], idempotency_key: Annotated[str | None, Header()] = None
+) -> str:
+    return (await chat.options(key=idempotency_key).aenqueue(prompt)).id
 
 
 @app.post("/chats/{id}/approvals")

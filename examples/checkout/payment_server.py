@@ -44,6 +44,8 @@ class PaymentServer(ThreadingHTTPServer):
 
 
 class Request(BaseHTTPRequestHandler):
+    server: PaymentServer
+
     def do_POST(self):
         action = {"/charge": self.server.charge, "/void": self.server.void}[self.path]
         with suppress(OSError, ValueError):  # the client has given up or died

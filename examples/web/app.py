@@ -1,18 +1,30 @@
 """A FastAPI app that enqueues typed tasks and reports their status."""
 
+import logging
 from typing import Annotated
 
-from fastapi import FastAPI, Header, HTTPException
+from fastapi import FastAPI, Header, Request
+from fastapi.responses import JSONResponse
 from operators.shop import Order, place, restock
 
 import dida
 
 app = FastAPI()
+log = logging.getLogger(__name__)
+
+STATUSES = {"bad-request": 400, "no-such-run": 404, "id-in-use": 422}  # a repetition would be refused too
+STATUSES |= {"unavailable": 503, "timed-out": 503, "unknown-outcome": 503}  # a repetition may succeed
+
+
+@app.exception_handler(dida.DidaError)
+def on_dida_error(request: Request, error: dida.DidaError) -> JSONResponse:
+    log.warning("a request failed: %s", error)
+    return JSONResponse({"detail": error.code}, STATUSES.get(error.code, 500))
 
 
 @app.post("/stock/{item}")
-def add_stock(item: str, count: int) -> int:
-    return restock.enqueue(item, count).value()
+def add_stock(item: str, count: int, idempotency_key: Annotated[str | None, Header()] = None) -> int:
+    return restock.options(key=idempotency_key).enqueue(item, count).value()
 
 
 @app.post("/orders", status_code=202)
@@ -22,9 +34,6 @@ def place_order(order: Order, idempotency_key: Annotated[str | None, Header()] =
 
 @app.get("/orders/{id}")
 def order_status(id: str) -> dict[str, object]:
-    try:
-        run = place.find(id)
-        status = run.status()
-    except dida.DidaError as error:
-        raise HTTPException(404 if error.code == "no-such-run" else 503, str(error)) from error
+    run = place.find(id)
+    status = run.status()
     return {"phase": status.phase, "reason": status.reason, "receipt": run.value() if status.phase == "done" else None}

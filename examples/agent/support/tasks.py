@@ -28,7 +28,7 @@ async def think(ctx: dida.AsyncContext, prompt: str | None, history: str, approv
     result = await agent.run(
         prompt,
         message_history=ModelMessagesTypeAdapter.validate_json(history),
-        deferred_tool_results=DeferredToolResults(approvals=approvals) if approvals else None,
+        deferred_tool_results=DeferredToolResults(approvals=dict(approvals)) if approvals else None,
         capabilities=[Durability(ctx)],
     )
     history = result.all_messages_json().decode()

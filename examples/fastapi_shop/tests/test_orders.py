@@ -15,5 +15,5 @@ def http(dida_client, tmp_path):
 
 
 def test_an_order_gets_an_invoice(http):
-    id = http.post("/orders", json={"item": "tea", "count": 2}).json()["id"]
+    id = http.post("/orders", json={"item": "tea", "count": 2}, headers={"Idempotency-Key": "a"}).json()["id"]
     assert http.get(f"/orders/{id}/invoice").json() == "2 x tea: 8 EUR"

@@ -29,7 +29,7 @@ async def top_words(flow: dida.Flow, directory: str, dask: bool = False, batch: 
         counts = await flow.options(queue="cluster").map(count_on_dask, batches, concurrency=200)
     else:
         counts = await flow.map(count, batches)
-    total = Counter()
+    total: Counter[str] = Counter()
     for each in counts:
         total.update(each)
     return total.most_common(2)

@@ -40,8 +40,11 @@ def join(ctx: dida.Context, clips: list[bytes]) -> dida.Blob:
 
 @dida.task(retries=3)
 def checksum(file: dida.Blob) -> str:
+    digest = hashlib.sha256()
     with file.open() as stream:
-        return hashlib.file_digest(stream, "sha256").hexdigest()[:12]
+        while chunk := stream.read(MIB):
+            digest.update(chunk)
+    return digest.hexdigest()[:12]
 
 
 @dida.flow

@@ -1,3 +1,4 @@
+import logging
 from contextlib import asynccontextmanager
 
 from fastapi import FastAPI, Request
@@ -7,6 +8,8 @@ import dida
 
 from .database import Base, engine
 from .routers import orders
+
+log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
@@ -19,6 +22,11 @@ app = FastAPI(lifespan=lifespan)
 app.include_router(orders.router)
 
 
+STATUSES = {"bad-request": 400, "no-such-run": 404, "id-in-use": 422}  # a repetition would be refused too
+STATUSES |= {"unavailable": 503, "timed-out": 503, "unknown-outcome": 503}  # a repetition may succeed
+
+
 @app.exception_handler(dida.DidaError)
 def on_dida_error(request: Request, error: dida.DidaError) -> JSONResponse:
-    return JSONResponse({"detail": "background work is unavailable: try again later"}, 503)
+    log.warning("a request failed: %s", error)
+    return JSONResponse({"detail": error.code}, STATUSES.get(error.code, 500))

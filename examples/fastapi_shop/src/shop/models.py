@@ -8,6 +8,7 @@ class Order(Base):
     __tablename__ = "orders"
 
     id: Mapped[int] = mapped_column(primary_key=True)
+    key: Mapped[str | None] = mapped_column(unique=True)
     item: Mapped[str]
     count: Mapped[int]
 

@@ -1,5 +1,10 @@
-from fastapi import APIRouter, HTTPException
+from contextlib import suppress
+from typing import Annotated
+
+from fastapi import APIRouter, Header, HTTPException
 from pydantic import BaseModel, PositiveInt
+from sqlalchemy import select
+from sqlalchemy.exc import IntegrityError
 
 from ..dependencies import SessionDep
 from ..models import Invoice, Order
@@ -14,9 +19,13 @@ class NewOrder(BaseModel):
 
 
 @router.post("", status_code=202)
-def create_order(new: NewOrder, session: SessionDep) -> dict[str, int]:
-    session.add(order := Order(item=new.item, count=new.count))
-    session.commit()
+def create_order(new: NewOrder, session: SessionDep, idempotency_key: Annotated[str, Header()]) -> dict[str, int]:
+    with suppress(IntegrityError), session.begin():  # the key is unique, so a repeated request adds nothing
+        session.add(Order(key=idempotency_key, item=new.item, count=new.count))
+    with session.begin():
+        order = session.scalars(select(Order).filter_by(key=idempotency_key)).one()
+    if (order.item, order.count) != (new.item, new.count):
+        raise HTTPException(422, "that key belongs to another order")
     write_invoice.enqueue(order.id)
     return {"id": order.id}
 
