@@ -69,12 +69,15 @@ class LineCutter:
 
     def write(self, data: bytes, level: str) -> None:
         """Take any piece of output."""
+        redrawn = self._redrawn.get(level)
+        if redrawn is not None and redrawn.is_open and redrawn.takes_move(data):
+            return
+
         if self._rest and level != self._level:
             self._line(self._rest, self._level)
             self._rest = b""
         *lines, rest = (self._rest + data).split(b"\n")
         self._level = level
-        redrawn = self._redrawn.get(level)
         if lines and redrawn is not None:
             lines[0] = redrawn.end(lines[0])
         for line in lines:

@@ -8,6 +8,7 @@ MIN_INTERVAL_SECONDS = 2.0
 """The time until the first state is shown."""
 INTERVAL_GROWTH = 1.1
 """The factor by which each shown state lengthens that time, so that the bars of a whole day take about 90 lines."""
+CURSOR_UP = b"\x1b[A"
 
 
 class RedrawnLine:
@@ -23,6 +24,10 @@ class RedrawnLine:
         self._shown = b""
         self._interval = MIN_INTERVAL_SECONDS
         self._due = 0.0
+        self._rows_up = 0
+        """By how many rows the cursor has gone up since the line was last redrawn below."""
+        self._ends_in_text = False
+        """True if the last write was ordinary text, and neither a redraw nor a move."""
 
     @property
     def is_open(self) -> bool:
@@ -34,6 +39,21 @@ class RedrawnLine:
         """True if the text after the last carriage return exceeds a line, and so is not a state of a bar."""
         return len(self._text) - self._text.rfind(b"\r") > self._max_bytes
 
+    def takes_move(self, data: bytes) -> bool:
+        """Return True if a write only moves the cursor between bars that stand below each other.
+
+        Such bars count as one line. A line break is a move only if it undoes an earlier move up, and ends no text.
+        """
+        if data and not data.replace(CURSOR_UP, b""):
+            self._rows_up = data.count(CURSOR_UP)
+            self._is_reduced = True
+            self._ends_in_text = False
+            return True
+        if data == b"\n" * self._rows_up and not self._ends_in_text:
+            self._rows_up = 0
+            return True
+        return False
+
     def add(self, data: bytes, now: float) -> bytes:
         """Take output without a line break. Return the state to show, or nothing if none is due."""
         if not self._text:
@@ -41,6 +61,7 @@ class RedrawnLine:
         is_due = now >= self._due and b"\r" in data
         self._is_reduced |= is_due or len(self._text) >= self._max_bytes
         self._text += data
+        self._ends_in_text = not data.startswith(b"\r")
         if not self._is_reduced:
             return b""
 
@@ -59,7 +80,9 @@ class RedrawnLine:
         line = self._text + data
         if self._is_reduced:
             line, _ = _split_latest(line)
-        self._text, self._shown, self._is_reduced = b"", b"", False
+        self._text = self._shown = b""
+        self._is_reduced = False
+        self._rows_up = 0
         return line
 
 

@@ -69,3 +69,14 @@ def test_no_character_is_split(output):
     output.write(*(text.encode()[start : start + 1000] for start in range(0, 3 * MAX_LINE, 1000)), "\n", text + "\n")
     assert "".join(output.lines) == text * 2
     assert max(len(line.encode()) for line in output.lines) <= MAX_LINE
+
+
+@pytest.mark.parametrize("has_outer_bar", [False, True])
+def test_a_bar_below_another_one_does_not_flood_the_log(output, has_outer_bar):
+    """tqdm moves down to it with line breaks and back up, also if the other bar is another task's."""
+    for number in range(100):
+        output.write(*["\router"] * has_outer_bar, "\n\n", f"\r{number}", "\x1b[A\x1b[A", after=0.02)
+    output.write("\r", "text", "\n", "\n")
+    assert output.lines[-2:] == ["text", ""]
+    assert len(output.lines) < 10
+    assert "\x1b" not in "".join(output.lines)
