@@ -1,5 +1,6 @@
 from contextlib import suppress
 from typing import Annotated
+from uuid import uuid4
 
 from fastapi import APIRouter, Header, HTTPException
 from pydantic import BaseModel, PositiveInt
@@ -19,11 +20,12 @@ class NewOrder(BaseModel):
 
 
 @router.post("", status_code=202)
-def create_order(new: NewOrder, session: SessionDep, idempotency_key: Annotated[str, Header()]) -> dict[str, int]:
+def create_order(new: NewOrder, session: SessionDep, idempotency_key: Annotated[str, Header()] = "") -> dict[str, int]:
+    key = idempotency_key or uuid4().hex
     with suppress(IntegrityError), session.begin():  # the key is unique, so a repeated request adds nothing
-        session.add(Order(key=idempotency_key, item=new.item, count=new.count))
+        session.add(Order(key=key, item=new.item, count=new.count))
     with session.begin():
-        order = session.scalars(select(Order).filter_by(key=idempotency_key)).one()
+        order = session.scalars(select(Order).filter_by(key=key)).one()
     if (order.item, order.count) != (new.item, new.count):
         raise HTTPException(422, "that key belongs to another order")
     write_invoice.enqueue(order.id)
