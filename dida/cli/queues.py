@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,11 +12,10 @@ from dida.cli.connection import asks, system
 from dida.cli.inputs import TakesNumbers, argument_text
 from dida.cli.output import as_table, emit, is_terminal, warn
 from dida.cli.runs import chain_of, with_run_options
-from dida.errors import BadRequest, DidaError
+from dida.errors import BadRequest
 from dida.protocols.wire.options import ScheduleOptions
 
 if TYPE_CHECKING:
-    from dida.client.admin.declared import Declared
     from dida.client.results import QueueInfo, ScheduleInfo
     from dida.client.sync import Client
 
@@ -191,39 +188,22 @@ def warn_of_missing(d: Client, operators: set[str]) -> None:
 @asks
 def run_schedule(name: str, yes: bool, url: str | None, form: str) -> None:
     """Start one run of a schedule now, even if it is paused, and print its id."""
-    declared = _declared_here()
+    from dida.client.admin.declared import compare_with_table
+
     with system(url) as d:
-        advice = ""
-        if declared and name in declared.schedules:
-            found = _find_schedule(d, name)
-            if found is None:
-                advice = f"there is no schedule {name} yet: run dida restart or dida deploy to apply its table"
-            elif warning := declared.unapplied_change(found):
-                warn(warning)
-                if not yes and all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr))):
-                    click.confirm("Run it as it was?", abort=True, err=True)
+        is_new, warning = compare_with_table(d, name)
+        if warning:
+            warn(warning)
+            if not yes and all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr))):
+                click.confirm("Run it as it was?", abort=True, err=True)
         try:
             run = d.run_schedule(name).id
         except BadRequest:
-            if advice:
-                raise BadRequest(advice) from None
+            if is_new:
+                advice = "run dida restart or dida deploy to apply its table"
+                raise BadRequest(f"there is no schedule {name} yet: {advice}") from None
             raise
     emit(form, {"name": name, "run": run}, lambda page: [run], [run])
-
-
-def _declared_here() -> Declared | None:
-    """Return the tables of the project around the working directory, or None if it has no valid dida.toml."""
-    from dida.client.admin.declared import Declared
-    from dida.machine.project.config import Project, config_around, load
-
-    with suppress(DidaError, OSError):
-        if config := config_around(Path.cwd()):
-            return Declared(load(config, Project), config)
-    return None
-
-
-def _find_schedule(d: Client, name: str) -> ScheduleInfo | None:
-    return next((each for each in d.schedules() if each.name == name), None)
 
 
 @schedule.command("list")

@@ -177,8 +177,8 @@ def init(folder: Path, celery: str | None = None) -> None:
         say(f"  {DJANGO_SETTING}")
         click.echo('With "outbox": "default" in OPTIONS and the app "dida.sql.django", tasks commit with your SQL.')
         click.echo('Before Django 6, also install django-tasks and add "django_tasks" to INSTALLED_APPS.')
-    if samples and "pytest.ini" not in files:
-        click.echo("\nAdd this to your pytest configuration, or dida.connect() in tests reaches your real records:")
+    if "pytest.ini" not in files:
+        click.echo("\nYour pytest configuration needs this, or dida.connect() in tests reaches your real records:")
         click.echo("  dida_connect = test")
         click.echo('In a TOML file, write the value in quotes: "test".')
     click.echo("\nNext:")

@@ -215,3 +215,8 @@ def test_a_pytest_configuration_is_neither_changed_nor_hidden(tmp_path, monkeypa
     monkeypatch.chdir(folder)
     assert "\n  dida_connect = test\n" in CliRunner().invoke(main, ["init", "."]).output
     assert not any("dida_connect" in (tmp_path / name).read_text() for name in files_in(tmp_path))
+
+
+def test_an_existing_project_is_told_the_setting_for_its_tests(tmp_path):
+    write(tmp_path, {"manage.py": MANAGE})
+    assert "dida_connect = test" in CliRunner().invoke(main, ["init", str(tmp_path)]).output

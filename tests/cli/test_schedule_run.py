@@ -88,3 +88,10 @@ def test_the_error_for_a_new_table_mentions_the_restart(d, monkeypatch):
     save("dry_run = true")
     result = run()
     assert result.exit_code != 0 and "dida restart" in result.stderr
+
+
+def test_it_warns_if_the_file_that_has_set_the_schedule_is_invalid_now(d):
+    save("dry_run = false").apply(d)
+    Path("dida.toml").write_text(TABLE.format("purge", "dry_run = tru"))
+    result = run()
+    assert result.exit_code == 0 and "keeps its old table" in result.stderr

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from dida.errors import BadRequest, DidaError, UserError
+from dida.errors import BadRequest, DidaError, UserError, plain
 from dida.functions.encoding import encode
-from dida.machine.project.config import CONFIG, Project, known_settings
+from dida.machine.project.config import CONFIG, Project, config_around, known_settings, load
 from dida.machine.project.reserved import reserved_queues
 from dida.protocols.wire import calendar
 from dida.protocols.wire.declarations import MAX_DECLARATION, Declaration
@@ -171,7 +171,7 @@ class Declared:
 
     def unapplied_change(self, schedule: ScheduleInfo) -> str:
         """Return a warning if this file has set the schedule, and now has another task or input for it."""
-        if schedule.name not in self.schedules or not self._has_set(schedule, is_deployment=True):
+        if schedule.name not in self.schedules or not self.has_set(schedule, is_deployment=True):
             return ""
         wanted = self.schedule(schedule.name)
         if list(wanted.operators) != schedule.operators:
@@ -186,7 +186,7 @@ class Declared:
             f" which keeps its old one until you run {command}"
         )
 
-    def _has_set(self, schedule: ScheduleInfo, is_deployment: bool) -> bool:
+    def has_set(self, schedule: ScheduleInfo, is_deployment: bool) -> bool:
         """Return True if this file has set the schedule last."""
         declarer = schedule.declared_by or ""
         # A build service deploys the same checkout from a new host each time.
@@ -217,7 +217,7 @@ class Declared:
         """Return the schedules that end because this file no longer declares them."""
         if not self._ends_schedules:
             return []
-        own = (each.name for each in client.schedules() if self._has_set(each, is_deployment))
+        own = (each.name for each in client.schedules() if self.has_set(each, is_deployment))
         return [name for name in own if name not in self.schedules]
 
     def doubts_about_queues(self, named: Collection[str]) -> list[str]:
@@ -244,6 +244,26 @@ class Declared:
             if each.declared_by and not each.declared_by.endswith(DEPLOYED)
             if each.name not in self.schedules and not application_of(each.declared_by)
         ]
+
+
+def compare_with_table(client: Client, name: str) -> tuple[bool, str]:
+    """Compare a schedule with its table in the project around the working directory.
+
+    Return whether only that table has the schedule, and a warning if a change to it has not been applied.
+    """
+    config = config_around(Path.cwd())
+    if config is None:
+        return False, ""
+    found = next((each for each in client.schedules() if each.name == name), None)
+    try:
+        declared = Declared(load(config, Project), config)
+    except DidaError as problem:
+        if found is not None and Declared(Project(), config).has_set(found, is_deployment=True):
+            return False, f"warning: schedule {name} keeps its old table, since the file is invalid: {plain(problem)}"
+        return False, ""
+    if found is None:
+        return name in declared.schedules, ""
+    return False, declared.unapplied_change(found)
 
 
 def missing_operators_warning(client: Client, operators: set[str]) -> str:
