@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from attrs import frozen
 
+from dida.storage.replication.base.timeouts import LEASE_TIMEOUTS
+
 
 @frozen(kw_only=True)
 class Config:
@@ -43,7 +45,7 @@ class Config:
     @property
     def lease(self) -> float:
         """Time after a member's last reply in which this node may answer without asking it again, in seconds."""
-        return 0.8 * self.ping_timeout
+        return LEASE_TIMEOUTS * self.ping_timeout
 
     @property
     def call_timeout(self) -> float:
