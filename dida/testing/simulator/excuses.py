@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
 from dida.protocols.wire.messages import Reply
+from dida.storage.replication.records.executed import ReplyCache
 from dida.storage.replication.records.store import Store, shown
 from dida.testing.simulator.state_fields import Excuse, Excuses, excuse_all
 
@@ -22,6 +24,16 @@ def _visible_versions(store: Store) -> dict[str, list[list[str]]]:
 def _without_empty_timestamps(replies: Mapping[int, Reply]) -> dict[int, Reply]:
     return {n: replace(reply, object={}) if reply.object == {"after": {}} else reply for n, reply in replies.items()}
 
+
+def _unexpired_sessions(cache: ReplyCache) -> dict[str, Any]:
+    return {name: session for name, session in cache._sessions.items() if name not in cache._expired}
+
+
+def _revived_sessions(cache: ReplyCache) -> list[Any]:
+    return [session for name, session in cache._sessions.items() if name in cache._expired]
+
+
+_LATE_UPDATE = "a checkpoint does not say who has ended a session, so a late update may leave its reply for a while"
 
 _OF_ANY_COPY = {
     "ReplicaState.context": Excuse("the replica that uses the state brings its own"),
@@ -58,6 +70,13 @@ OF_CHECKPOINTS: Excuses = {
     ),
     "Store.deleted_lately": Excuse("it may also name keys that are no longer deleted", _noted_tombstones),
     "Log._records": Excuse("an empty stream is like none", lambda log: {each.stream: each for each in log.dump()}),
+    "ReplyCache._sessions": Excuse(_LATE_UPDATE, _unexpired_sessions),
+    "ReplyCache.size": Excuse(
+        _LATE_UPDATE, lambda cache: cache.size - sum(len(each.answers) for each in _revived_sessions(cache))
+    ),
+    "ReplyCache.bytes": Excuse(
+        _LATE_UPDATE, lambda cache: cache.bytes - sum(each.bytes for each in _revived_sessions(cache))
+    ),
     "Recovered.copied": Excuse("it counts only beside a copy", lambda life: life.copied if life.copy else ""),
 }
 """How a start from a checkpoint may differ from the replay of the whole log."""

@@ -75,7 +75,7 @@ def plan_of(seed: int, given: Mapping[str, str] | None = None) -> Plan:
     is_rare = rare.random() < RARE_SHARE
     if plan.but(given).rare if "rare" in given else is_rare:
         plan = plan.with_rare_options(rare)
-    if not given:
+    if given.keys() <= {"starved"}:
         plan = plan.with_checkpoints_and_rewrites(Random(f"{seed} rewriters"))
     strands = not given and plan.forks and Random(f"{seed} strand").random() < STRANDED_SHARE
     if strands or plan.but(given).strand:
