@@ -71,7 +71,7 @@ def term(kind: str, value: str) -> int:
 
 
 def _terms(pairs: Iterable[tuple[str, str | None]], tags: Mapping[str, str]) -> list[int]:
-    tagged = (("tag", f"{name}={value}") for name, value in tags.items())
+    tagged = [("tag", f"{name}={value}") for name, value in tags.items()]
     return [term(kind, value) for kind, value in dict.fromkeys((*pairs, *tagged)) if value is not None]
 
 

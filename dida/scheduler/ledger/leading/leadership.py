@@ -440,8 +440,9 @@ def _fits(batch: Writes) -> bool:
     if len(batch) > MAX_KEYS:
         return False
     # A row has no control characters, so escaping at most doubles one of ASCII.
-    texts = sum((2 if text.isascii() else 4) * len(text) for text in batch.values() if text)
-    most = 6 * sum(map(len, batch)) + texts + 10 * len(batch) + 2
+    texts = list(filter(None, batch.values()))
+    bytes_per_character = 2 if all(map(str.isascii, texts)) else 4
+    most = 6 * sum(map(len, batch)) + bytes_per_character * sum(map(len, texts)) + 10 * len(batch) + 2
     return most <= MAX_BYTES or len(msgspec.json.encode(batch)) <= MAX_BYTES
 
 
