@@ -1,7 +1,7 @@
 """Chooses which of the runs that match its filter `dida cancel` stops.
 
-A workflow must see its own cancellation before that of a call, which it would take for an ordinary error. So its calls
-are left to it, unless it lacks a worker to stop them. The runs that clean up after others are spared.
+A workflow must see its own cancellation before that of a call, which it would mistake for an ordinary error. So a
+workflow cancels its own calls, unless it has no worker to do so. Runs that clean up after other runs are spared.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ Status = Mapping[str, Any]
 
 @define
 class CancellationPlan:
-    """What the command will do, which is all that `--dry-run` shows."""
+    """What `dida cancel` will do with each matching run. `--dry-run` only shows this plan."""
 
     runs: list[RunInfo] = Factory(list)
     """The runs to cancel."""
     spared: Counter[str] = Factory(Counter)
-    """The number of spared matches, by their purpose."""
+    """The number of matching runs that are not cancelled because they clean up after others, by their purpose."""
     continuing: set[str] = Factory(set)
-    """The outermost workflows that lose a call, and go on."""
+    """The ids of the outermost workflows that keep running although one of their calls is cancelled."""
     skipped: dict[str, list[str]] = Factory(dict)
-    """For each match that is left to a workflow, the runs above it, from the cancelled one down to its parent."""
+    """Maps each matching call that a workflow will cancel to its ancestors, from the cancelled one to its parent."""
 
     def stranded(self, calls: Iterable[str], status_of: Callable[[str], Status]) -> list[str]:
-        """Return the skipped `calls` below a workflow whose code has not seen its cancellation yet.
+        """Return the skipped `calls` to cancel directly, since a workflow above has not seen its cancellation yet.
 
-        The workflows in between come before each call, so that every one still sees its own cancellation first.
+        Each call is preceded by the workflows in between, so that every workflow still sees its own cancellation first.
         """
         runs = []
         for call in calls:
@@ -51,7 +51,7 @@ class CancellationPlan:
         return list(dict.fromkeys(runs))
 
     def warnings(self) -> list[str]:
-        """Return what the user may not expect."""
+        """Return warnings about spared runs, and about workflows that keep running without their calls."""
         lines = []
         if count := self.spared[EPILOGUE]:
             lines.append(
@@ -71,9 +71,10 @@ class CancellationPlan:
 def plan_cancellation(
     matches: Sequence[RunInfo], status_of: Callable[[str], Status], are_named: bool
 ) -> CancellationPlan:
-    """Decide about each match. `are_named` is True if the filter has a task or a key.
+    """Decide whether to cancel each matching run, spare it, or leave it to its workflow.
 
-    `status_of` is asked about the workflows that do not match. It returns an empty mapping for one that is gone.
+    `are_named` is True if the filter has a task or a key. `status_of` is called for the workflows that do not match,
+    and returns an empty mapping for one that is gone.
     """
     known: dict[str, Status] = {run.run: run for run in matches}
     matching = set(known)

@@ -1,4 +1,4 @@
-"""`dida check`."""
+"""`dida check`: looks for errors in a project, a script, an application file or an operator file."""
 
 from __future__ import annotations
 
@@ -70,6 +70,7 @@ def _check_project(file: Path) -> None:
         warn(f"warning: {file}: {warning}")
     if project.app:
         _check_bundle(project.app, file)
+
     folder = file.parent if project.app else _operators_of(project, file)
     if not (has_code := folder.is_dir()):
         if project.operators:
@@ -80,6 +81,7 @@ def _check_project(file: Path) -> None:
         for name, settings in declared.schedules.items()
     )
     found = _imported(folder, file.parent, inputs=inputs, config=file if project.app else None)
+
     for name, settings in declared.schedules.items():
         for operator in dict.fromkeys(settings["operators"]):
             if has_code and operator not in found.operators:
@@ -122,7 +124,7 @@ def _suggest_settings(project: Project, app: App, found: Manifest, file: Path) -
 
 
 def _check_bundle(app: App, config: Path) -> None:
-    """Select the files as `dida deploy` does. Nothing is installed.
+    """Check that `dida deploy` could select the project's files. Nothing is installed.
 
     A mistake in `requirements` is an error. Any other obstacle is a warning, because the project may never be deployed.
     """
@@ -187,7 +189,10 @@ def _imported(
     inputs: tuple[tuple[str, str, str], ...] = (),
     config: Path | None = None,
 ) -> Manifest:
-    """Return what the folder or its file has, and print the warnings. `config` is its `[app]`. Raises UserError."""
+    """Import a folder's code, or only its `file`, in a separate process, and return the manifest.
+
+    `config` is the `dida.toml` whose `[app]` describes the code. Prints the warnings of the import. Raises UserError.
+    """
     from dida.worker.runner.code.source import CodeSource, search_path
     from dida.worker.runner.process.inspection import Check, check_code
 

@@ -27,7 +27,8 @@ from dida.supervisor.node_options import ROLES, node_options, reserved_projects
 def check_nodes(project: Project, file: Path) -> None:
     """Raise UserError if a node's options are invalid or contradict each other.
 
-    Any other refusal is a warning, because a flag such as `--tls`, or another machine, may supply what is missing.
+    Any other reason why a node would not start is only a warning, because a flag such as `--tls`, or another machine,
+    may supply what is missing.
     """
     _check_tables(project, file, ROLES)
     for name, alone in reserved_projects(project, str(file)).items():

@@ -33,11 +33,14 @@ from dida.supervisor.settings import given_flags
 
 TOKEN = "DIDA_JOIN_TOKEN"  # noqa: S105 - the name of a variable
 LONGEST = 365 * 86_400
-"""The longest life of an invitation, in seconds."""
+"""The longest time for which an invitation can be valid, in seconds."""
 
 
 def _membership() -> MachineFolder:
-    """Return the membership of the project here, or else that of the user. Without either, the project's is empty."""
+    """Return the folder that records this machine's cluster membership: the project's, or else the user's.
+
+    If neither records one, return the project's empty folder.
+    """
     root = project_root(Path.cwd()) or Path.cwd()
     own = MachineFolder(StateFolder(root / FOLDER).membership)
     return own if own.read() is not None or _client_membership().read() is None else _client_membership()

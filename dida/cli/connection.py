@@ -1,4 +1,4 @@
-"""Where the system is that a command asks: an option, the environment, `dida up` in this folder, or a profile."""
+"""Connects a command to its system, which it finds by an option, the environment, a local `dida up`, or a profile."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT = "localhost:2000"
 IDENTIFY_TIMEOUT = 2.0
-"""Seconds for a node to say which project it belongs to."""
+"""How many seconds to wait for a node to report which project it belongs to."""
 
 with_url = click.option("--url", envvar="DIDA_URL", help="URL of any node of the system (default: that of dida up)")
 with_form = click.option("-o", "form", type=click.Choice(FORMS), default="table", help="output format")
@@ -44,12 +44,12 @@ def profile_path() -> Path:
 
 
 def asks(command: F) -> F:
-    """Give a command the options of all that ask a running system."""
+    """Add the options `--url` and `-o` to a command that queries a running system."""
     return with_url(with_form(command))
 
 
 def urls_of(given: str | None) -> list[str]:
-    """Return the URLs to ask, one after the other: the one that was given, or else those of the system nearby."""
+    """Return the URLs to try in sequence: the `given` one, or else those of the project's or the profile's system."""
     urls = [given] if given else []
     found = locate(urls, None, Path.cwd(), profile=PROFILE, url_variable=False, profile_in_any_project=True)
     if found.tls:
@@ -75,14 +75,20 @@ def _stopped(root: Path) -> Unavailable:
 
 
 def _announce_local(root: Path) -> None:
-    """Say that a command uses the local system. If that was killed, the command must not turn to the cluster."""
+    """Warn that the command uses the system of `dida up --local`.
+
+    Raises Unavailable if that system was killed, since the command must not fall back to the cluster.
+    """
     if running_pid(root / FOLDER) is None and not has_pcs(root / FOLDER):
         raise Unavailable(f"the local system of {root} was not stopped, but is not running: {RESTART_LOCAL}")
     warn("using the local system (dida up --local)")
 
 
 def _own_nodes_first(found: Location, root: Path) -> list[str]:
-    """Sort the URLs that a supervisor has recorded. Raises Unavailable if its system is gone."""
+    """Return the URLs that `dida up` has recorded, with those that answer for this project first.
+
+    Raises Unavailable if the system is gone.
+    """
     if running_pid(root / FOLDER) is not None:
         own = _identify(found.urls, found.owner, IDENTIFY_TIMEOUT / 4)  # a dead node's port may have been taken
     elif not (own := _identify(found.urls, str(root), stretched(IDENTIFY_TIMEOUT))):
@@ -91,9 +97,10 @@ def _own_nodes_first(found: Location, root: Path) -> list[str]:
 
 
 def _identify(urls: list[str], project: str, timeout: float, guessed: bool = False) -> list[str]:
-    """Return the nodes that reply and belong to `project`. Raises Unavailable if one belongs to another project.
+    """Return the URLs whose nodes reply and belong to `project`.
 
-    A `guessed` node is refused if it does not answer, and named on standard error if it has no project.
+    Raises Unavailable if a node belongs to another project. If the URLs are only `guessed`, a timeout raises it too,
+    and a node without a project causes a warning.
     """
     from dida.base.addresses import Address
     from dida.client.connections.sockets import Connections
@@ -122,7 +129,11 @@ def _identify(urls: list[str], project: str, timeout: float, guessed: bool = Fal
 
 
 def system(url: str | None, search: bool = True, **options: Any) -> Client:
-    """Connect to the system for one command. Without `search` it asks no node yet. `options`: those of `connect`."""
+    """Return a client of the running system, for one command.
+
+    Without `search`, no node is contacted to discover the others yet. `options` are keyword arguments of
+    `dida.connect`.
+    """
     from dida.client.sync import unconnected
     from dida.protocols.wire.messages import DEFAULT_DEADLINE
 

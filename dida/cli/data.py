@@ -1,4 +1,4 @@
-"""Commands for the data folders of storage nodes: backups, and what is in a folder."""
+"""Commands that back up, restore and inspect the data folders of storage nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dida.cli.output import say, warn
 from dida.errors import UserError
 
 SERVING_TIMEOUT = 2.5
-"""Seconds in which a node that serves shows that in its directory."""
+"""How many seconds to wait for a storage node to touch its `served` file, which shows that it is still serving."""
 _FOLDER = click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 
 
@@ -40,7 +40,7 @@ def backup(folder: Path, file: Path) -> None:
 
 
 def _not_serving(folder: Path) -> str:
-    """Return a warning unless the node goes on serving."""
+    """Return a warning if the folder's storage node has stopped serving, or else an empty string."""
     from dida.protocols.clock import monotonic, sleep
     from dida.storage.disk.folder import SERVED
 
@@ -106,7 +106,10 @@ def restore(file: Path, folder: Path, id: str | None, replica: int | None) -> No
 
 
 def _other_groups(shard: str, folder: Path) -> str:
-    """Name the groups of which there is no directory beside a restored one. `shard` is its own, such as `1 of 2`."""
+    """Return a note about the storage groups that have no directory beside the restored `folder`, if any.
+
+    `shard` is the restored group, such as `1 of 2`.
+    """
     from dida.storage.disk import archive
     from dida.storage.disk.folder import storage_folders
 
@@ -120,7 +123,10 @@ def _other_groups(shard: str, folder: Path) -> str:
 
 
 def _project_data(folder: Path) -> str | None:
-    """Return the data root of the project around `folder`, or else around the working directory, if it has one."""
+    """Return the data directory of the project around `folder`, or else around the working directory.
+
+    Return None if there is no readable project, or it has no data directory.
+    """
     from dida.machine.project.config import CLUSTER_DATA, Project, config_around, load
 
     if (config := config_around(folder)) is None:
@@ -134,7 +140,10 @@ def _project_data(folder: Path) -> str | None:
 
 
 def _next_step(folder: Path, expected: Path | None) -> str:
-    """Say how to start a restored node. `expected` is where `dida up` looks for it; None outside a project."""
+    """Return advice on how to start a restored node.
+
+    `expected` is where `dida up` looks for the node's folder, or None outside a project.
+    """
     from dida.storage.disk.folder import storage_folders
 
     if expected is None:

@@ -1,4 +1,4 @@
-"""`dida deploy`."""
+"""`dida deploy`: ships the project's code to the workers, lists the deployed versions, or rolls back."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _show_progress(worker: str, text: str) -> None:
 
 
 def _warn_if_part_of_app(folder: Path) -> None:
-    """A folder is deployed as it is, which matters unless the project's `[app]` merely names it."""
+    """Warn that deploying a subfolder ignores the project's `[app]`, unless `[app]` merely names that folder."""
     config, path = config_around(folder), folder.resolve()
     app = project_around(folder).app if config and config.parent in path.parents else None
     if app and replace(app, path=(), defaults="") != App(modules=(path.name,)):
@@ -92,7 +92,10 @@ def _warn_if_part_of_app(folder: Path) -> None:
 
 
 def _code_in(folder: Path) -> Path:
-    """Return a project's operators directory, so that its data and keys are not shipped; any other folder as it is."""
+    """Return the directory to deploy: usually `folder` itself.
+
+    For a project without `[app]`, it is the operators directory, if any, so that data and keys are not shipped.
+    """
 
     if not os.path.isfile(folder / CONFIG) or project_around(folder).app:
         return folder

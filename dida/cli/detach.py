@@ -23,9 +23,9 @@ from dida.machine.project.files import StateFolder
 from dida.protocols.clock import sleep
 
 IN_BACKGROUND = "_DIDA_IN_BACKGROUND"
-"""The environment variable that marks the new process."""
+"""The environment variable that tells the new process that it is the background one."""
 SWITCHED = b"\0\n"
-"""The last line of the new process before its output goes to the log."""
+"""The marker line that the background process prints just before it redirects its output to the log."""
 
 
 def up_arguments(flags: Mapping[str, Any], script: Path | None) -> list[str]:
@@ -41,7 +41,10 @@ def up_arguments(flags: Mapping[str, Any], script: Path | None) -> list[str]:
 
 
 def continue_in_background(flags: Mapping[str, Any], script: Path | None, browser: bool) -> None:
-    """Return only in the background process. The command itself exits when that is ready or has failed."""
+    """Start `dida up` again as a background process, and return only in that process.
+
+    The foreground command exits once the system is ready or has failed to start.
+    """
     if os.environ.pop(IN_BACKGROUND, ""):
         return
     words = ["up", "--detach", *["--open"] * browser, *up_arguments(flags, script)]
@@ -62,7 +65,10 @@ def continue_in_background(flags: Mapping[str, Any], script: Path | None, browse
 
 
 def switch_to_log(folder: Path) -> None:
-    """Release the command's standard streams. The background process calls this once it holds that `.dida`."""
+    """Redirect the background process's output to its log, and release the command's standard streams.
+
+    Call it once the process has locked the `.dida` directory `folder`.
+    """
     sys.stdout.flush()
     with open(StateFolder(folder).up_log, "wb", opener=private) as log, open(os.devnull, "rb") as nothing:
         os.write(1, SWITCHED)
@@ -72,7 +78,7 @@ def switch_to_log(folder: Path) -> None:
 
 
 def _await_switch(child: subprocess.Popen[bytes]) -> bool:
-    """Pass on the child's output until it goes to the log. Return False if the child ends before that."""
+    """Print the child process's output until it switches to the log. Return False if it exits before that."""
     assert child.stdout is not None
     try:
         with child.stdout as output:
@@ -105,6 +111,6 @@ def _exit_with(status: int) -> NoReturn:
 
 
 def _pass_on(line: str) -> None:
-    """Print a line of the process in the background, with the advice that holds for a detached system."""
+    """Print a log line of the background process, with its advice reworded for a detached system."""
     line = line.replace("Next, in another terminal in this folder:", "Next:")
     click.echo(re.sub("^Ctrl-C stops ", "dida down stops ", line), err=line.startswith("dida: "))

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 QUERY_TIMEOUT = 3.0
-"""Seconds for the scheduler to list its runs."""
+"""How many seconds the scheduler gets to list its runs. `--wait` may allow more."""
 MAX_LISTED = 20
-"""Interrupted runs that are named; the rest are counted."""
+"""The maximum number of interrupted runs that are listed. The rest are only counted."""
 MAX_COUNTED = 10_000
 
 
@@ -53,6 +53,7 @@ def down(wait: float | None) -> None:
         raise no_system_error()
     if pid:
         _refuse_other_account(pid)
+
     state = None
     drain_until = inf if wait is None else monotonic() + wait
     try:
@@ -70,6 +71,7 @@ def down(wait: float | None) -> None:
             raise Unavailable(f"cannot wait for runs ({plain(problem)}): leave out --wait to stop anyway") from None
         if state is not None:
             warn(f"cannot tell which runs are interrupted: {plain(problem)}")
+
     stop_system(folder, CONSOLE, drain_until)
     click.echo("stopped")
     if state is not None and state.memory_only:
@@ -90,7 +92,7 @@ def _refuse_other_account(pid: int) -> None:
 
 
 def _wait_for_runs(seconds: float) -> list[RunInfo]:
-    """Wait until no run is active, or the time is up; return the unfinished ones."""
+    """Wait up to `seconds` for the system to become idle, and return the runs that are still unfinished."""
     give_up = monotonic() + seconds
     with system(None, deadline=max(stretched(QUERY_TIMEOUT), min(seconds, stretched(30.0)))) as client:
         if seconds and _is_busy(client):
@@ -107,7 +109,10 @@ def _wait_for_runs(seconds: float) -> list[RunInfo]:
 
 
 def _unrepeatable(client: Client) -> set[str]:
-    """Return the runs that are not interrupted, because their workers wait for them."""
+    """Return the ids of the active runs that cannot be repeated.
+
+    They are not interrupted, because their workers wait for them before they stop.
+    """
     from dida.protocols.wire.durable import ListTasks
 
     with suppress(DidaError):  # an earlier release has none
@@ -125,7 +130,7 @@ def _unfinished(client: Client, phase: Phase | None = None) -> Iterator[RunInfo]
 
 
 def _is_busy(client: Client) -> bool:
-    """Return False if all unfinished runs wait for a time, a signal, `dida retry` or a paused queue."""
+    """Return True unless every unfinished run waits for a time, a signal, `dida retry` or a paused queue."""
     for _ in range(3):  # between two steps, a flow looks idle for a moment
         runs = client.runs(state="running", limit=200).runs
         if not runs:

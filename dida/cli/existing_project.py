@@ -1,4 +1,4 @@
-"""Works out the `[app]` of an existing project for `dida init`. It reads files, and imports nothing."""
+"""Infers the `[app]` settings of an existing project for `dida init`, by reading its files without importing them."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def sample_app(folder: Path) -> App:
 
 
 def app_of(folder: Path, celery: str = "") -> App:
-    """Return the settings that fit an existing project. `celery` names its application, which is otherwise sought.
+    """Return the `[app]` settings that fit an existing project.
 
-    Raises UserError and OSError.
+    `celery` names its Celery application, which is otherwise searched for. Raises UserError and OSError.
     """
     app = app_by_manage_script(folder, celery)
     if app.django and app.celery and not _env_file_names_settings(folder):  # the worker may have settings of its own
@@ -63,7 +63,10 @@ def app_of(folder: Path, celery: str = "") -> App:
 
 
 def app_by_manage_script(folder: Path, celery: str = "") -> App:
-    """Do the same with the Django settings of `manage.py`, which releases up to 0.9 always chose."""
+    """Return the `[app]` settings of an existing project, with the Django settings that `manage.py` uses.
+
+    Releases up to 0.9 always chose those, even if the Celery application names others.
+    """
     env_file = ".env" if (folder / ".env").is_file() else ""
     default = _default_root(folder)
     inner = (each for each in sorted(folder.glob("*/manage.py")) if _is_source(each.parent))
@@ -115,7 +118,7 @@ def _is_in_source(folder: Path, pattern: re.Pattern[bytes]) -> bool:
 
 
 def warn_of_foreign_settings(folder: Path, app: App) -> None:
-    """Warn if DJANGO_SETTINGS_MODULE names nothing that the project can import, or manage.py has other settings."""
+    """Warn if DJANGO_SETTINGS_MODULE is not importable here, or the chosen settings differ from manage.py's."""
     value = os.environ.get("DJANGO_SETTINGS_MODULE", "")
     if app.django and (usual := app_by_manage_script(folder, app.celery).django) != app.django:
         warn(f"note: the workers get {app.django}, as Celery's do, although manage.py uses {usual}: check {CONFIG}")
@@ -138,7 +141,10 @@ def _has_exported_settings(folder: Path, *roots: str) -> bool:
 
 
 def _celery_in(roots: list[Path], depth: float = inf) -> str:
-    """Return the likeliest Celery application within so many levels of packages as MODULE:NAME, if there is one."""
+    """Return the likeliest Celery application as MODULE:NAME, or an empty string.
+
+    The search goes `depth` levels of packages below the `roots`.
+    """
     modules = [each for root in roots for each in _modules_in(root, depth=depth)]
     for module, path in sorted(modules, key=lambda each: ("celery" not in each[1].stem, each[0].count("."))):
         name = _celery_variable(path)
@@ -189,7 +195,7 @@ def _settings_in(manage: Path) -> str:
 
 
 def _settings_of_celery(celery: str, roots: list[Path]) -> str:
-    """Return the project's settings module that the module of a Celery application names, if there is no doubt."""
+    """Return the Django settings module that a Celery application's file names, or "" if that is unclear."""
     files = {module: path for root in reversed(roots) for module, path in _modules_in(root)}
     name = celery.partition(":")[0]
     for module in (name, f"{name}.celery", name.rpartition(".")[0]):  # the forms of celery -A
@@ -207,7 +213,10 @@ def _env_file_names_settings(folder: Path) -> bool:
 
 
 def _task_modules(folder: Path, root: Path, must_find: bool) -> tuple[str, ...]:
-    """Return the modules that have operators or are named for them; if it `must_find` some, else the packages."""
+    """Return the modules that define operators, or are named `tasks` or `operators`.
+
+    If there are none and `must_find` is set, fall back to the project's top-level packages, or else to `tasks`.
+    """
     modules = dict(_modules_in(root))
     found = set()
     for name, path in modules.items():
@@ -241,7 +250,7 @@ def _modules_in(directory: Path, package: tuple[str, ...] = (), depth: float = i
 
 
 def _is_source(path: Path) -> bool:
-    """Return False for what lies beside the application at the top of a project."""
+    """Return False for a top-level file or directory that is not application code, such as `docs` or `build`."""
     return is_imported(path.stem) and path.stem not in (*_NOT_THE_APPLICATION, "__init__")
 
 

@@ -1,4 +1,4 @@
-"""Options that filter by one value, and warn when they are given several."""
+"""Command-line filter options that accept one value, and warn when they are repeated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What users pass to commands: arguments that begin with a minus sign, and files of bounded size."""
+"""Parses the input of commands: arguments that begin with a minus sign, durations, and files of bounded size."""
 
 from __future__ import annotations
 
@@ -18,12 +18,15 @@ MAX_INPUT = 2**28
 
 
 class TakesNumbers(click.Command):
-    """A command whose arguments may be negative numbers, which click would take for options."""
+    """A command whose arguments may be negative numbers, which click would mistake for options."""
 
     argument = re.compile(r"-\.?\d")
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Hide such arguments from the parser behind a NUL, which no real argument can contain."""
+        """Parse the command line, hiding arguments that look like options behind a NUL prefix meanwhile.
+
+        No real argument can contain a NUL.
+        """
         valued = {
             name for each in self.params if isinstance(each, click.Option) and not each.is_flag for name in each.opts
         }
@@ -82,5 +85,5 @@ def argument_text(word: str) -> str:
 
 
 def input_name(file: str) -> str:
-    """Return what messages call the file."""
+    """Return the name of an input file for messages: `-` becomes "standard input"."""
     return "standard input" if file == "-" else file

@@ -1,4 +1,4 @@
-"""Join tokens as people paste them."""
+"""Cleans up pasted tokens for joining a cluster, and hides tokens in error messages."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ _TOKEN = re.compile(r"dida(?:[12]|-secret)\.[\w-]{24,}(?:(?:\\+[nr]|\\+x0[ad]|\n
 
 
 def cleaned(text: str) -> str:
-    """Return a token without the quotes and line breaks that a mail or a file of variables has added."""
+    """Return a token without the quotes and line breaks that an email or an env file has added."""
     return _DEBRIS.sub("", text)
 
 
 def hidden(message: str) -> str:
-    """Return an error message without any token, which it may quote if one was given in the wrong place."""
+    """Return an error message with each token replaced by `TOKEN`.
+
+    A message may quote a token that was passed as the wrong argument.
+    """
     return _TOKEN.sub("TOKEN", message)

@@ -1,4 +1,4 @@
-"""Commands that watch runs while they are under way, talk to them and upgrade them."""
+"""Commands that follow the logs and output of running runs, send requests to flows, and upgrade flows."""
 
 from __future__ import annotations
 

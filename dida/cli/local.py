@@ -93,6 +93,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         warn_of_missing_config(project)
     check_data_root(project.data)
     check_blob_store(project, MachineFolder(files.membership))
+
     member = None
     if project.tls:
         _require_tls(may_be_laptop=machine is None and project.cluster is not None)
@@ -104,21 +105,25 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         raise UserError("the nodes of a script are not restarted and form no cluster: start them without SCRIPT")
     if script is None and not in_cluster:
         project = with_default_membership(project)
+
     terminal = Terminal(CONSOLE)
     shows_work = not (quiet or detach or script) and None not in (sys.stdout, sys.stderr)
     options = options_of(project, folder.parent, in_cluster, member.listen if member else "", "local" in flags)
     running = Supervisor(folder, project, flags, options, terminal, terminal if shows_work else None)
+
     own_data = Path(project.data) if project.data and not in_cluster else None
     factor = replication_factor(project)
     is_clean = stopped_cleanly(folder)
     if own_data and not is_clean:  # a refusal must leave the evidence for the next attempt
         shrinking.check(own_data, project.storage_nodes, factor, is_clean)
+
     lock = claim(folder)
     if "local" not in flags:  # a local start may yet be refused, which must not turn clients to the cluster
         files.local_system.unlink(missing_ok=True)
     end_leftovers(files.logs)
     if machine is not None:
         refuse_copy(machine, MachineFolder(files.membership))
+
     if script is not None and not script.is_file():  # a pipe can be read only once
         with open(files.script, "wb", opener=open_file) as copy:
             copy.write(read_input(str(script), MAX_SIZE))
@@ -133,6 +138,7 @@ def up(script: Path | None, browser: bool, detach: bool, quiet: bool = False, **
         click.get_current_context().with_resource(kept_apart(folder, project, layout, CONSOLE))
     if own_data:
         shrinking.shrink(own_data, project.storage_nodes, factor, is_clean, lambda text: report(f"data     {text}"))
+
     if detach:
         switch_to_log(folder)
     print(os.getpid(), file=lock, flush=True)  # for dida down

@@ -1,7 +1,7 @@
-"""`dida`: the command and its groups.
+"""The entry point of the `dida` command, which loads its subcommands on demand.
 
-Exit status: 0 done, 1 the run failed or there is no such thing, 2 a mistake in the command, 3 nobody could serve,
-4 still going on, 5 refused, 130 interrupted (`dida.errors.STATUS`).
+Exit status: 0 done, 1 the run failed or there is no such thing, 2 a mistake in the command, 3 no node could serve the
+request, 4 the run is still going on, 5 refused, 130 interrupted (`dida.errors.STATUS`).
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ COMMANDS = {
     "protect": ("secrets", "ca", "shell"),
     "tokens": ("token",),
 }
-"""By module of `dida.cli`: a command imports its own alone, as a short one ends before the others were imported."""
+"""Maps each module of `dida.cli` to the commands that it defines.
+
+A command imports only its own module, since importing them all would take longer than a short command runs.
+"""
 FORMER_NAMES = ("operators",)
 """The commands that still work, but that help and completion list under a newer name."""
 LONG_RUNNING = ("up", "join", "server", "worker")
@@ -74,7 +77,7 @@ def _summary(command: click.Command) -> str:
 
 
 class _Main(click.Group):
-    """The command, whose mistakes are one line each."""
+    """The top-level click group, which imports commands lazily and prints errors without tracebacks."""
 
     def list_commands(self, context: click.Context) -> list[str]:
         """Return the names of all commands, in the order of the help text."""
@@ -122,7 +125,7 @@ class _Main(click.Group):
                 formatter.write_dl(rows)
 
     def main(self, *arguments: Any, **named: Any) -> NoReturn:
-        """Run the command of this process, and end with its status."""
+        """Run the command, print any error as a short message, and exit with the matching status."""
         status = 0
         for stream in (sys.stdout, sys.stderr):
             if WINDOWS and isinstance(stream, TextIOWrapper):  # a pipe's default code page lacks most characters

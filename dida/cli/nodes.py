@@ -1,4 +1,4 @@
-"""Commands on the nodes of a running system."""
+"""Commands that show or drain the nodes of a running system: `status`, `top`, `workers`, `tasks` and `drain`."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from dida.console.style import Page
 
 REFRESH = 1.0
-"""Seconds between two looks of `top`."""
+"""Seconds between two refreshes of `dida top`."""
 PID_TIMEOUT = 1.0
-"""Seconds for a worker to tell its pid."""
+"""How many seconds to wait for a worker's status, which has its pid."""
 MAX_SILENT = 3
-"""The number of workers that may fail to tell it before the others are not asked either."""
+"""How many workers may fail to report their status before `dida workers` stops asking the others."""
 DRAIN = 130.0
-"""Seconds for the reply to `drain`: a worker gives its steps 120 (`dida.protocols.wire.runs`)."""
+"""How many seconds to wait for the reply to `drain`. A worker gives its steps 120 (`dida.protocols.wire.runs`)."""
 
 
 def _table(nodes: Sequence[dict[str, Any]], page: Page, verbose: bool = True) -> list[str]:
@@ -60,7 +60,10 @@ def _releases(nodes: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _ledger_format(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Describe the ledger's format as the leader reports it. A standby stands in for a leader that is too old."""
+    """Return a line about the format version of the ledger, which stores the durable runs.
+
+    It uses the leading scheduler's report, or a standby's if the leader is too old to make one.
+    """
     reports = [node for node in nodes if node.get("format_in_use")]
     if not reports:
         return []
@@ -161,7 +164,7 @@ def _statuses(d: Client, workers: Sequence[Mapping[str, Any]]) -> dict[str, Mapp
 
 
 def _worker_table(rows: list[list[str]], page: Page) -> list[str]:
-    """Leave out the least useful columns if the terminal would otherwise cut off the last ones."""
+    """Render the table of workers, without its least useful columns if the terminal is too narrow."""
     from dida.console.tables import table
 
     for spare in ("ever", "url"):

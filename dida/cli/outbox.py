@@ -1,4 +1,7 @@
-"""`dida outbox`. It asks the scheduler, so it needs neither the application nor access to its database."""
+"""`dida outbox`: shows and repairs the SQL outboxes, the tables from which committed tasks are sent.
+
+It asks the scheduler, so it needs neither the application nor access to its database.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
     from dida.console.style import Page
 
 CHANGE_TIMEOUT = 60.0
-"""The seconds for a change, which may affect a week's rows."""
+"""The deadline of `drop`, `resend` and `adopt`, in seconds. They may affect a week's rows."""
 WEEK = 7 * 86_400
 
 

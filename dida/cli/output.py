@@ -1,4 +1,4 @@
-"""What commands print: text for people, JSON for programs, one object a line, or the bare value."""
+"""Prints the output of commands: as text for people, as JSON, as one JSON object per line, or as bare values."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def is_terminal(stream: TextIO | None) -> bool:
 
 
 def page() -> Page:
-    """Return how wide the standard output is, and whether it has colours; a pipe has neither width nor colours."""
+    """Return the width and colour style of standard output. A pipe has neither a width nor colours."""
     from shutil import get_terminal_size  # a command that only prints its help, or a value, needs none of these
 
     from dida.console.style import Page, Style
@@ -48,7 +48,7 @@ def warn(text: str, prefix: str = "dida: ") -> None:
 
 
 def report(text: str, error: bool = False) -> None:
-    """Print a line of `dida up`, which must go on when its terminal is gone or its disk is full."""
+    """Print a line of `dida up`, ignoring write errors so that it survives a lost terminal or a full disk."""
     with suppress(OSError):
         warn(text) if error else say(text)
 
@@ -74,9 +74,10 @@ CONSOLE = ConsoleReporter()
 def emit(
     form: str, found: Any, lines: Callable[[Page], Iterable[str]], values: Sequence[str] = (), rows: str = ""
 ) -> None:
-    """Print `found` (dicts, lists and what is in them) as JSON, or `lines` for people, or only `values`.
+    """Print a command's result in the output format `form`.
 
-    `rows` is the member of `found` that has a list: of that, `ndjson` prints one object a line.
+    `json` prints `found`, `table` prints the result of `lines`, and `value` prints `values`. `ndjson` prints one object
+    per line from the list `found[rows]`, or `found` itself without `rows`.
     """
     from dida.protocols.wire.grammar import encode_object, unstructure
 
@@ -95,7 +96,10 @@ def displayed(value: str) -> str:
 
 
 def as_table(rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> Callable[[Page], list[str]]:
-    """Return the `lines` of a table for `emit`. The first row is the head; `right` are the columns of numbers."""
+    """Return a function that renders a table, to pass to `emit` as `lines`.
+
+    The first row is the header. `right` has the indexes of the right-aligned columns.
+    """
     from dida.console.tables import table
 
     return lambda page: table(rows, page.width, page.paint, right=right)

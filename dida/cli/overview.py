@@ -1,6 +1,7 @@
-"""The lines after the verdict of `dida status`: the tasks, the workers' free slots and the last backup.
+"""Builds the summary lines of `dida status`: the tasks, the workers' free slots and the last backup.
 
-The status matters most when the system is unwell, so each question is asked once and briefly, and none can fail it.
+The status matters most when the system is unhealthy, so each request is sent once with a short timeout, and its failure
+does not fail the command.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ if TYPE_CHECKING:
 Members = Mapping[str, Any]
 
 TIMEOUT = 2.0
-"""Seconds for each reply. A scheduler itself waits 1.5 for its workers' slots."""
+"""How many seconds to wait for each reply. A scheduler itself waits 1.5 for its workers to report their slots."""
 FAILURE_HOURS = 24
 
 
 def overview(d: Client, nodes: Sequence[Members]) -> dict[str, str]:
-    """Return the text of each line by its label. A system gets no line about a part that it does not have."""
+    """Return the summary lines by their labels, omitting those about parts that the system does not have."""
     lines = _work(d, nodes)
     if machines := [node for node in nodes if node["role"] == "pcs" and "pid" in node]:
         lines["backup"] = _backup(machines)
@@ -106,7 +107,11 @@ def _free_slots(workers: Sequence[Members], with_slots: bool = True) -> str:
 
 
 def _backup(machines: Sequence[Members]) -> str:
-    """No node reports the time of the last backup, but each server's supervisor keeps it in the project."""
+    """Return the summary line about scheduled backups.
+
+    No node reports the time of the last backup, so it is read from the project directory, where a server's supervisor
+    records it.
+    """
     scheduled = [node for node in machines if "backup_to" in node]
     if not scheduled:
         return "none scheduled"
@@ -118,7 +123,10 @@ def _backup(machines: Sequence[Members]) -> str:
 
 
 def _recorded_backup(project: Path, to: str) -> str:
-    """Return an empty text unless that project is running on this machine."""
+    """Describe a project's last backup to the destination `to`, as recorded in its directory.
+
+    Return an empty string unless the project is running on this machine and backs up there.
+    """
     folder = StateFolder.of_project(project).path
     if running_pid(folder) is None:
         return ""

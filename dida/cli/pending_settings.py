@@ -1,6 +1,6 @@
-"""The notes of `dida status` about settings that only the next start applies.
+"""The notes of `dida status` about settings that take effect only at the system's next start.
 
-The command reads `dida.toml` itself, because the running system may be of a release that knows no such default.
+The command reads `dida.toml` itself, because the running system may be of an older release with other defaults.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PENDING = (
 
 
 def pending_notes(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the notes if these nodes belong to a `dida up` on this machine."""
+    """Return notes about settings that await a restart, if the nodes belong to a `dida up` on this machine."""
     for root in {node["project"] for node in nodes if node.get("project")}:
         with suppress(OSError, DidaError):  # the project may belong to another user, or be half edited
             if notes := list(_notes_of_project(Path(root), nodes)):

@@ -1,4 +1,4 @@
-"""Commands that say who may do what: `ca` and `secrets`; and `shell`, a line to a node as telnet is on loopback."""
+"""The commands `ca` and `secrets`, which create credentials, and `shell`, a telnet-like connection to a node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dida.protocols.security.variables import SECRETS_FILE
 FOLDER = Path("tls")
 KINDS = ("storage", "worker", "scheduler", "http", "pcs", "puppetmaster", "admin", "runner", "viewer")
 WARN = timedelta(days=30)
-"""Time before its end from which a certificate is marked."""
+"""How long before its expiry a certificate is flagged by `dida ca show`, and renewed by default."""
 
 
 folder = click.option(

@@ -16,7 +16,7 @@ PYTEST_INI = """# While this file exists, pytest ignores its settings in pyproje
 dida_connect = test
 """
 _OWN_FILES = ("pytest.toml", ".pytest.toml", "pytest.ini", ".pytest.ini")
-"""These count even if they are empty."""
+"""The names of pytest's own configuration files, which it uses even if they are empty."""
 _SHARED_FILES = ("pyproject.toml", "tox.ini", "setup.cfg")
 
 

@@ -77,7 +77,10 @@ def _schedule_rows(schedules: Sequence[ScheduleInfo]) -> list[list[str]]:
 
 
 def _add_actions(group: click.Group, **summaries: str) -> None:
-    """Add commands that take a name and call the client's method `ACTION_GROUP`."""
+    """Add a subcommand to `group` for each keyword, whose value is its help text.
+
+    Each takes a name and calls the client's method `ACTION_GROUP`, such as `pause_queue`.
+    """
 
     def act(name: str, url: str | None, form: str) -> None:
         action = click.get_current_context().command.name

@@ -1,4 +1,4 @@
-"""Commands on records."""
+"""Commands that read, write, list and watch the storage's key-value records."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _written(form: str, key: str, version: Version, value: str | None) -> None:
 
 
 def _swapped(d: Client, form: str, key: str, version: Version | None, value: str | None, expected: str) -> None:
-    """Report a conditional update. If it was refused, say what is there instead, and end with status 1."""
+    """Print the result of a conditional update. If it was refused, fail with the current value and status 1."""
     if version is not None:
         _written(form, key, version, value)
         return

@@ -87,7 +87,10 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
             return []
 
     def can_be_retried(run: RunInfo) -> bool:
-        """A flow's call is retried through its flow, unless it is parked or a compensation."""
+        """Return True if a run can be retried by itself.
+
+        An archived run cannot. A flow's call is retried through its flow, unless it is parked or a failed compensation.
+        """
         if run.archived:
             archived.append(run.run)
             return False
@@ -101,7 +104,7 @@ def _matching(d: Client, filters: dict[str, Any], limit: int | None) -> list[Run
 
 
 def _is_accepted(d: Client, run: str, fresh: bool, continue_: bool) -> bool:
-    """Return True if a retry would be accepted. If not, say why."""
+    """Return True if a retry of the run would be accepted. Otherwise print the reason."""
     try:
         d.find(run).check_retry(fresh, continue_=continue_)
     except (BadRequest, NoSuchRun) as problem:

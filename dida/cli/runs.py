@@ -1,4 +1,4 @@
-"""Commands that start runs, list them, show them and end them."""
+"""Commands that start, list, show, signal and delete runs."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 FAILED = 1
 """Exit status when a run has failed."""
 STARTING = 10.0
-"""Longest time for a run to be accepted, in seconds."""
+"""How many seconds `dida run` waits at most for its run to be accepted."""
 WAIT_INTERVAL = 30.0
 """Seconds between checks that a scheduler still replies, while `run` waits without a time-out."""
 MAX_SHOWN = 20
-"""Failed runs that `map` shows; the others are counted."""
+"""The maximum number of failed runs that `dida map` lists. The rest are only counted."""
 RECENT = 3600.0
 """Age in seconds above which a run is shown with the time of its submission."""
 INPUT_FIRST = "the input comes first ('' for none), then the operators"
@@ -85,8 +85,10 @@ def _flag(name: str, option: Option, hidden: bool) -> Callable[[Any], Any]:
 
 
 def with_run_options(scope: type, hidden: tuple[str, ...] = ()) -> Callable[[F], F]:
-    """Return a decorator that gives a command the flags of a class of `dida.protocols.wire.options`. Its help omits
-    `hidden`."""
+    """Return a decorator that adds a flag to a command for each run option in `scope`.
+
+    `scope` is a class of `dida.protocols.wire.options`. The options in `hidden` are left out of the help.
+    """
     flags = [_flag(name, option, name in hidden) for name, option in sent(scope).items() if option.flag is not None]
     return _options(*flags)
 
@@ -138,7 +140,7 @@ def chain_of(operators: Sequence[str], app: str | None) -> tuple[Sequence[str], 
 
 
 def _warn_of_plain_run(options: Mapping[str, Any]) -> None:
-    """Name the options of a plain run that would have made it durable, had they not been zero or empty."""
+    """Warn about each option that would have made the run durable if it had not been zero or empty."""
     for name, option in sent(RunOptions).items():
         value = options.get(name)
         if name == "durable" or not option.durable or value is None:
@@ -250,7 +252,7 @@ def _is_swapped(d: Client, first: str, last: str) -> bool:
 
 
 def wait_for(run: Run, timeout: float | None) -> Outcome:
-    """Return a run's outcome. If the wait ends early, say how to find the run again."""
+    """Wait for a run and return its outcome. After a timeout, an outage or Ctrl-C, say how to find it again."""
     try:
         return _wait(run) if timeout is None else run.outcome(timeout)
     except DidaError as problem:
@@ -263,7 +265,7 @@ def wait_for(run: Run, timeout: float | None) -> Outcome:
 
 
 def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
-    """Print a run's id, or wait and print its output. Exit if it fails or is parked."""
+    """Wait for a run and print its output, or with `detach` only its id. Exit if it fails or is parked."""
     if detach:
         emit(form, {"run": run.id}, lambda page: [run.id], [run.id])
         return
@@ -279,7 +281,7 @@ def follow(run: Run, detach: bool, timeout: float | None, form: str) -> None:
 
 
 def _wait(run: Run) -> Outcome:
-    """Wait as long as the run takes, unless two checks in a row find no scheduler."""
+    """Wait for a run's outcome without a time limit, but give up if two checks in a row find no scheduler."""
     missed = 0
     while True:
         try:
@@ -330,6 +332,7 @@ def map_(
     chain, application = chain_of(operators, app)
     lines = parse_inputs(read_input(inputs, MAX_INPUT), input_name(inputs))
     _shrink_threads()
+
     failed: list[tuple[int, str, str]] = []
     begun, number = monotonic(), 0
     options["durable"] |= detach
@@ -361,6 +364,7 @@ def map_(
         except KeyboardInterrupt:
             click.echo("\nstarted runs continue: dida runs lists them, dida cancel stops them", err=True, nl=False)
             raise
+
     took = monotonic() - begun
     summary = f"{counted(len(lines), 'run')}, {len(lines) - len(failed)} done, {len(failed) or 'none'} failed"
     click.echo(f"{summary}, {took:.1f} s, {len(lines) / max(took, 0.001):.0f}/s", err=True)
@@ -404,7 +408,10 @@ def _print_ids(lines: Sequence[tuple[int, str]], queued: Iterator[Run | Outcome]
 
 
 def _shrink_threads() -> None:
-    """Fit many threads under `ulimit -v`: by default each reserves an 8 MiB stack and, in glibc, a 64 MiB arena."""
+    """Reduce the memory that each thread reserves, if `ulimit -v` limits the address space.
+
+    By default each reserves an 8 MiB stack and, in glibc, a 64 MiB arena.
+    """
     if WINDOWS:
         return
     import resource
@@ -419,7 +426,7 @@ def _shrink_threads() -> None:
 
 
 def _with_progress(outcomes: Iterator[Outcome], size: int) -> Iterator[Outcome]:
-    """Yield the outcomes, with a progress bar below what is printed of them if a person would see it."""
+    """Yield the outcomes, and show a progress bar below the output if standard error is a terminal."""
     if not is_terminal(sys.stderr):
         yield from outcomes
         return
@@ -558,9 +565,9 @@ def show(run: str | None, key: str | None, wait: float, stack: bool, url: str | 
 
 
 def run_named(d: Client, name: str) -> str:
-    """Return the id of the newest run that has this number or task id, or else the name itself.
+    """Return the id of the newest run whose number (such as `r1`) or task id is `name`, or else `name` itself.
 
-    The search for a task id is for schedulers of release 0.6, which do not take one in place of a run's id.
+    The search for a task id is for schedulers of release 0.6, which do not accept one in place of a run's id.
     """
     from dida.protocols.wire.run_ids import is_run_id
     from dida.protocols.wire.runs import TASK_ID
@@ -575,7 +582,10 @@ def run_named(d: Client, name: str) -> str:
 
 
 def _newest_numbered(d: Client, number: str) -> str:
-    """If several runs have that number, say so on standard error, and return the id of the one that it means."""
+    """Resolve a run number such as `r1` to the newest run's id if several runs have it, and print a note.
+
+    Otherwise return the number unchanged.
+    """
     from dida.client.lowlevel import ask_leader
     from dida.protocols.wire.records import short_id
     from dida.protocols.wire.runs import Result
@@ -595,7 +605,7 @@ def _newest_numbered(d: Client, number: str) -> str:
 
 
 def whole_id(d: Client, run: str) -> str:
-    """Return the whole id of a run: `r1` is the newest one that begins so, and people shall see which."""
+    """Expand a short id such as `r1` to the full id of the newest matching run, so that output can show it."""
     run = run_named(d, run)
     try:
         return d.find(run).outcome(0, fetch=False).id

@@ -1,4 +1,4 @@
-"""`dida server`: one server of a cluster whose processes a platform starts."""
+"""`dida server`: runs one server of a cluster whose processes a container platform starts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dida.protocols.security.variables import drop_secret, take_secret
 from dida.supervisor.stopping import interrupt
 
 CLIENT_TOKENS = ("DIDA_TOKEN", "DIDA_WORKER_TOKEN", "DIDA_RUNNER_TOKEN", "DIDA_ADMIN_TOKEN")
-"""The nodes must not inherit these from a server that was given all of `dida.env`."""
+"""The token variables that a server drops, so that its nodes do not inherit them if it got all of `dida.env`."""
 
 
 @click.command()

@@ -19,7 +19,7 @@ from dida.supervisor.settings import settings
 
 ENVIRONMENT = str(StateFolder.of_project(Path()).environment)
 NEEDED = ("AWS_", "DIDA_BACKUP_PASSPHRASE", "DIDA_ENGINES", "DIDA_OPERATOR_SANDBOX", "OTEL_")
-"""The beginnings of the variables that DIDA's own nodes read."""
+"""The name prefixes of the environment variables that DIDA's own nodes read."""
 UNIT = """\
 [Unit]
 Description=DIDA in {directory}
@@ -117,7 +117,11 @@ def _check_name(directory: str) -> None:
 
 
 def _link_to_follow(project: Project) -> ReleaseLink | None:
-    """Return the link to this release, unless the next release would start without this one's state."""
+    """Return the symbolic link, such as `current`, through which the unit should name this directory.
+
+    Return None if there is no link. If data or state is inside the release directory, warn and return None too, since
+    the next release would start without it.
+    """
     link = release_link()
     if link is None:
         return None
@@ -154,6 +158,6 @@ def _warn(text: str) -> None:
 
 
 def _quoted(word: str) -> str:
-    """Return a word as systemd reads it in a command line or an assignment."""
+    """Quote and escape a word for a command line or an assignment in a systemd unit."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"' if escaped != word or " " in word or "'" in word else word

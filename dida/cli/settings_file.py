@@ -66,7 +66,7 @@ _EARLIER_TEMPLATES = {
     "b8dbcafe3a7a507f": "0.6",
     "4c669be3325af716": "0.7",
 }
-"""The digest of each earlier release's SETTINGS, and the `defaults` that it wrote."""
+"""Maps the digest of each earlier release's `SETTINGS` template to the `defaults` value that it wrote."""
 
 
 def settings_text(app: App, data: str, storage_nodes: int) -> str:
@@ -101,7 +101,7 @@ def unedited_settings(folder: Path) -> Project | None:
 
 
 def _is_generated(app: App, folder: Path, defaults: str) -> bool:
-    """Return True if `dida init` comes to this `[app]`, so that no value in it is the user's own."""
+    """Return True if `dida init` could have generated this `[app]`, so that the user has set no value in it."""
     if app.defaults != defaults or app.env_file not in ("", ".env"):
         return False
     may_fork = bool(app.celery) and not avoids_forking(folder)

@@ -1,4 +1,4 @@
-"""`dida init`: a folder to begin with; and the completion of commands by the shell."""
+"""`dida init`, which creates a project or adds DIDA to one, and `dida completion` for shells."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ CELERY_SETTINGS = {
 }
 DJANGO_SETTING = 'TASKS = {"default": {"BACKEND": "dida.django.Backend", "OPTIONS": {"enqueue_on_commit": True}}}'
 IGNORED = ("/logs", ".env", ".venv", "__pycache__")
-"""What git ignores in a new project, beside DIDA's state and data."""
+"""The patterns for a new project's `.gitignore`, besides those for DIDA's state and data."""
 NEXT_WITH_SAMPLES = (
     ("pytest", "test the workflow and its tasks"),
     ("dida up --detach", "start a local system"),
@@ -146,6 +146,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     elif there := [name for name in (CONFIG, *samples) if os.path.lexists(folder / name)]:
         advice = "edit it, or start its system with dida up" if CONFIG in there else "choose another folder"
         raise UserError(f"{folder / there[0]} exists already: {advice}")
+
     app = sample_app(folder) if samples else app_of(folder, celery or "")
     if problem := app.problem():
         setting, advice = problem
@@ -155,6 +156,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     app = structs.replace(app, fork=forks, defaults=LATEST)
     if not samples:
         warn_of_foreign_settings(folder, app)
+
     # A system may already have stored something under the earlier settings.
     data = earlier.data if earlier and earlier.data else _data_directory(folder)
     settings = settings_text(app, data, earlier.storage_nodes if earlier else 1)
@@ -170,6 +172,7 @@ def init(folder: Path, celery: str | None = None) -> None:
     _ignore(folder / ".gitignore", [FOLDER, f"/{data}", SECRETS_FILE, *(IGNORED if samples else ())])
     if any((folder / name).exists() for name in ("Dockerfile", ".dockerignore")):
         _ignore(folder / ".dockerignore", [FOLDER, SECRETS_FILE])
+
     if app.celery:
         _show_celery_settings(app)
     elif app.django:
@@ -181,6 +184,7 @@ def init(folder: Path, celery: str | None = None) -> None:
         click.echo("\nYour pytest configuration needs this, or dida.connect() in tests reaches your real records:")
         click.echo("  dida_connect = test")
         click.echo('In a TOML file, write the value in quotes: "test".')
+
     click.echo("\nNext:")
     if folder != Path():
         say(f"  cd {folder}")
@@ -211,7 +215,7 @@ def _next_for(app: App) -> list[tuple[str, str]]:
 
 
 def _data_directory(folder: Path) -> str:
-    """Return a name that is free, or else that an earlier `dida up --data` has used."""
+    """Return a name for the data directory: the first that is unused or already holds storage nodes' data."""
     from dida.storage.disk.folder import storage_folders
 
     names = chain(("data", "dida-data"), (f"dida-data-{number}" for number in count(2)))

@@ -38,7 +38,7 @@ with_servers = click.option("--url", help="ask a cluster's servers  [default: DI
 
 
 class _Servers(NamedTuple):
-    """The servers of a cluster, and what to show them."""
+    """The URLs of a cluster's servers, and the credentials to present to them."""
 
     urls: list[str]
     access: Access
@@ -63,7 +63,7 @@ class _Servers(NamedTuple):
 
 
 def _keeper(file: Path | None, url: str | None) -> Path | _Servers:
-    """Return where the tokens are kept."""
+    """Return the token file to use, or the cluster's servers that store the tokens."""
     if file and url:
         raise UserError("--url cannot be combined with --file or DIDA_TOKENS: choose one")
     if file:
@@ -90,7 +90,7 @@ def _keeper(file: Path | None, url: str | None) -> Path | _Servers:
 
 
 def _own_server(file: Path) -> _Servers | None:
-    """Return this machine's PCS, if the file is a cluster's."""
+    """Return this machine's process-creation service (PCS) as the server to ask, if `file` is a cluster's."""
     folder = MachineFolder(file.parent)
     machine = folder.read()
     if machine is None or file.name != TOKENS:
@@ -101,7 +101,10 @@ def _own_server(file: Path) -> _Servers | None:
 
 
 def _pin_for(file: Path) -> str:
-    """Return the pin of the authority beside a token file, or else in DIDA_TLS or the directory of `dida ca`."""
+    """Return the CA fingerprint to embed in a new token, or an empty string if no `ca.pem` is found.
+
+    It looks beside the token file, and then in DIDA_TLS or the default directory of `dida ca`.
+    """
     given = Path(os.environ.get(TLS) or file.parent / "tls")
     for folder in (file.parent, given.parent if os.path.isfile(given) else given):
         if os.access(folder / "ca.pem", os.R_OK):

@@ -91,7 +91,7 @@ def worker(
 
 
 def _handle_early_signals() -> None:
-    """There is nothing to finish yet, so SIGTERM ends the process at once, and successfully."""
+    """Make SIGTERM exit at once with status 0 during startup, when there are no tasks to finish yet."""
 
     def end(number: int, frame: object) -> None:
         signal.signal(number, signal.SIG_IGN)

@@ -1,9 +1,9 @@
-"""The clients of a system: of the storage (on a reactor, or with calls that block), of the scheduler, and of both.
+"""The clients of a DIDA system: for the storage (on Twisted, or blocking), for the scheduler, and for both.
 
 from dida.client import connect
 
-A program without Twisted uses `dida.connect` or `dida.aio`. What these need of this package knows no reactor, so
-nothing is imported here before it is used.
+A program without Twisted uses `dida.connect` or `dida.aio`. They need parts of this package but no reactor, so the
+names here are imported only on first use.
 
 Read `requests.conversation` first.
 """

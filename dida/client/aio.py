@@ -43,7 +43,7 @@ from dida.protocols.wire.settings import Duration
 T = TypeVar("T")
 
 CONNECT = 3.0
-"""Seconds for a host to accept a connection, and the least for its handshake."""
+"""How many seconds a host gets to accept a connection. It is also the minimum timeout of the handshake."""
 
 
 class _Connection(asyncio.Protocol):
@@ -53,14 +53,14 @@ class _Connection(asyncio.Protocol):
         self.on_silence: Callable[[], None] = lambda: None
         """Called when the connection has been silent for a whole timeout."""
         self._chunks = 0
-        """How often data has arrived."""
+        """The number of chunks received so far, which shows whether the connection was silent during a request."""
         self._address = address
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._waiting: dict[str, asyncio.Future[Reply]] = {}
         self._last = 0
         self._problem: DidaError | None = None
         self.lost = False
-        """True once it takes no further request."""
+        """True once the connection must not be used for further requests."""
         self.gone = asyncio.Event()
 
     def connection_made(self, transport: Any) -> None:
@@ -128,7 +128,7 @@ class _Connection(asyncio.Protocol):
 
 
 class _Driver(Driver):
-    """Drives calls on whichever event loop is running; each loop of each process has its own connections."""
+    """Performs the client's I/O on the running asyncio loop. Each loop of each process has its own connections."""
 
     def __init__(self, urls: Sequence[Address], access: Access) -> None:
         super().__init__(urls, access.token)
@@ -136,7 +136,7 @@ class _Driver(Driver):
         self._pools: dict[tuple[int, asyncio.AbstractEventLoop], tuple[_Connections, AsyncGenerator[None, None]]] = {}
 
     def drive(self, call: Call[T]) -> Awaitable[T]:
-        """Start a call; outside a loop, return it as a coroutine for `asyncio.run`."""
+        """Start a call as a task. Outside an event loop, return it as a coroutine for `asyncio.run`."""
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
@@ -187,7 +187,10 @@ class _Driver(Driver):
 
 
 async def _closing(pool: _Connections) -> AsyncGenerator[None, None]:
-    """Close a pool with its loop: finalizing asynchronous generators is the only shutdown hook that asyncio has."""
+    """Close a pool of connections when its event loop shuts down.
+
+    This is an asynchronous generator, because their finalization is the only shutdown hook that asyncio has.
+    """
     try:
         yield
     finally:
@@ -201,10 +204,13 @@ class _Connections:
         self._access = access
         self._open: dict[Address, asyncio.Task[_Connection]] = {}
         self._connections: set[_Connection] = set()
-        """All that are not closed yet, including those that take no further request."""
+        """All connections that are not closed yet, including those that accept no further requests."""
 
     async def connected(self, address: Address, timeout: float = CONNECT) -> _Connection:
-        """Return the connection to a node; many calls may wait for the same one. `timeout` is for a handshake."""
+        """Return the connection to a node, and open it if necessary.
+
+        Concurrent callers share one attempt to connect. `timeout` limits the handshake.
+        """
         task, timeout = self._open.get(address), max(CONNECT, timeout)
         if task is None or _is_lost(task):
             self._open = {other: each for other, each in self._open.items() if not _is_lost(each)}
@@ -247,7 +253,7 @@ def _is_lost(task: asyncio.Task[_Connection]) -> bool:
 async def _open(
     address: Address, access: Access, protocol: asyncio.Protocol, timeout: float, is_gateway: bool = False
 ) -> tuple[asyncio.Transport, Identity | None]:
-    """Connect, and check who is at the other end."""
+    """Open a connection, with TLS if `access` has it, and return the transport and the peer's verified identity."""
     if access.pin:
         try:
             await asyncio.to_thread(access.learn_authority, address, CONNECT, timeout)
@@ -316,7 +322,7 @@ async def _connect(address: Address, access: Access, timeout: float) -> _Connect
 
 
 def drive_beside(blocking: Driver, talk: Conversation) -> Drive:
-    """Return what carries out the calls of a blocking driver's conversation on asyncio."""
+    """Return a function that runs a blocking client's calls on asyncio, sharing the lock of its driver."""
     connections = _Driver(talk.nodes.urls, blocking.access())
     connections.take_turns_with(blocking)
     return connections.drive
@@ -325,9 +331,10 @@ def drive_beside(blocking: Driver, talk: Conversation) -> Drive:
 async def connect(
     *urls: str, deadline: Duration = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
-    """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
+    """Connect to a system through any of its nodes.
 
-    `tls` and `token` as for `dida.connect`. Raises unavailable if no node replies.
+    `deadline` is the timeout for each call, in seconds. `tls` and `token` are as for `dida.connect`. Raises
+    `Unavailable` if no node replies.
     """
     if (local := redirected_client(urls)) is not None:
         return Client(local._talk, local.system.awaited_drive(local._talk), local.system.disconnect)

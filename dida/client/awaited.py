@@ -1,6 +1,6 @@
-"""The client of a whole system, for coroutines: the same one on asyncio (`dida.aio`) and on Twisted.
+"""The awaitable client of a whole system, which asyncio (`dida.aio`) and Twisted share.
 
-There its calls return Deferreds.
+On Twisted, its calls return Deferreds.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ T = TypeVar("T")
 
 
 class Drive(Protocol):
-    """Carries out the calls of a conversation."""
+    """A function that performs the I/O of one client call, and returns its result as an awaitable."""
 
     def __call__(self, call: Call[T], /) -> Awaitable[T]:
-        """Begin a call at once; what it returns can also be cancelled."""
+        """Start a call at once, and return an awaitable that can also be cancelled."""
 
 
 class Storage(AsyncListableStorage):
-    """The records of a system."""
+    """Awaitable access to a system's key-value records."""
 
     def __init__(self, talk: Conversation, drive: Drive) -> None:
         self._talk = talk
@@ -60,13 +60,13 @@ class Storage(AsyncListableStorage):
         on_disconnect: Callable[[DidaError], object] | None = None,
         on_gap: Callable[[str], object] | None = None,
     ) -> AsyncIterator[Change]:
-        """Return an iterator over the changes of a record, or with `P*` of all whose keys begin with P, from now on:
+        """Return an iterator over future changes to a record, or with `P*` to all keys with the prefix P:
 
             async for change in await d.storage.watch("orders/*"):
 
         It never ends. Each key's versions rise, and its last change is its current value or its deletion.
-        `on_gap` is called with a sentence before changes that skip versions, repeat records or go back. It may be
-        a coroutine function.
+        `on_gap` is called with an explanation before changes that skip versions, repeat records or go back. It may
+        be a coroutine function.
         `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
@@ -88,7 +88,8 @@ class Run(BaseRun[R], Awaited):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Awaitable[Run[R]]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        `fresh` ignores what was recorded. `continue_` resumes a flow at its failed call even if it has cleaned up.
+        `fresh` ignores what the earlier attempts recorded. `continue_` resumes a flow at its failed call even if it has
+        cleaned up.
         """
         retried: Awaitable[Run[R]] = self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return retried
@@ -114,10 +115,10 @@ class Run(BaseRun[R], Awaited):
 
 
 class Client(BaseClient, Awaited):
-    """A client of a system. `close` it at the end, or use it in an `async with` statement."""
+    """An awaitable client of a system. Call `close` when you are done, or use it in an `async with` statement."""
 
     def __init__(self, talk: Conversation, drive: Drive, close: Callable[[], Awaitable[None]]) -> None:
-        """`drive` begins a call at once, and returns what can be awaited, or cancelled."""
+        """`drive` starts a call at once, and returns an awaitable that can be cancelled."""
         self.close = close
         self.storage = Storage(talk, drive)
         self.state = AsyncState(self.storage.call)

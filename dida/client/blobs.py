@@ -1,4 +1,4 @@
-"""A client's use of the blob store: large inputs and outputs, and `Client.blobs`."""
+"""`Client.blobs`: stores, opens and deletes large binary values in the system's blob store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ class _ClientBlobs:
 
     @driven
     def put(self, source: Source, *, keep: bool = False) -> Call[Blob]:
-        """Store bytes, or the rest of a binary file. With `keep`, it stays until it is deleted, as a record needs."""
+        """Store bytes, or the rest of a binary file, and return a handle for them.
+
+        With `keep`, the blob stays until you delete it. Use that for a blob to which a record refers.
+        """
         from dida.blobs.store import chunks_of  # slow to import
 
         chunks, token = chunks_of(source), os.urandom(8).hex() if keep else ""
@@ -35,14 +38,17 @@ class _ClientBlobs:
 
     @driven
     def delete(self, blob: Blob) -> Call[None]:
-        """Stop keeping a blob. Its content goes once no run names it and the grace period is over."""
+        """Release a blob that was stored with `keep`.
+
+        Its content is removed once no run refers to it and the grace period is over.
+        """
         reference = kept_reference(blob)
         return self._talk.with_blobs(lambda store: store.release(reference))
 
 
 class ClientBlobs(_ClientBlobs, Blocking):
-    """The blobs of a system."""
+    """Stores, opens and deletes a system's blobs, with blocking methods."""
 
 
 class AwaitedBlobs(_ClientBlobs, Awaited):
-    """The blobs of a system."""
+    """Stores, opens and deletes a system's blobs, with methods that you await."""

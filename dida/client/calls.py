@@ -39,7 +39,10 @@ P = ParamSpec("P")
 
 
 def with_members(talk: Conversation, members: Mapping[str, Any]) -> Conversation:
-    """Return the same conversation with run options that are validated already. Its own are the defaults."""
+    """Return a copy of a client's conversation whose default run options are overridden by `members`.
+
+    `members` must be validated already.
+    """
     other = copy(talk)
     other.options = {**talk.options, **members}
     return other
@@ -48,7 +51,7 @@ def with_members(talk: Conversation, members: Mapping[str, Any]) -> Conversation
 def submit(
     talk: Conversation, target: Callable[..., Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Call[Started]:
-    """Start a run of one function. That of a task is durable, unless the options say otherwise."""
+    """Start a run of one function without waiting. A task's run is durable, unless the options say otherwise."""
     definition = getattr(target, "__dida__", None)
     if getattr(definition, "is_submitted_durably", False) and "durable" not in talk.options:
         talk = with_members(talk, {"durable": True})
@@ -77,7 +80,7 @@ def _start(
 def start_encoded(
     talk: Conversation, target: Callable[..., Any] | str, input: Input, result: Codec, wait: float = 0
 ) -> Call[Started]:
-    """Start a run with what `encode_call` has returned."""
+    """Start a run of one function, given the encoded `input` and the `result` codec from `encode_call`."""
     stored = yield from talk.stored_input(input)
     request = talk.request(stored, [target], None, "", wait)
     if request.retry:
@@ -116,13 +119,13 @@ def signal(talk: Conversation, run: str, name: str, value: Any, key: str | None)
 
 
 def children(talk: Conversation, run: str, start: int, limit: int, phase: Phase | None) -> Call[ChildPage]:
-    """Return a page of a flow's children."""
+    """Return a page of a flow's calls, waits and compensations."""
     reply = yield from talk.ask_leader(build(Tree, run=run, limit=limit, phase=phase, **{"from": start}))
     return ChildPage((name, value) for name, value in reply.object.items() if name != "leader")
 
 
 class BaseRun(Generic[R]):
-    """What the runs of all clients have in common."""
+    """The methods that the run handles of the blocking and the awaitable client share."""
 
     def __init__(self, talk: Conversation, drive: Callable[[Call[Any]], Any], started: Started) -> None:
         self._talk = talk
@@ -152,7 +155,10 @@ class BaseRun(Generic[R]):
 
     @driven
     def value(self, timeout: Duration | None = None) -> Call[R]:
-        """Wait for the end and return the typed result. Raises `RunFailed`, or `TimedOut` after `timeout` seconds."""
+        """Wait for the run to succeed, and return its typed result.
+
+        Raises `RunFailed`, or `TimedOut` after `timeout` seconds.
+        """
         return value(self._talk, self._started, timeout)
 
     @driven
@@ -173,16 +179,20 @@ class BaseRun(Generic[R]):
 
     @driven
     def signal(self, name: str, value: Any = None, *, key: str | None = None) -> Call[None]:
-        """Send a value to a flow; `key` is an idempotency key. Raises `BadRequest` if the flow cannot take it."""
+        """Send a signal with a value to a flow. Raises `BadRequest` if the flow cannot accept it.
+
+        `key` is an idempotency key.
+        """
         return signal(self._talk, self.id, name, value, key)
 
     @driven
     def ask(
         self, name: str, value: Any = None, type: Any = Any, *, key: str | None = None, timeout: Duration | None = 60.0
     ) -> Call[Any]:
-        """Send a request to a flow, and return its reply as `type`. Repeating the idempotency `key` returns that again.
+        """Send a request to a flow, and return its reply as `type`.
 
-        Raises `BadRequest` if the flow rejects the value or ends without replying, and `TimedOut` after `timeout`.
+        Repeating the idempotency `key` returns the same reply. Raises `BadRequest` if the flow rejects the value or
+        ends without replying, and `TimedOut` after `timeout`.
         """
         return live.ask(self._talk, self.id, name, value, type, key, timeout)
 
@@ -201,7 +211,7 @@ class BaseRun(Generic[R]):
 
 
 class BaseClient(QueuesAndSchedules, CodeDeployment):
-    """What all clients have in common."""
+    """The methods that the blocking and the awaitable client share."""
 
     @documented(RunOptions)
     def options(self, **options: Unpack[RunOptions]) -> Self:
@@ -241,7 +251,7 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
     def delete_runs(self, *runs: str, all: bool = False, **filters: Unpack[RunFilters]) -> Call[int]:
         """Erase ended runs by their ids, by the filters of `runs`, or `all` of them, and return their number.
 
-        The calls of a flow go with it. It needs the admin role.
+        A flow's calls are erased with the flow. This needs the admin role.
         """
         if filters.keys() & {"limit", "start"}:
             raise TypeError("delete_runs has no pages: narrow it with since and until, not limit or start")
@@ -249,7 +259,10 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @driven
     def upgrade(self, run: str | None = None, *, all: bool = False, dry_run: bool = False) -> Call[list[UpgradeInfo]]:
-        """Replay a flow and its child flows, or `all`, on the current code, and move those that do not diverge."""
+        """Move a flow and its child flows, or `all` open flows, to the current code.
+
+        Each flow is replayed on that code first, and stays on its old code if the replay diverges.
+        """
         if (run is None) != all:
             raise TypeError("upgrade takes either a run's id or all=True")
         return live.upgrade(self._talk, run, dry_run)
@@ -271,7 +284,8 @@ class BaseClient(QueuesAndSchedules, CodeDeployment):
 
     @driven
     def operators(self) -> Call[list[OperatorInfo]]:
-        """Return the operators that the workers have: `operator`, `file` and `workers` of each, by name."""
+        """Return the operators that the workers have, sorted by name, each with its `operator`, `file` and
+        `workers`."""
         return self._talk.operators()
 
     @driven

@@ -1,4 +1,4 @@
-"""`dida.as_completed`."""
+"""`dida.as_completed`, which yields runs as they finish."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from dida.protocols.wire.settings import Duration, as_seconds
 AnyRun = TypeVar("AnyRun", bound=Run[Any])
 
 TURN = 0.1
-"""The seconds for which one request waits, if it takes several to ask about all runs."""
+"""How many seconds one request waits for a run to finish, if the runs do not all fit in a single request."""
 
 
 def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Iterator[AnyRun]:
-    """Iterate over runs as they succeed or fail. Ask each one for its `value`.
+    """Iterate over runs as they succeed or fail. Call `value` on each one for its result.
 
     Raises `TimedOut` if some have not ended `timeout` after this call (None: no limit).
     """
@@ -39,7 +39,10 @@ def as_completed(runs: Iterable[AnyRun], timeout: Duration | None = None) -> Ite
 
 
 def _completed(systems: list[dict[Started, AnyRun]], ends: float, timeout: float) -> Iterator[AnyRun]:
-    """The oldest runs of each system usually end first, so they are asked about in every other request."""
+    """Yield the runs of each system as they finish, and raise TimedOut if some remain at the time `ends`.
+
+    The oldest runs usually finish first, so every other request asks about them.
+    """
     if bulk := open_bulk.get():
         bulk.flush()
     groups = [_Group(runs) for runs in systems]
@@ -53,17 +56,20 @@ def _completed(systems: list[dict[Started, AnyRun]], ends: float, timeout: float
 
 
 class _Group:
-    """The open runs of one system."""
+    """The unfinished runs of one system, which are polled in batches."""
 
     def __init__(self, runs: dict[Started, Any]) -> None:
         self.open = runs
         any_run = next(iter(runs.values()))
         self._drive, self._awaiter = any_run._drive, Awaiter(any_run._talk)
         self._later: deque[Started] = deque()
-        """The younger runs whose turn has not come in this round."""
+        """The runs beyond the oldest batch that have not been polled yet in this round."""
 
     def take_ended(self, seconds: float, asks_all: bool) -> Iterator[Any]:
-        """Ask about the oldest runs, and about some or all of the others."""
+        """Yield and forget the runs that have finished, waiting up to `seconds` for the oldest batch.
+
+        One further batch is polled too, or all of them with `asks_all`.
+        """
         yield from self._ask(list(islice(self.open, MAX_RUNS)), seconds)
         if asks_all or not self._later:
             self._later = deque(islice(self.open, MAX_RUNS, None))

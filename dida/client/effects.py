@@ -1,4 +1,5 @@
-"""What a call asks its driver to do. Each call is a generator that yields these, and is sent their results."""
+"""The I/O actions of a client. Each client call is a generator that yields them to a driver, which sends it their
+results."""
 
 from __future__ import annotations
 
@@ -20,39 +21,39 @@ T = TypeVar("T")
 
 
 class Ask(Struct, frozen=True):
-    """Send a request to the node at that address; there must be a reply within `timeout` seconds."""
+    """Send a request to the node at `address`, and wait up to `timeout` seconds for its reply."""
 
     address: Address
     request: Request
     timeout: float
     token: str = ""
-    """Of a gateway's client, for which the request is sent."""
+    """In a gateway, the access token of the HTTP client on whose behalf the request is sent."""
     is_brief: bool = False
     """True if `timeout` includes the time for connecting, since the caller can do without the reply."""
     ahead: tuple[Ask, ...] = ()
-    """Requests that change nothing, and that the call will probably make next. A driver may send them at once."""
+    """Read-only requests that the call will probably make next, which a driver may send in advance."""
 
 
 class Pause(Struct, frozen=True):
-    """Wait so many seconds before the next attempt."""
+    """Wait for `seconds` before the next attempt."""
 
     seconds: float
 
 
 class UseBlobs(Struct, frozen=True):
-    """Call a function, which blocks, with the blob store at that location. Its result is sent like a reply."""
+    """Call the blocking function `work` with the blob store at `location`, and send its result to the call."""
 
     location: str
     work: Callable[[BlobStore], Any]
     gateway: str = ""
-    """The address at which a client gets what the store's directory denies it."""
+    """The address of a gateway to fall back on if the client is denied access to the store's directory."""
 
 
 class Compute(Struct, frozen=True):
-    """Call a function that takes too long for an event loop. Its result is sent like a reply."""
+    """Call the function `work`, which is too slow for an event loop, and send its result to the call."""
 
     work: Callable[[], Any]
 
 
 Call = Generator[Ask | Pause | UseBlobs | Compute, Reply, T]
-"""A call: it yields what to do, and returns the result."""
+"""A client operation, as a generator that yields I/O actions and returns the operation's result."""

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class PerProcess(Generic[T]):
-    """One value per process, made on first use. `discard` gets the value that a child inherited.
+    """Holds one value per process, created on first use. A forked child passes the inherited one to `discard`.
 
     It compares process ids, because servers that fork in C (uWSGI) do not run Python's fork hooks.
     """

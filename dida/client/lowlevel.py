@@ -1,6 +1,6 @@
-"""The operations that adapters need besides the public methods of `Client`. They are not for applications.
+"""Internal operations on a `Client`, for framework adapters and commands. They are not for applications.
 
-They work with the client of the `dida_client` fixture too, and those that ask the system raise DidaError.
+They work with the client of the `dida_client` fixture too. Those that send a request raise DidaError.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
 
 
 def ask_leader(client: Client, request: Request) -> Mapping[str, Any]:
-    """Send the leading scheduler a request that is safe to repeat, and return the object in its reply."""
+    """Send the leading scheduler a request that is safe to repeat, and return the JSON object of its reply."""
     return leader_reply(client, request).object
 
 
 def leader_reply(client: Client, request: Request) -> Ok:
-    """Do the same, and return the whole reply."""
+    """Send the leading scheduler a request that is safe to repeat, and return its whole `ok` reply."""
     return client._drive(client._talk.ask_leader(request))
 
 
 def stacks_of(client: Client, run: str) -> Mapping[str, Any]:
-    """Return where a running task is, as the members of the reply to `stack`."""
+    """Return the current stack traces of a running task, as the fields of the reply to `stack`."""
     from dida.client.requests.stacks import read_stacks  # a sender does without
 
     return client._drive(read_stacks(client._talk, run))
@@ -51,14 +51,14 @@ def check_queue_limits(client: Client, change: ChangeQueue) -> None:
 def deploy_with_queues(
     client: Client, folder: Path, queues: tuple[ChangeQueue, ...], progress: Callable[[str, str], object]
 ) -> DeploymentInfo:
-    """Deploy as `Client.deploy` does, and give these limits to the queues that never had any."""
+    """Deploy a folder as `Client.deploy` does, and apply the limits in `queues` to queues that never had any."""
     from dida.client.deploying.deployments import deploy_folder  # a sender does without
 
     return client._drive(deploy_folder(client._talk, folder, progress, queues))
 
 
 def bypass_stand_in(client: Client) -> None:
-    """Let a client reach its real system under `dida debug`."""
+    """Let a client reach its real system under `dida debug`, which otherwise intercepts all requests."""
     client._drive.stand_in = None
 
 
@@ -74,7 +74,10 @@ def run_request(client: Client, input: str, operator: str, key: str | None = Non
 
 
 def run_without_arguments(client: Client, operator: str, key: str | None) -> sync.Run:
-    """Start a run that fails if its function needs an argument. An empty input could be taken for an empty string."""
+    """Start a run that calls an operator with no arguments, and so fails if the function needs one.
+
+    A plain empty input would not do, since it could be mistaken for an empty string.
+    """
     from dida.client import sync
 
     request = client._talk.request(Input("", "named", EMPTY_SHAPE), [operator], key, "")
@@ -93,7 +96,10 @@ def store_input(client: Client, input: str) -> str:
 
 
 def store_packed(client: Client, value: Packed) -> None:
-    """Save the contents to which a packed value refers. Raises InvalidValue if there is no blob store."""
+    """Save the large contents to which a packed value refers in the blob store.
+
+    Raises InvalidValue if there is no blob store.
+    """
     client._drive(client._talk.with_blobs(lambda store: store.save(value.contents), new_value=True))
 
 
@@ -104,12 +110,15 @@ def load_value(client: Client, stored: str) -> str:
 
 
 def offer_operators(client: Client, operators: Sequence[Operator]) -> None:
-    """Make operators known to the system of a test, so that it can run them by name."""
+    """Register operators with a test's in-process system, so that it can run them by name."""
     client._talk.names(operators)
 
 
 def cancel_all(client: Client, runs: Sequence[RunInfo]) -> Iterator[Mapping[str, bool | BadRequest]]:
-    """Cancel listed runs in order. After each request, yield what `Run.cancel` would return or raise for its runs."""
+    """Cancel runs in sequence, in batches where possible.
+
+    After each request, yield a mapping from the ids of its runs to what `Run.cancel` would return or raise.
+    """
     from dida.client.requests.batches import MAX_CHANGES, BatchChanger  # a sender does without
     from dida.protocols.wire.batches import CancelRuns
 

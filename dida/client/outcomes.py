@@ -1,4 +1,4 @@
-"""What becomes of a run, for its client."""
+"""A client's view of a run: its handle, its outcome, and the errors for a request that may have been applied."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class Outcome(Struct, frozen=True, weakref=True):
     id: str
     state: Literal["done", "failed"]
     output: str
-    """That of the last operator; empty if the run has failed."""
+    """The output of the last operator; empty if the run has failed."""
     reason: str
-    """Why it has failed; empty if it has not."""
+    """Why the run has failed; empty if it has succeeded."""
     members: Mapping[str, Any]
-    """The steps, the milliseconds, and what else the reply to `result` has (docs/contributors/protocol.md)."""
+    """The other fields of the reply to `result`, such as the steps and the duration (docs/contributors/protocol.md)."""
 
     @property
     def steps(self) -> list[StepInfo]:
-        """The steps that have ended: operator, worker, output, ms, records …"""
+        """The run's finished steps, each with its operator, worker, output, duration and records."""
         return [StepInfo(step) for step in self.members.get("steps", ())]
 
     @property
@@ -76,25 +76,36 @@ class RunFailed(errors.Error):
 
 
 class Started(Struct, eq=False, weakref=True):
-    """A run that was started. It has no `request` if it must not be resubmitted: it is durable, or somebody else's."""
+    """A client's state for a run that it has started or looked up.
+
+    `request` is retained to resubmit the run if the scheduler loses it. It is None if the run must not be resubmitted,
+    because it is durable or another client started it.
+    """
 
     id: str
     request: Run | None = None
     repeated: bool = False
-    """True if the request's id was known: it has started nothing."""
+    """True if the scheduler already knew the request's id, so that no new run was started."""
     outcome: Outcome | None = None
     result: Codec | None = None
-    """Decodes its output, if the type of that is known."""
+    """The codec that decodes the run's output, if its type is known."""
     warning: str = ""
-    """What a durable run will not survive."""
+    """The scheduler's warning about which failures this durable run will not survive, if any."""
     is_queue_undeclared: bool = False
     """True if the scheduler has just created the run's queue, and holds the run until the queue is declared."""
     is_stored: bool = False
-    """True if a scheduler has acknowledged it as durable. If that knows nothing of it later, it has ended."""
+    """True if a scheduler has acknowledged the run as durable. If the run is unknown later, it has presumably
+    finished."""
     is_overdue: bool = False
-    """True once a wait for many runs has given up on its outbox row, so reading its result need not wait again."""
+    """True once a wait for many runs has given up on this run, whose row in the SQL outbox was still unsent.
+
+    Reading its result then does not wait for that row again.
+    """
     earlier: str | None = None
-    """For an item of a map, the reply's `dida.protocols.wire.runs.EARLIER`. Older schedulers give none."""
+    """For an item of a map, the phase of the run that an earlier start of the map has left, or else an empty string.
+
+    It is None if the reply lacks `dida.protocols.wire.runs.EARLIER`, as that of an older scheduler does.
+    """
 
 
 def may_have_begun(problem: DidaError) -> bool:
@@ -105,9 +116,10 @@ def may_have_begun(problem: DidaError) -> bool:
 
 
 def in_doubt(problem: DidaError, advice: str = "", remark: str = SAFE_TO_REPEAT) -> DidaError:
-    """Return the last error of a request of which some attempt may have been applied.
+    """Return the error to raise for a failed request that an earlier or the last attempt may have applied.
 
-    Without `advice`, the error keeps its class and its code, and ends with the `remark`.
+    With `advice`, a timeout, an outage or an unknown outcome becomes an `Unconfirmed` error. Without it, such an error
+    retains its class and code, and ends with the `remark`.
     """
     if problem.code in (errors.FORBIDDEN, errors.TLS_REQUIRED, errors.INTERNAL):  # the ledger was not asked this time
         problem.words = (f"{' '.join(problem.words)}; an earlier attempt may have been applied",)
@@ -122,12 +134,15 @@ def in_doubt(problem: DidaError, advice: str = "", remark: str = SAFE_TO_REPEAT)
 
 
 def advice_for(request: Request) -> str:
-    """Return what to do about a request in doubt whose id the client has made up."""
+    """Return advice on how to repeat a request that may have been applied, and whose id the client generated."""
     if isinstance(request, Run | Signal):
         return f"repeat it only with the idempotency key {request.id}"
     return "check that before you repeat it"
 
 
 def remark_on(request: Request) -> str:
-    """Return whether a new call may repeat a request in doubt. A workflow's second cancellation skips its cleanup."""
+    """Return a remark on whether it is safe to repeat a request that may have been applied.
+
+    A cancellation is not, since a workflow's second cancellation skips its cleanup.
+    """
     return MAY_COUNT_TWICE if verb_of(type(request)) in ("cancel", "cancel-runs") else SAFE_TO_REPEAT

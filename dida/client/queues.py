@@ -57,7 +57,10 @@ def start_schedule(talk: Conversation, name: str) -> Call[Started]:
 
 
 def purge_all(talk: Conversation, request: ChangeQueue) -> Call[Ok]:
-    """Purge a queue in as many rounds as it takes, each with its own id. Return the last reply, with the total."""
+    """Purge a queue, with as many requests as it takes. Return the last reply, with the total in `purged`.
+
+    Each request has its own idempotency id.
+    """
     id, purged, number = call_id_of(request) or talk.new_call_id(), 0, 0
     while True:
         reply = yield from talk.ask_leader(replace(request, once=id_of_round(id, number)))
@@ -70,7 +73,10 @@ def purge_all(talk: Conversation, request: ChangeQueue) -> Call[Ok]:
 
 
 class QueuesAndSchedules:
-    """Part of every client. Changes need the admin role, and raise `BadRequest` for a bad name or value."""
+    """The methods of every client that manage queues and schedules.
+
+    Changes need the admin role, and raise `BadRequest` for a bad name or value.
+    """
 
     _talk: Conversation
 
@@ -96,11 +102,12 @@ class QueuesAndSchedules:
         on: str | None = None,
         declared: bool = False,
     ) -> Call[QueueInfo]:
-        """Create a queue, or change the given limits; 0 removes one. `rate` is per second, or a text like `100/m`.
+        """Create a queue, or change the given limits. A limit of 0 removes that limit.
 
-        `per_key_rate` is a rate for each `queue_key`. With `fair`, the keys take turns within a priority.
-        With `on`, only workers with that label execute its runs; an empty text removes the label.
-        `declared` marks it as part of `dida.toml`, so that no `dida worker` changes it.
+        `rate` is the number of starts per second, or a text like `100/m`. `per_key_rate` is a rate for each
+        `queue_key`. With `fair`, the keys take turns within a priority. With `on`, only workers with that label execute
+        the queue's runs; an empty text removes the label. `declared` marks the queue as part of `dida.toml`, so that no
+        `dida worker` changes it.
         """
         limits = {"concurrency": concurrency, "rate": rate, "per_key": per_key, "per_key_rate": per_key_rate}
         change = build(ChangeQueue, action="set", name=name, **limits, fair=fair, on=on, declared=declared)
@@ -183,12 +190,12 @@ class QueuesAndSchedules:
 
     @driven
     def pause_schedule(self, name: str) -> Call[None]:
-        """Pause a schedule. Times that pass meanwhile are not caught up on."""
+        """Pause a schedule. The runs that fall due meanwhile are not made up for later."""
         yield from self._change(ChangeSchedule, "pause", name)
 
     @driven
     def resume_schedule(self, name: str) -> Call[None]:
-        """Resume a schedule at the first of its original times that lies ahead."""
+        """Resume a paused schedule, from its next regular time."""
         yield from self._change(ChangeSchedule, "resume", name)
 
     @driven

@@ -8,7 +8,7 @@ Phase = Literal["queued", "running", "waiting", "parked", "compensating", "done"
 
 
 class _Members(dict[str, Any]):
-    """A dictionary whose declared members are attributes, too. One that the node left out is None."""
+    """A dictionary whose annotated keys can also be read as attributes, which are None if the key is missing."""
 
     if not TYPE_CHECKING:  # so that a misspelt attribute is a type error
 
@@ -43,25 +43,26 @@ class RunInfo(_Members):
     size: int
     start: float
     began: float | None
-    """When an open durable run last left its queue."""
+    """The time at which an unfinished durable run last left its queue."""
     ms: float
     reason: str | None
     cause: str | None
     expected: bool | None
-    """True if it has failed with an expected error."""
+    """True if the run has failed with an error that counts as expected."""
     ignored: bool | None
-    """True if it is done because its Celery task has raised `Ignore`."""
+    """True if the run counts as done because its Celery task has raised `Ignore`."""
     application: str | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
-    """Set if a `queued` run is not due yet, or a `running` one lacks a worker, a process or a thread."""
+    """Refines the phase: `scheduled` if a `queued` run is not due yet, and `waiting` if a `running` one lacks a worker,
+    a process or a thread."""
     waiting_for: str | None
     tags: dict[str, str] | None
     archived: bool | None
 
 
 class RunStatus(_Members):
-    """A run as it is now. `progress` has the `done` and `total` that its current step has reported."""
+    """The current status of a run. `progress` has the `done` and `total` that its current step has reported."""
 
     run: str
     state: Literal["going on", "done", "failed"]
@@ -71,22 +72,22 @@ class RunStatus(_Members):
     progress: dict[str, float | None] | None
     output: str | None
     output_blob: str | None
-    """The reference of a large output."""
+    """The reference to the output in the blob store, if the output is large."""
     output_problem: str | None
-    """Why that output could not be fetched."""
+    """Why a large output could not be fetched from the blob store."""
     reason: str | None
     cause: str | None
     expected: bool | None
-    """True if it has failed with an expected error."""
+    """True if the run has failed with an error that counts as expected."""
     traceback: str | None
     warnings: list[str] | None
     queue: str | None
     stage: Literal["scheduled", "waiting"] | None
     waiting_for: str | None
     awaits: list[str] | None
-    """The first few runs for which its running task is waiting."""
+    """The ids of the first few runs for which this run's task is waiting."""
     turn_holder: str | None
-    """The run that has the turn on the records for which it is waiting."""
+    """The id of the run that is ahead of this one in the queue for the records that it is waiting for."""
     unique: str | None
     tags: dict[str, str] | None
     archived: bool | None
@@ -95,7 +96,10 @@ class RunStatus(_Members):
 
 
 class RunPage(_Members):
-    """Runs, newest first. `next` is where the following page begins, and `warning` says why runs may be missing."""
+    """One page of a listing of runs, newest first.
+
+    `next` is where the following page begins, and `warning` says why runs may be missing.
+    """
 
     runs: list[RunInfo]
     next: str | None
@@ -120,30 +124,30 @@ class QueueInfo(_Members):
     rate: float | None
     per_key: int | None
     per_key_rate: float | None
-    """The most starts per second with the same key."""
+    """The maximum number of starts per second for runs with the same queue key."""
     fair: bool | None
-    """True if its keys take turns."""
+    """True if the queue's keys take turns in starting runs."""
     on: str | None
-    """The label of the workers that execute its runs."""
+    """The label that a worker needs to execute the queue's runs."""
     paused: bool
     undeclared: bool | None
-    """True while it holds its runs, because a run has created it and no worker has declared it."""
+    """True while the queue starts no runs, because it was created implicitly by a run and no worker has declared it."""
     queued: int
     running: int
     oldest_wait: float
     scheduled: int | None
-    """The runs whose delay or backoff is not over."""
+    """The number of runs whose delay or backoff is not over."""
     delayed: int | None
-    """The scheduled runs that have never started, which `queued` includes."""
+    """The number of scheduled runs that have never started. `queued` includes them."""
     due: int | None
-    """The runs that are due and are not executing, whether or not they hold a slot."""
+    """The number of runs that are due but not executing, whether or not they hold a slot."""
     executing: int | None
     late: float | None
     """The longest wait of a run that is due, in seconds."""
     full_at: int | None
-    """Its number of slots, while they are all taken."""
+    """The queue's number of slots. It is set only while all of them are in use."""
     etag: str | None
-    """For `If-Match` over HTTP."""
+    """The entity tag to send in `If-Match` for a conditional change over HTTP."""
 
 
 class ScheduleInfo(_Members):
@@ -152,7 +156,7 @@ class ScheduleInfo(_Members):
     name: str
     input: str
     input_digest: str | None
-    """Identifies an input that is too long to be listed whole."""
+    """A hash of the input, if that is too long to be listed whole."""
     operators: list[str]
     cron: str
     timezone: str
@@ -167,19 +171,19 @@ class ScheduleInfo(_Members):
     last_phase: Phase | None
     last_start: float | None
     last_kept: bool | None
-    """False once `last_run` is no longer kept."""
+    """False once the scheduler no longer retains the run `last_run`."""
     last_outcome: Phase | None
-    """How the latest finished run, `last_outcome_run`, ended at the Unix time `last_end`."""
+    """The final phase of the latest finished run. `last_outcome_run` is its id, and `last_end` its Unix end time."""
     last_outcome_run: str | None
     last_end: float | None
     priority: int | None
     run_deadline: float | None
     manual: bool | None
-    """True if it was created by hand, and no `dida.toml` has declared it since."""
+    """True if the schedule was created by hand, and no `dida.toml` has declared it since."""
     declared_by: str | None
-    """The `dida.toml` that has set it last, as HOST:PATH, if one has."""
+    """The `dida.toml` that last set the schedule, if any, as HOST:PATH."""
     etag: str | None
-    """For `If-Match` over HTTP."""
+    """The entity tag to send in `If-Match` for a conditional change over HTTP."""
     skipped: int
     problem: str | None
 
@@ -195,7 +199,7 @@ class NodeInfo(_Members):
 
 
 class WorkerInfo(_Members):
-    """A worker, as the scheduler sees it. The numbers count steps."""
+    """A worker, as the scheduler sees it. `active`, `assigned` and `executing` are numbers of steps."""
 
     id: str
     url: str
@@ -205,13 +209,13 @@ class WorkerInfo(_Members):
     reachable: bool
     leaving: bool
     threads: dict[str, int] | None
-    """How many are `used` and `free`."""
+    """How many of the worker's threads are `used` and `free`."""
     processes: dict[str, int] | None
-    """The same for its pool."""
+    """How many processes of the worker's pool are `used` and `free`."""
     memory: int | None
-    """In bytes, with all its child processes."""
+    """The memory that the worker and all its child processes use, in bytes."""
     queues: list[str] | None
-    """The queues that it is reserved for. Any other worker serves all of them."""
+    """The queues for which the worker is reserved. A worker without a reservation serves all queues."""
 
 
 class OperatorInfo(_Members):
@@ -223,12 +227,12 @@ class OperatorInfo(_Members):
     signature: str | None
     summary: str | None
     schema: dict[str, dict[str, Any]] | None
-    """The JSON Schemas of its `input` and `output`."""
+    """The JSON Schemas of the operator's `input` and `output`."""
     problem: str | None
     built_in: bool | None
-    """True if it is part of a framework, and is not meant to be run by hand."""
+    """True if the operator is part of a framework, and is not meant to be run by hand."""
     queues: list[str] | None
-    """The queues that its framework's settings name."""
+    """The queues that the settings of the operator's framework, such as Celery, name."""
 
 
 class DeploymentInfo(_Members):
@@ -241,15 +245,19 @@ class DeploymentInfo(_Members):
     bytes: int
     warning: str | None
     installers: dict[str, str] | None
-    """Only from a deploy with requirements: for each worker, whether uv or pip has installed them."""
+    """Maps each worker to the tool, uv or pip, that installed the requirements. Only a deploy with requirements sets
+    it."""
 
 
 class UpgradeInfo(_Members):
-    """What an upgrade has done with one flow, or would do. It also has `from`; a version of None is no deployment."""
+    """The result of upgrading one flow to the current code, or of a dry run.
+
+    `to` and the key `from` are versions of the code, where None means no deployment.
+    """
 
     run: str
     flow: str
     upgraded: bool
     to: str | None
     reason: str | None
-    """Why it stays on its code."""
+    """Why the flow stays on its old code."""

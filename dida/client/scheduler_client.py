@@ -36,7 +36,7 @@ from dida.protocols.wire.runs import DONE, ListRuns, Result, Run
 T = TypeVar("T")
 
 MAX_APPLICATION = 200
-"""The most characters of an application's name; of a longer one the end is sent."""
+"""The maximum length of an application's name. Only the end of a longer name is sent."""
 
 
 @frozen
@@ -44,11 +44,11 @@ class RunResult:
     """The reply to `result`, once the run has ended."""
 
     state: str
-    """`done` or `failed`."""
+    """The run's final state: `done` or `failed`."""
     text: str
     """The output of the last operator, or the reason of the failure."""
     members: Mapping[str, Any]
-    """The steps, the timestamp and the other members of the reply (docs/contributors/protocol.md)."""
+    """The fields of the reply, such as the steps and the timestamp (docs/contributors/protocol.md)."""
 
     @property
     def done(self) -> bool:
@@ -57,7 +57,7 @@ class RunResult:
 
 
 class DirectConversation(Conversation):
-    """A conversation that is told where its scheduler is, and so discovers nothing."""
+    """A `Conversation` that gets the scheduler's address from the callback `find`, instead of discovering it."""
 
     def __init__(
         self, find: Callable[[], Address], now: Callable[[], float], has_standby: Callable[[], bool] = lambda: False
@@ -66,13 +66,17 @@ class DirectConversation(Conversation):
         self._find = find
         self._has_standby = has_standby
         self._referrals: dict[Address, Address] = {}
-        """The leader that a standby's refusal has named. It is asked instead, until it fails to reply."""
+        """Maps a standby scheduler to the leader that it has named, which is asked instead until a request gets no
+        reply."""
 
     def _ask_scheduler(self, request: Request, ends: float) -> Call[Ok]:
         return (yield from self._ask(self._find(), request, may_repeat=True))
 
     def ask_once(self, given: Address, request: Request) -> Call[Ok]:
-        """Send a request, and again to the leader only if a standby has refused it without passing it on."""
+        """Send a request to the scheduler at `given`, and return its `ok`.
+
+        It is sent a second time, to the leader, only if a standby has refused it without forwarding it.
+        """
         if request.is_repeatable_change and not (request.strict or call_id_of(request)):
             # Schedulers repeat what they pass on.
             reply = yield from self.ask_once(given, replace(request, once=self.new_call_id()))
@@ -100,7 +104,7 @@ class DirectConversation(Conversation):
 
 
 class _OneLink(Connections):
-    """Keeps only the connection to the address that was used last."""
+    """A driver that holds a single connection, to the address that was used last."""
 
     def __init__(self, reactor: Any, avoid: Callable[[Address], None]) -> None:
         super().__init__(reactor)
@@ -158,9 +162,10 @@ class SchedulerClient:
         application: str = "",
         deadline: float | None = None,
     ) -> Run:
-        """Return a request to start a run, with an id that no other request has.
+        """Return a request to start a run, with a unique id.
 
-        `after`: what the run must see; `application`: the run's name in listings; `deadline`: for the whole run.
+        `after` is the storage timestamp whose writes the run must see, `application` is the run's name in listings, and
+        `deadline` limits the whole run.
         """
         self._count += 1
         id = f"{self._ids.session}:{self._count}"
@@ -177,11 +182,14 @@ class SchedulerClient:
         application: str = "",
         deadline: float | None = None,
     ) -> str:
-        """Start a run and return its id; retry while no worker is there or a reply was lost."""
+        """Start a run and return its id. Retry until the client's deadline if there is no worker or a reply is lost."""
         return await self.start(self.request(input, operators, after, application, deadline))
 
     async def start(self, request: Run, hopeless: Callable[[], bool] = lambda: False) -> str:
-        """Send `request` until it has started a run, at most until the deadline or until it is `hopeless`."""
+        """Send `request` until it has started a run, and return the run's id.
+
+        Give up at the deadline, or once `hopeless` returns True.
+        """
         self._talk.deadline = self.deadline
         return (await self._driver.result(self._talk.start(request, hopeless))).id
 
@@ -212,7 +220,7 @@ class SchedulerClient:
         return self._driver.drive(self._talk.ask_once(self._find(), request))
 
     def drive(self, call: Call[T]) -> Deferred[T]:
-        """Carry out a call of a `DirectConversation` on this client's connection."""
+        """Run a call of a `DirectConversation` over this client's connection, and return its result."""
         return self._driver.drive(call)
 
     def stop(self) -> Deferred[None]:

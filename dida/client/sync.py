@@ -60,7 +60,7 @@ T = TypeVar("T")
 
 
 class Storage(ListableStorage):
-    """The records of a system."""
+    """Blocking access to a system's key-value records."""
 
     def __init__(self, talk: Conversation, drive: Driver) -> None:
         self._talk = talk
@@ -78,9 +78,9 @@ class Storage(ListableStorage):
     ) -> Iterator[Change]:
         """Iterate forever over changes to a record, or with `P*` to all keys with the prefix P.
 
-        Each key's versions rise, and its last change is its current value or its deletion.
-        `on_gap` is called with a sentence before changes that skip versions, repeat records or go back.
-        `on_disconnect` is called once per outage, while the watch reconnects; it must not use this client.
+        Each key's versions rise, and its last change is its current value or its deletion. `on_gap` is called with an
+        explanation before changes that skip versions, repeat records or go back. `on_disconnect` is called once per
+        outage, while the watch reconnects; it must not use this client.
         """
         watch = Watch(self._talk, key, on_disconnect)
         self._drive(watch.start())
@@ -100,7 +100,8 @@ class Run(BaseRun[R], driver.Blocking):
     def retry(self, fresh: bool = False, *, continue_: bool = False) -> Run[R]:
         """Continue a failed, cancelled or parked run, and return it.
 
-        `fresh` ignores what was recorded. `continue_` resumes a flow at its failed call even if it has cleaned up.
+        `fresh` ignores what the earlier attempts recorded. `continue_` resumes a flow at its failed call even if it has
+        cleaned up.
         """
         self._drive(calls.retry(self._talk, self._started, fresh, continue_, self))
         return self
@@ -122,7 +123,7 @@ class Run(BaseRun[R], driver.Blocking):
 
 
 class Client(BaseClient, driver.Blocking):
-    """A client of a system. `close` it at the end, or use it in a `with` statement."""
+    """A blocking client of a system. Call `close` when you are done, or use it in a `with` statement."""
 
     def __init__(self, talk: Conversation, access: Access | None = None, drive: Driver | None = None) -> None:
         self._talk = talk
@@ -305,17 +306,17 @@ def connect(
 def unconnected(
     urls: Sequence[str], deadline: Duration = DEFAULT_DEADLINE, tls: str | None = None, token: str | None = None
 ) -> Client:
-    """Return a client that has not asked any node yet."""
+    """Return a client without contacting any node."""
     found = locate(urls, tls, token=token)
     talk = Conversation(required_urls(found), os.urandom(8).hex(), monotonic, deadline)
     return Client(talk, renewing(Access.given(found.tls, token), talk.nodes.servers))
 
 
 def failure_groups(client: Client, selection: ListRuns) -> dict[str, Any]:
-    """Return what `dida failures` shows."""
+    """Return the selected failed runs grouped by cause, for `dida failures`."""
     return client._drive(figures.failures(client._talk, selection))
 
 
 def operator_figures(client: Client, since: float) -> dict[str, Any]:
-    """Return what `dida tasks --since` shows."""
+    """Return each operator's numbers of runs and failures, and its times, for `dida tasks --since`."""
     return client._drive(figures.operators(client._talk, since))

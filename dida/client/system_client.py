@@ -1,4 +1,4 @@
-"""The client of a whole system on Twisted: that of `dida.aio`, whose calls return Deferreds.
+"""The Twisted client of a whole system. It has the methods of `dida.aio`'s client, but they return Deferreds.
 
 from twisted.python.failure import Failure
 from dida.client import connect_system
@@ -39,7 +39,10 @@ T = TypeVar("T")
 
 
 class Connections(Driver, LinkListener):
-    """The connections of one client. `urls`: the addresses that may be gateways."""
+    """The driver of a Twisted client, which performs its I/O and owns its connections.
+
+    `urls` are the addresses that may turn out to be HTTP gateways.
+    """
 
     def __init__(self, reactor: Any, urls: Sequence[Address] = ()) -> None:
         super().__init__(urls, tls.token() if urls else None)
@@ -53,7 +56,7 @@ class Connections(Driver, LinkListener):
         return Access.given(mine.folder / f"{mine.name}.pem" if mine.name else mine.folder)
 
     def drive(self, call: Call[T]) -> Deferred[T]:
-        """Carry out a call of a conversation."""
+        """Start a client call, and return a Deferred for its result."""
         return Deferred.fromCoroutine(self.result(call))
 
     async def pause(self, seconds: float) -> None:
@@ -96,7 +99,7 @@ class Connections(Driver, LinkListener):
             link.stop()
 
     async def _ask_on(self, link: ReconnectingClient, step: Ask) -> Reply:
-        """Send a request. If its connection stays silent until the timeout, replace that and the idle ones."""
+        """Send a request. If its connection stays silent until the timeout, retire it and all idle connections."""
         client, sent_at = link.client, link.clock.seconds()
         try:
             return await link.ask(step.request, step.timeout)
@@ -116,7 +119,7 @@ class Connections(Driver, LinkListener):
         return link
 
     def on_down(self, link: ReconnectingClient, broken: bool) -> None:
-        """Stop calling a node that cannot be reached, since it may never return. The next request makes a new link."""
+        """Stop reconnecting to an unreachable node, since it may never return. The next request makes a new link."""
         if not broken and link not in self._dropping:
             self._dropping[link] = self._reactor.callLater(0, self._drop, link)
 
@@ -135,9 +138,10 @@ class Connections(Driver, LinkListener):
 
 
 async def connect_system(reactor: Any, *urls: str, deadline: Duration = DEFAULT_DEADLINE) -> Client:
-    """Connect to a system; the URL of any of its nodes is enough. `deadline`: timeout for one call, in seconds.
+    """Connect to a system through any of its nodes, and return a client whose calls return Deferreds.
 
-    Without a URL it uses `DIDA_URL`. Raises unavailable if no node replies.
+    Without a URL it uses `DIDA_URL`. `deadline` is the timeout for each call, in seconds. Raises `Unavailable` if no
+    node replies.
     """
     if (local := redirected_client(urls)) is not None:
         return Client(local._talk, lambda call: defer.execute(local.system, call), local.system.disconnect)

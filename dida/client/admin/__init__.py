@@ -1,1 +1,1 @@
-"""What commands and machines need to administer a system. Read `declared` first."""
+"""Client code with which commands and cluster machines administer a system. Read `declared` first."""

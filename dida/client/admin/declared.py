@@ -1,4 +1,7 @@
-"""The queues and schedules in `dida.toml`. Applying them leaves paused ones paused, and deletes no queue."""
+"""Validates the queues and schedules that `dida.toml` declares, and applies them to a running system.
+
+Applying them leaves paused ones paused, and deletes no queue.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
     from dida.client.sync import Client
 
 DEPLOYED = " (deployed)"
-"""Follows the file in `declared_by` if `dida deploy` has applied it."""
+"""The suffix of a schedule's `declared_by` if `dida deploy` has applied its file."""
 NOT_APPLIED = f"note: {{}} does not apply {{}} of {CONFIG}: run dida deploy, or dida restart on a server"
 QUEUE = ("concurrency", "rate", "per-key", "per-key-rate", "fair", "on")
 NO_LIMITS = {"concurrency": 0, "rate": 0, "per_key": 0, "per_key_rate": 0, "fair": False, "on": ""}
@@ -38,9 +41,11 @@ SCHEDULE_OPTIONS = tuple(name.replace("_", "-") for name in sent(ScheduleOptions
 
 
 class Declared:
-    """A project's queues and schedules. Creating it validates them without a system, and raises UserError.
+    """The queues and schedules that a project's `dida.toml` declares.
 
-    `config` is the project's file. A schedule belongs to the file that has set it last, and may end with its table.
+    Creating it validates them without a running system, and raises UserError. `config` is the path of the file. A
+    schedule belongs to the file that set it last. Depending on the project's `defaults`, it is deleted when its table
+    leaves that file.
     """
 
     def __init__(self, project: Project, config: Path | None = None) -> None:
@@ -54,7 +59,8 @@ class Declared:
         self._has_django = bool(project.app and project.app.django)
         self.is_empty = not (self.queues or self.schedules or self._reserved or self._ends_schedules)
         self.warnings: list[str] = []
-        """About settings that are valid but probably mistaken. The scheduler repeats them when they are applied."""
+        """Warnings about settings that are valid but probably mistaken. The scheduler repeats them when they are
+        applied."""
         for name, settings in self.queues.items():
             with _located("queues", name):
                 build(ChangeQueue, action="set", name=name, **settings)
@@ -67,14 +73,14 @@ class Declared:
 
     @property
     def limited_queues(self) -> tuple[ChangeQueue, ...]:
-        """The requests that apply the tables which have a limit or a label."""
+        """The requests that set those declared queues which have a limit or a label."""
         tables = self.queues.items()
         requests = (build(ChangeQueue, action="set", name=name, **settings, declared=True) for name, settings in tables)
         return tuple(each for each in requests if any(each.limits))
 
     @property
     def declaration(self) -> Declaration:
-        """What `dida worker` reports to the schedulers. Raises UserError if it is too large."""
+        """The queues and schedules as `dida worker` reports them to the schedulers. Raises UserError if too large."""
         declaration = Declaration(
             tuple(build(ChangeQueue, action="set", name=name, **settings) for name, settings in self.queues.items()),
             tuple(map(self.schedule, self.schedules)),
@@ -91,7 +97,7 @@ class Declared:
         return _checked_schedule(name, **self.schedules[name])
 
     def check(self, client: Client) -> None:
-        """Raise UserError before a deployment if they could not be applied after it."""
+        """Raise UserError before a deployment if the queues and schedules could not be applied after it."""
         self._check_limits(client)
         if not self._has_framework:  # otherwise the new code may name further queues
             self._check_queues(client)
@@ -143,7 +149,7 @@ class Declared:
 
     @contextmanager
     def ahead_of_code(self, client: Client) -> Iterator[None]:
-        """Create the new queues before a block deploys the code that fills them, and delete them if it is refused."""
+        """Create the new queues before the `with` block deploys code, and delete them if the code is refused."""
         new = sorted(self.queues.keys() - self._in_system(client).keys())
         for name in new:
             with _located("queues", name):
@@ -160,7 +166,7 @@ class Declared:
         return {each.name: each for each in client.queues()} if self.queues else {}
 
     def note_unapplied(self, client: Client, command: str) -> str:
-        """Return the note of a command that does not apply the queues, if the system has other settings."""
+        """Return a note that `command` does not apply the declared queues, if the system's queues differ from them."""
         existing = self._in_system(client)
         tables = [
             f"[queues.{queue.name}]"
@@ -187,7 +193,7 @@ class Declared:
         )
 
     def has_set(self, schedule: ScheduleInfo, is_deployment: bool) -> bool:
-        """Return True if this file has set the schedule last."""
+        """Return True if this `dida.toml` was the last to set the schedule."""
         declarer = schedule.declared_by or ""
         # A build service deploys the same checkout from a new host each time.
         if is_deployment and declarer.partition(":")[2] == self._path + DEPLOYED:
@@ -195,7 +201,10 @@ class Declared:
         return declarer.removesuffix(DEPLOYED) == self._declarer
 
     def apply(self, client: Client, is_deployment: bool = False) -> list[str]:
-        """Create or update them all, delete the file's former schedules, and return a line for each."""
+        """Create or update the declared queues and schedules, and return a line of output for each change.
+
+        If the project's `defaults` say so, also delete the schedules that this file no longer declares.
+        """
         self._check_limits(client)
         created = self._create_named_queues(client, is_deployment)
         self._check_queues(client)
@@ -214,20 +223,23 @@ class Declared:
         return lines
 
     def _dropped(self, client: Client, is_deployment: bool) -> list[str]:
-        """Return the schedules that end because this file no longer declares them."""
+        """Return the names of the schedules to delete because this file no longer declares them."""
         if not self._ends_schedules:
             return []
         own = (each.name for each in client.schedules() if self.has_set(each, is_deployment))
         return [name for name in own if name not in self.schedules]
 
     def doubts_about_queues(self, named: Collection[str]) -> list[str]:
-        """Return a line for each queue of a reserved worker that has no table, and is not `named` by the code."""
+        """Return a warning for each queue that a worker is reserved for, but that nothing else seems to use.
+
+        A queue counts as used if it has a table, a schedule names it, or it is among those `named` by the code.
+        """
         known = {*self.queues, *named, *(each["queue"] for each in self.schedules.values() if each.get("queue"))}
         doubts = ((table, doubt_about(name, known)) for name, table in self._reserved.items())
         return [f"{CONFIG} {table}: {doubt}" for table, doubt in doubts if doubt]
 
     def doubts_in_system(self, client: Client) -> list[str]:
-        """Return the same for the code that the workers run."""
+        """Return the warnings of `doubts_about_queues`, given the queues that the running workers' code names."""
         if not self._reserved or self._has_django:  # only `dida check` knows the queues of Django's settings
             return []
         named = self._queues_in_code(client)
@@ -236,7 +248,7 @@ class Declared:
         return self.doubts_about_queues(named)
 
     def warnings_about_others(self, client: Client) -> list[str]:
-        """Name the schedules that this file lacks, and that `dida up` has applied at another host or path."""
+        """Return a warning for each schedule that this file lacks, and that `dida up` applied from another file."""
         return [
             f"warning: schedule {each.name} came from {each.declared_by}, so it goes on although {CONFIG} lacks it:"
             f" if it is not needed, run dida schedule delete {each.name}"
@@ -247,9 +259,9 @@ class Declared:
 
 
 def compare_with_table(client: Client, name: str) -> tuple[bool, str]:
-    """Compare a schedule with its table in the project around the working directory.
+    """Compare a running schedule with its table in the `dida.toml` around the working directory.
 
-    Return whether only that table has the schedule, and a warning if a change to it has not been applied.
+    Return whether the schedule exists only in the file, and a warning if a change to its table has not been applied.
     """
     config = config_around(Path.cwd())
     if config is None:

@@ -1,4 +1,5 @@
-"""Connects to the PCS of a cluster's server, given the address of that PCS, its scheduler or its storage node."""
+"""Connects to the process-creation service (PCS) of a cluster's server, given the address of that PCS, or of the
+server's scheduler or storage node."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from dida.protocols.wire.cluster import Ports
 CONNECT_TIMEOUT = 1.5
 _DEFAULT = Ports()
 _CONSECUTIVE = Ports(*range(5))
-"""The order of the ports in a cluster that has the setting `ports`."""
+"""Each node's offset from the first port, in a cluster that has the setting `ports`."""
 
 
 def connect_to_server(address: Address, access: Access) -> Connection:

@@ -1,4 +1,4 @@
-"""`dida shell`: lines typed to a node, with TLS and a token where they are needed."""
+"""`dida shell`: sends typed protocol lines to a node and prints the replies, with TLS and a token if needed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dida.protocols.wire.monitor import Monitor
 PATIENCE = 9 * DEFAULT_DEADLINE
 """Time-out for one reply, in seconds: a line may have a longer deadline than the default."""
 POLL_INTERVAL = 0.05
-"""The seconds after which a quiet monitor notices the next line of input, or that its output has closed."""
+"""Seconds between checks for new input or a closed output, while a `monitor` request yields no events."""
 
 _MONITOR = vocabulary(Monitor)
 
@@ -35,7 +35,7 @@ def talk(url: str) -> None:
 
 
 class _Shell:
-    """One session. A line of input includes its newline, so an empty string is the end of the input."""
+    """One shell session. Lines of input include their newline, so an empty string means the end of the input."""
 
     def __init__(self, url: str, connection: Connection) -> None:
         self._url = url
@@ -73,7 +73,10 @@ class _Shell:
         return lines[-1].partition(" ")[0] == "ok"
 
     def _monitor(self) -> str:
-        """Print events until the next line of input, and return that line. The end of a pipe does not end them."""
+        """Print a monitor's events until the next line of input, and return that line.
+
+        The end of piped input does not stop the events.
+        """
         next_line = _in_background(_read_typed_line if self._is_typed else sys.stdin.readline)
         while not (next_line.done() and (next_line.result() or self._is_typed)):
             try:
@@ -94,7 +97,10 @@ class _Shell:
         return next_line.result()
 
     def _end_monitor(self) -> None:
-        """Print the remaining events. Any line ends a monitor, and the reply to a tagged one shows where it ended."""
+        """Stop the monitor and print its remaining events.
+
+        Any line stops a monitor. This sends a tagged `ping`, whose reply marks the end of the events.
+        """
         with self._connection_errors():
             lines = list(self._connection.say("#end ping", PATIENCE))
             if not lines[-1].startswith("#end "):  # the permission has just been revoked
@@ -133,13 +139,19 @@ def _is_monitor(request: str) -> bool:
 
 
 def _read_typed_line() -> str:
-    """Read a line without a prompt, which events would overwrite, and leave what follows it to `input`."""
+    """Read one line from the terminal, unbuffered so that later lines are left for `input`.
+
+    It shows no prompt, since events would overwrite it.
+    """
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as terminal:
         return terminal.readline().decode(sys.stdin.encoding, "surrogateescape")
 
 
 def _in_background(read: Callable[[], str]) -> Future[str]:
-    """Read in a thread that does not delay the exit. `select` would miss buffered input, and fails on Windows."""
+    """Call `read` in a daemon thread, and return a future for its line.
+
+    `select` would miss buffered input, and fails on Windows.
+    """
     line: Future[str] = Future()
 
     def run() -> None:

@@ -1,7 +1,9 @@
-"""A worker's half of exchanging its token for a certificate (see `dida.machine.cluster.exchange`). All of it blocks.
+"""Exchanges a worker's token for a certificate, and keeps that and the list of revocations up to date.
 
-It keeps a temporary folder in the form that `--tls` and `--tokens` expect. Every second it asks the next server what
-has changed, so one that is cut off cannot hide a revocation. Within a generation, no reply undoes a revocation.
+All calls block, and `dida.machine.cluster.exchange` is the server's side. The files are in a temporary folder, in the
+form that `--tls` and `--tokens` expect. Every second the worker asks the next server what has changed, so a server that
+is cut off cannot hide a revocation. Within a generation (the time between two recoveries of the cluster), no reply
+undoes a revocation.
 """
 
 from __future__ import annotations
@@ -35,17 +37,20 @@ from dida.protocols.wire.tokens import Certified, Certify, WorkerView
 INTERVAL = 1.0
 TIMEOUT = 3.0
 MAX_REFUSALS = 3
-"""The rounds in a row after which a running worker takes a refusal as final."""
+"""How many consecutive refused updates make a running worker treat the refusal as final."""
 
 _log = Logger("dida.client.worker_certificate")
 
 
 class FolderFull(UserError):
-    """A file of the worker's temporary folder cannot be written. That is no refusal by the cluster."""
+    """A file in the worker's temporary folder cannot be written. This does not count as a refusal by the cluster."""
 
 
 class WorkerCertificate:
-    """The identity of one `dida worker`. Without `host`, it uses the local address of its connection to a server."""
+    """Obtains and renews the certificate of one `dida worker`.
+
+    Without `host`, the certificate is for the local address of its connection to a server.
+    """
 
     def __init__(self, folder: Path, urls: Sequence[str], token: str, host: str = "") -> None:
         if not pin_in(token):
@@ -63,7 +68,7 @@ class WorkerCertificate:
         self._fresh_from = self._fresh_until = 0.0
         self._rounds = 0
         self._connections: dict[Address, tuple[Connection, str]] = {}
-        """Each with the digest of its last reply."""
+        """The open connection to each server, with the digest of that server's last reply."""
         self._written: dict[str, str] = {}
         """The content of each file in the folder."""
         self._stopped = threading.Event()
@@ -78,11 +83,14 @@ class WorkerCertificate:
 
     @property
     def generation(self) -> tuple[int, str]:
-        """The rank of the highest generation that a server has reported."""
+        """The sort key of the highest cluster generation that a server has reported. Each recovery begins a new one."""
         return self._view.generation if self._view else (0, "")
 
     def obtain(self) -> None:
-        """Update the folder from the first server that serves. Raises Unavailable, FolderFull, or a refusal."""
+        """Update the folder from the first server that answers successfully.
+
+        Raises Unavailable, FolderFull, or the error with which a server refuses the worker.
+        """
         self._restore_files()
         listed = [address for _, address in self.settings.on_servers("pcs")] if self._view else []
         first = self._rounds % max(1, len(listed))
@@ -108,7 +116,7 @@ class WorkerCertificate:
         raise Unavailable(f"no server answers: {'; '.join(map(plain, problems))}")
 
     def _restore_files(self) -> None:
-        """Write again what a cleaner of temporary files has taken."""
+        """Rewrite the files that a cleaner of temporary directories has deleted."""
         with self._writing:
             if self._stopped.is_set():
                 return
@@ -163,7 +171,11 @@ class WorkerCertificate:
         self._written[name] = text
 
     def _write_revocations(self, view: WorkerView) -> None:
-        """Write the revoked keys and the valid tokens. Nobody may keep access because a file cannot be written."""
+        """Write the revoked keys and the valid tokens.
+
+        A failed write must not leave anyone with access. So it deletes the token file, or for the revoked keys raises a
+        UserError that counts as a refusal.
+        """
         try:
             self._write(REVOKED, "".join(f"{key}\n" for key in view.revoked))
         except FolderFull as problem:
@@ -178,7 +190,11 @@ class WorkerCertificate:
             raise
 
     def start(self, on_refused: Callable[[DidaError], None], on_recovery: Callable[[], None]) -> None:
-        """Keep the folder up to date in a thread, which also makes both calls. It ends after `on_refused`."""
+        """Start a thread that keeps the folder up to date.
+
+        The thread calls `on_recovery` when the cluster's generation changes. After a final refusal, it calls
+        `on_refused` and exits.
+        """
         self._thread = threading.Thread(
             target=self._keep_current, args=(on_refused, on_recovery), name="certificate", daemon=True
         )

@@ -1,4 +1,7 @@
-"""What the blocking, asyncio and Twisted clients share: stepping through a call, directly or via a gateway."""
+"""The base of the blocking, asyncio and Twisted drivers, which perform the I/O that a client's calls yield.
+
+Requests go to the nodes directly, or through an HTTP gateway.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Blocking:
-    """Marks the classes whose `driven` methods block."""
+    """A base class that makes the `driven` methods of its subclasses appear as blocking, to `help` and to types."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -37,7 +40,7 @@ class Blocking:
 
 
 class Awaited:
-    """Marks those whose `driven` methods are awaited."""
+    """A base class that makes the `driven` methods of its subclasses appear as awaitable, to `help` and to types."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -52,7 +55,10 @@ class _Method(Protocol[P, T_co]):
 
 
 def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
-    """Make a call a method of every client, or of its runs."""
+    """Turn a method that returns a `Call` into one that runs the call with the instance's driver.
+
+    So one definition serves both the blocking and the awaitable client.
+    """
 
     @wraps(call)
     def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -62,7 +68,10 @@ def driven(call: Callable[Concatenate[Any, P], Call[T_co]]) -> _Method[P, T_co]:
 
 
 def _declare(kind: type, returns: Callable[[str], object]) -> None:
-    """Give a class its own copies of the `driven` methods, for which `help` and `inspect` show what callers get."""
+    """Give a class its own copies of the `driven` methods, with the return types that callers really get.
+
+    `help` and `inspect` would otherwise show `Call[...]`.
+    """
     for name, shared in inspect.getmembers(kind, inspect.isfunction):
         declared = str(shared.__annotations__.get("return")) if hasattr(shared, "__wrapped__") else ""
         if declared.startswith("Call["):
@@ -74,22 +83,22 @@ def _declare(kind: type, returns: Callable[[str], object]) -> None:
 
 
 class Begun(Protocol):
-    """A request that is on its way."""
+    """A request in flight, which can be awaited or cancelled."""
 
     def __await__(self) -> Generator[Any, Any, Reply | DidaError]: ...
 
     def cancel(self) -> object:
-        """Give it up."""
+        """Abandon the request."""
 
 
 class Driver(ABC):
-    """Performs the I/O of a conversation's calls. Only one thread at a time is inside the conversation.
+    """Performs the I/O of a client's calls, and lets only one thread at a time run their logic.
 
     If one of `urls` turns out to be a gateway, all requests go through it, with `token` if there is one.
     """
 
     stand_in: Driver | None = None
-    """`dida debug` sets this on the class, and then answers the requests of all clients in its process."""
+    """A driver that answers the requests of all clients in this process. `dida debug` sets it on the class."""
 
     def __init__(self, urls: Collection[Address] = (), token: str | None = None) -> None:
         self._urls = urls
@@ -100,11 +109,11 @@ class Driver(ABC):
         accesses.add(self.blob_access)
 
     def take_turns_with(self, other: Driver) -> None:
-        """Share another driver's lock, so that both may drive the same conversation."""
+        """Share another driver's lock, so that both may safely run the calls of the same client."""
         self._lock = other._lock
 
     async def result(self, call: Call[T]) -> T:
-        """Return the result of a call."""
+        """Run a call to completion, performing each action that it yields, and return its result."""
         lock = self._lock.get()
         given: Any = None
         begun: dict[tuple[Address, type], Begun] = {}
@@ -135,7 +144,10 @@ class Driver(ABC):
                 each.cancel()
 
     async def _reply_together(self, step: Ask, begun: dict[tuple[Address, type], Begun]) -> Reply | DidaError:
-        """Return a request's outcome, and meanwhile send those that are ahead. `begun` keeps them for the call."""
+        """Return the reply or error for a request, and meanwhile send those in `step.ahead` in advance.
+
+        `begun` holds the requests in flight until the call asks for them.
+        """
         own = begun.pop((step.address, type(step.request)), None)
         for ask in step.ahead:
             key = ask.address, type(ask.request)
@@ -166,7 +178,7 @@ class Driver(ABC):
         return FallbackStore(store, partial(_gateway_store, Address.parse(gateway), self.access(), self._token))
 
     def access(self) -> Access:
-        """Return how a blocking connection shows who this client is."""
+        """Return the credentials with which a blocking connection authenticates this client."""
         return Access()
 
     async def _use_blobs(self, step: UseBlobs) -> Any:
@@ -176,7 +188,7 @@ class Driver(ABC):
         return await self.blocking(lambda: step.work(store))
 
     async def blocking(self, work: Callable[[], T]) -> T:
-        """Call a function that blocks."""
+        """Call a blocking function in a thread, and return its result."""
         from dida.functions.large import in_thread  # slow to import, and the blocking client does without
 
         return await in_thread(work)
@@ -208,7 +220,7 @@ class Driver(ABC):
 
     @abstractmethod
     async def pause(self, seconds: float) -> object:
-        """Wait."""
+        """Wait for `seconds`."""
 
 
 def _gateway_store(gateway: Address, access: Access, token: str | None) -> BlobStore:

@@ -22,7 +22,7 @@ from dida.errors import UNAVAILABLE, Damaged, DidaError, Unavailable
 from dida.protocols.security.client import Access
 
 TIMEOUT = 90.0
-"""Seconds for which the gateway may be silent. That is longer than it waits for the store."""
+"""How many seconds a client waits for a silent gateway. This is longer than the gateway waits for the store."""
 
 
 class _Reply(NamedTuple):
@@ -31,7 +31,7 @@ class _Reply(NamedTuple):
 
 
 class GatewayStore(BlobStore):
-    """Each request has its own connection."""
+    """A blob store that is accessed through a gateway, with a new HTTP connection for each request."""
 
     def __init__(self, gateway: Address, access: Access, token: str | None) -> None:
         self.where = f"the blob store of {gateway}"
@@ -90,7 +90,7 @@ class GatewayStore(BlobStore):
             raise Unavailable(f"the reply of {self._gateway} is incomplete, or not that of a gateway") from None
 
     def _ask(self, line: str, *headers: str, chunks: Iterable[bytes] | None = None, timeout: float = TIMEOUT) -> _Reply:
-        """Return a successful response."""
+        """Send an HTTP request with `chunks` as its body, and return the response. Raise a DidaError if it fails."""
         if chunks is not None:
             headers += ("Content-Type: application/octet-stream", "Transfer-Encoding: chunked", "Expect: 100-continue")
         head = relay.head(self._gateway, line, self._token, *headers)

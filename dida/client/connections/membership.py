@@ -1,4 +1,5 @@
-"""A machine's own part in membership: joining, renewing its certificates, and copying the roster. All of it blocks."""
+"""The blocking requests with which a machine joins a cluster, renews its certificates, and copies the roster (the list
+of the cluster's members)."""
 
 from __future__ import annotations
 
@@ -37,9 +38,9 @@ from dida.protocols.wire.servers import CHANGE_TIMEOUT, ChangeServers, ServerLis
 from dida.protocols.wire.whole import KnownNodes
 
 TIMEOUT = 5.0
-"""Seconds for a server's reply."""
+"""How many seconds to wait for a server's reply."""
 LIST_TIMEOUT = CHANGE_TIMEOUT + 2 * TIMEOUT
-"""Seconds for a reply that may have to wait for a change of the list of servers."""
+"""How many seconds to wait for a reply that the server may delay until it has changed the list of servers."""
 CONNECT_TIMEOUT = 1.5
 RETRY_AFTER = 10.0
 """Seconds after which a client tries again to renew a certificate that is still valid."""
@@ -51,18 +52,24 @@ class Removed(Forbidden):
 
 
 class Introduction(msgspec.Struct, frozen=True):
-    """What a server tells anybody. Only `authority` is verified."""
+    """The description of its cluster that a server gives to any caller.
+
+    Only `authority`, the CA certificate, is verified.
+    """
 
     authority: str
     servers: tuple[str, ...]
     ports: Ports
     workers: int
-    """The number that a machine runs unless it says otherwise."""
+    """The cluster's default number of workers for a machine."""
     numbered: tuple[str, ...] = ()
 
 
 def introduction_of(server: Address, token: str) -> Introduction:
-    """Return what a server says of its cluster, if that is the one of the token. Nothing secret is sent."""
+    """Ask a server to describe its cluster, without sending any secret.
+
+    Raises Untrusted if the cluster's CA is not the one that the join token pins.
+    """
     from cryptography import x509
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -128,12 +135,15 @@ def finishing_join() -> Iterator[None]:
 
 
 def with_time_for_change(request: Request) -> Request:
-    """Return the request with a deadline that lets the server say why its list has not changed."""
+    """Return the request with a deadline long enough for the server to change its list of servers, or say why not."""
     return msgspec.structs.replace(request, deadline=CHANGE_TIMEOUT + stretched(TIMEOUT))
 
 
 def _ask(server: Address, authority: str, request: Request) -> object:
-    """Ask a server's PCS without showing a certificate, which may have expired."""
+    """Send a request to a server's process-creation service (PCS), and return the JSON object of the reply.
+
+    No client certificate is presented, since it may have expired.
+    """
     access = Access.by(authority, "")
     access.kinds = ("pcs",)
     is_join = isinstance(request, JoinCluster)  # a renewal has other servers to turn to
@@ -146,7 +156,10 @@ def _ask(server: Address, authority: str, request: Request) -> object:
 
 
 def renew(folder: MachineFolder, workers: int | None = None, server: Address | None = None) -> None:
-    """Get new certificates, for so many workers or as many as before. Raises Removed, and other DidaErrors."""
+    """Get new certificates for this machine and its `workers` workers, by default as many as before.
+
+    Raises Removed, and other DidaErrors.
+    """
     require_tls()
     from dida.machine.cluster.registrar import Registrar, renew_request
 
@@ -173,7 +186,10 @@ def renew(folder: MachineFolder, workers: int | None = None, server: Address | N
 
 
 def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
-    """Return when new certificates began. Raises Unavailable if by this machine's clock they are of no use."""
+    """Return the time at which new certificates were issued.
+
+    Raises Unavailable if, by this machine's clock, they are not valid yet or already due for renewal.
+    """
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(next(iter(enrolment.certificates.values())).encode())
@@ -185,9 +201,9 @@ def _time_of_issue(enrolment: Enrolment, server: Address) -> float:
 
 
 def renewing(access: Access, servers: KnownServers | None = None) -> Access:
-    """Let a client's certificate renew itself whenever it connects, if `dida join` has made it.
+    """Make `access` renew its certificate when due, before connecting, if `dida join` has issued it.
 
-    What the client learns of its `servers` is then saved beside the certificate.
+    Changes to the list of `servers` are then saved beside the certificate too. Returns `access`.
     """
     if access.files is not None and access.files.is_file() and os.path.isfile(access.files.with_name("machine.json")):
         access.before_connecting = partial(_renew_if_due, MachineFolder(access.files.parent), [0.0])
@@ -205,7 +221,7 @@ def _exchange_servers(folder: MachineFolder, servers: ServerList) -> ServerList:
 
 
 def learn_servers(folder: MachineFolder, server: Address) -> None:
-    """Get the list of servers from one that this machine may never have heard of. Raises DidaError."""
+    """Fetch and save the list of servers from `server`, which need not be known here yet. Raises DidaError."""
     renew(folder, server=server)
     access = Access.given(folder.certificate(folder.machine.own_id))
     access.kinds = ("pcs",)
@@ -235,14 +251,14 @@ def _renew_if_due(folder: MachineFolder, not_before: list[float]) -> None:
 
 
 class Peers(Protocol):
-    """The nodes that a machine can ask. Tests answer from memory."""
+    """Sends a machine's requests to other nodes. Tests substitute an in-memory implementation."""
 
     def ask(self, address: Address, request: Request, timeout: float, /) -> Reply:
         """Return a node's reply. Raises DidaError if there is none."""
 
 
 def peers_of(folder: MachineFolder, kind: str = "pcs") -> Connections:
-    """Return connections to the nodes of one kind, which show the machine's own certificate."""
+    """Return a pool of connections to nodes of one `kind`, authenticated with this machine's certificate."""
     access = Access.given(folder.certificate(folder.machine.own_id))
     access.kinds = (kind,)
     access.token = None
@@ -259,13 +275,13 @@ class ListSync:
         self._peers = peers or peers_of(folder, "storage")
 
     def pull(self) -> None:
-        """Raises DidaError unless the node is serving."""
+        """Fetch and save the list of servers. Raises DidaError unless the storage node is serving."""
         reply = expect_ok(self._peers.ask(self._storage, ChangeServers(), TIMEOUT))
         self._folder.learn(decoding.convert(reply.object["servers"], ServerList))
 
 
 class RosterSync:
-    """Copies the roster from one server, unless that has been removed and does not know it yet."""
+    """Copies the roster from one server, but not from a removed server that is unaware of its removal."""
 
     def __init__(self, folder: MachineFolder, server: Address, peers: Peers | None = None) -> None:
         self._folder = folder
@@ -274,7 +290,7 @@ class RosterSync:
         self._peers = peers or peers_of(folder)
 
     def pull(self, may_merge: Callable[[], bool] = lambda: True) -> None:
-        """Merge what the server knows into this machine's copy. Raises Removed, and other DidaErrors.
+        """Merge the server's roster into this machine's copy. Raises Removed, and other DidaErrors.
 
         `may_merge` is called while the roster is locked, since a recovery may become known during the request.
         """

@@ -34,7 +34,7 @@ class NotRunning(Unavailable, UserError):
 
 
 def not_running(root: Path) -> str:
-    """Return the words for a stopped system."""
+    """Return the message that a project's system is not running."""
     return f"the system of {root} is not running"
 
 
@@ -46,7 +46,10 @@ def required_urls(found: Location) -> list[str]:
 
 
 def tries_default_port(root: Path) -> bool:
-    """Return True unless the project's `defaults` rule that out. A mistake in another setting makes no difference."""
+    """Return True if clients fall back to the default port while the project's system is stopped.
+
+    That depends on `defaults` in its `dida.toml`. Mistakes in other settings are ignored.
+    """
     import tomllib  # a sender does without these while its system runs
 
     from dida.protocols.wire.defaults import RELEASES
@@ -59,9 +62,10 @@ def tries_default_port(root: Path) -> bool:
 
 
 def locate_running(search: Callable[[], Location], wait: Callable[[], bool], default_url: str) -> Location:
-    """Return where a sender connects. Raises Unavailable if the system of its project is stopped.
+    """Return the location of the system to which tasks are sent.
 
-    `wait` pauses before the next `search`, or returns False if the sender does not try again.
+    While the project's system is stopped, call `wait` and `search` again. Raises Unavailable once `wait` returns False.
+    A project with older `defaults` gets a warning instead, and a location without URLs.
     """
     while True:
         found = search()
@@ -90,7 +94,10 @@ def _log_fallback(root: Path, url: str) -> None:
 
 
 class StopWatcher:
-    """Notices that the `dida up` to which a sender has connected has ended, since others may then take its ports."""
+    """Detects that the `dida up` to which a task sender is connected has stopped.
+
+    Another system may then take over its ports.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -114,7 +121,7 @@ class StopWatcher:
 
 
 def following(call: Call[T], nodes: Nodes, search: Callable[[], Location]) -> Call[T]:
-    """Carry out a call, and look where the system is before it begins and after each request that has failed."""
+    """Run a call, and look up the system's addresses again before it begins and after each failed request."""
     _relocate(nodes, search)
     with closing(call):
         given: Any = None

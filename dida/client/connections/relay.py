@@ -1,4 +1,5 @@
-"""Line requests wrapped in HTTP, for clients that can reach only a gateway (`POST /v1/lines`). No I/O."""
+"""Wraps line-protocol requests in HTTP (`POST /v1/lines`), for clients that can reach only a gateway. It does no
+I/O."""
 
 from __future__ import annotations
 
@@ -37,7 +38,7 @@ def head(gateway: Address, request: str, token: str | None, *headers: str) -> by
 
 
 def decode(gateway: Address, data: bytes, token: str | None = None) -> Reply:
-    """Return the node's reply in an HTTP response; raise the gateway's error."""
+    """Extract the node's reply from a gateway's HTTP response. Raise a DidaError if the gateway reports an error."""
     if not data:
         raise Unavailable(f"lost the connection to {gateway}")
     try:

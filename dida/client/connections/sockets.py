@@ -22,17 +22,17 @@ from dida.protocols.wire import grammar
 from dida.protocols.wire.messages import Auth, Error, Reply, Request
 
 CONNECT = 3.0
-"""Seconds for a host to accept a connection. Its kernel does that even while the node gets no CPU time."""
+"""How many seconds a host gets to accept a connection. Its kernel does so even while the node gets no CPU time."""
 SPARE = 8
-"""Connections to one node that are kept for the next requests."""
+"""The maximum number of idle connections to one node that are retained for reuse."""
 TLS_MISMATCH = "tls_mismatch"
-"""The member of an `Unreachable` whose port has answered, but not with the TLS that the client expects."""
+"""The field that marks an `Unreachable` error whose port answered, but not with the TLS that the client expects."""
 SILENT_NODE = "silent_node"
-"""The member of a `timed-out` error that has the address of the node which did not reply."""
+"""The field of a `timed-out` error that holds the address of the node which did not reply."""
 
 
 def refused(address: Address, problem: OSError, connecting: bool = False) -> Unreachable:
-    """Return why there is no connection to a node."""
+    """Convert the OSError of a failed attempt to connect into an Unreachable error that explains it."""
     if message := getattr(problem, "verify_message", ""):
         return Untrusted(f"{address} is not a node of this cluster: {message}")
     if reason := getattr(problem, "reason", ""):
@@ -50,7 +50,10 @@ def slow_handshake(address: Address, timeout: float) -> Unreachable:
 
 
 def after_handshake(timeout: float, spent: float) -> float:
-    """Return the seconds for a request whose connection took so long. Only the time beyond CONNECT counts."""
+    """Return the timeout that remains for a request after connecting has taken `spent` seconds.
+
+    Only the time beyond CONNECT is deducted, and the timeout is never cut to less than CONNECT.
+    """
     return min(timeout, max(CONNECT, timeout + CONNECT - spent))
 
 
@@ -70,11 +73,14 @@ class Connection:
     """One connection to one node."""
 
     def __init__(self, address: Address, access: Access, timeout: float = CONNECT, auth: bool = True) -> None:
-        """`timeout` is for each reply of the handshake. `auth`: send the token, if there is one, as a line."""
+        """Connect to a node. `timeout` limits each reply of the handshake.
+
+        With `auth`, the token, if any, is sent in an `auth` request.
+        """
         self._address = address
         self._buffer = grammar.LineBuffer(grammar.LONGEST_LINE)
         self._lines: list[bytes] = []
-        """That have come, and were not read yet."""
+        """The lines that have been received but not read yet."""
         self.kind = ""
         """The kind of node in the server's certificate; empty without TLS."""
         try:
@@ -101,7 +107,7 @@ class Connection:
             raise
 
     def _show(self, access: Access, timeout: float, auth: bool) -> None:
-        """Shake hands, see who is there, and show who this is."""
+        """Perform the TLS handshake, verify the peer's identity, and with `auth` send the client's token."""
         assert access.context is not None
         self._socket = secured = access.context.wrap_socket(self._socket, server_hostname=self._address.host)
         node = access.check(self._address.host, secured.getpeercert(), is_gateway=not auth)
@@ -112,7 +118,7 @@ class Connection:
                 raise DidaError(reply.code, *reply.words)
 
     def ask(self, request: Request, timeout: float) -> Reply:
-        """Send a request and return the reply. After an error the connection is of no use any more."""
+        """Send a request and return the reply. After an exception, the connection must not be reused."""
         line = grammar.encode(request)
         self._socket.settimeout(timeout)
         with connection_errors(self._address, timeout):
@@ -136,11 +142,11 @@ class Connection:
         self._socket.sendall(data)
 
     def incoming(self) -> BufferedReader:
-        """Return the bytes that arrive, as a stream to be closed."""
+        """Return the incoming bytes as a stream, which the caller must close."""
         return self._socket.makefile("rb")
 
     def say(self, line: str, timeout: float) -> Iterator[str]:
-        """Send a line as it is, and yield those of its reply: `help` has many, the last one is `ok`."""
+        """Send a raw line, and yield the lines of its reply. `help` has many, of which the last is `ok`."""
         self._socket.settimeout(timeout)
         self._socket.sendall(line.encode("utf-8", "surrogateescape") + b"\r\n")
         yield from self.next_reply()
@@ -190,7 +196,7 @@ class Connection:
 
 
 class Connections:
-    """The connections of one client, for any number of threads."""
+    """A thread-safe pool of one client's connections."""
 
     def __init__(self, access: Access | None = None) -> None:
         self._access = access or Access()
@@ -221,7 +227,7 @@ class Connections:
         return reply
 
     def close(self) -> None:
-        """Close all that are free."""
+        """Close all idle connections."""
         _close_all(self._free.get())
 
 

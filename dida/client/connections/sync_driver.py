@@ -1,4 +1,4 @@
-"""The I/O of the blocking client. A sender uses it without the rest of `dida.client.sync`."""
+"""The driver that performs the blocking client's I/O. Code that only sends tasks uses it without `dida.client.sync`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Driver(driver.Driver):
-    """Drives calls over blocking sockets, so its coroutines never suspend."""
+    """Runs a client's calls over blocking sockets, so its coroutines never suspend."""
 
     def __init__(self, urls: Sequence[Address], access: Access) -> None:
         super().__init__(urls, access.token)
@@ -36,7 +36,7 @@ class Driver(driver.Driver):
         self._access = access
 
     def __call__(self, call: Call[T]) -> T:
-        """Return the result of a call."""
+        """Run a call to completion, blocking, and return its result."""
         return finish(self.result(call))
 
     def offer_blobs(self, talk: BlobCalls) -> None:
@@ -45,7 +45,10 @@ class Driver(driver.Driver):
             self.blob_access.find = partial(_find_store, talk, ref(self))
 
     def is_held_by_caller(self) -> bool:
-        """Return True if the calls of other threads would wait for this one."""
+        """Return True if the calling thread holds the driver, so that calls from other threads would block.
+
+        Only the in-process system of a test can return True.
+        """
         return False
 
     def access(self) -> Access:

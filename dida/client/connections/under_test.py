@@ -18,11 +18,14 @@ class Session:
 
     def __init__(self) -> None:
         self.connects_to_test = False
-        """True with the setting `dida_connect = test`."""
+        """True if pytest's configuration has `dida_connect = test`."""
         self.uses_fixture = False
-        """True throughout a test that has `dida_client`, whose other fixtures may connect before that one is open."""
+        """True throughout a test that uses the `dida_client` fixture, even while earlier fixtures are set up."""
         self.notices: set[str] = set()
-        """What was logged since the last test ended. There is at most a pair of texts for each line that connects."""
+        """The warnings about real connections that were logged since the last test ended.
+
+        Each line of code that connects adds at most two.
+        """
 
 
 session = Session()

@@ -1,4 +1,4 @@
-"""The calls that deploy code, for every client."""
+"""The client calls that upload code as a bundle (an archive of its files), and make it current on the workers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ from dida.protocols.wire.deployments import (
 from dida.protocols.wire.durable import ChangeQueue
 
 MAX_CHECKS = 30
-"""How often a deployment is requested while the workers are still importing it. They give up sooner."""
+"""How many times a deploy request is sent while the workers are still importing the code. The workers time out
+sooner."""
 
 
 def bundle_of(root: Path, warn: Callable[[str], None] = lambda text: None) -> bytes:
@@ -57,7 +58,7 @@ def _located(problem: BadRequest, root: Path) -> BadRequest:
 
 
 def default_folder() -> Path:
-    """Return what to deploy of the project around the working directory. Raises BadRequest."""
+    """Return the folder to deploy for the project around the working directory. Raises BadRequest."""
     config = config_around(Path.cwd())
     try:
         project = load(config, Project) if config else Project()
@@ -85,9 +86,9 @@ def _upload(talk: Conversation, bundle: bytes) -> Call[str]:
 def _install(
     talk: Conversation, version: str, progress: Callable[[str, str], object] | None, is_app: bool
 ) -> Call[float]:
-    """Wait until the workers have installed a bundle's requirements. Each has its own deadline for that.
+    """Wait until the workers have installed a bundle's requirements, and return its `import-timeout`, or 0.
 
-    Return the bundle's `import-timeout`, or 0 if it has none.
+    Each worker has its own deadline for the installation. Raises Unavailable after about MAX_INSTALL_TIMEOUT.
     """
     shown: dict[str, str] = {}
     for _ in range(int(MAX_INSTALL_TIMEOUT / INSTALL_POLL)):
@@ -107,7 +108,10 @@ def _install(
 
 
 def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
-    """Change which version is current, and return that. It waits for any requirements to be installed."""
+    """Set, roll back or clear the current deployment, and return the one that is current afterwards.
+
+    It waits for any requirements to be installed.
+    """
     if is_app := request.action == "set" and APP_FILE in request.files and not request.version:
         from dida.protocols.wire import bundles
 
@@ -122,7 +126,7 @@ def change(talk: Conversation, request: Deploy) -> Call[DeploymentInfo]:
 def deploy_folder(
     talk: Conversation, root: Path, progress: Callable[[str, str], object] | None, queues: tuple[ChangeQueue, ...] = ()
 ) -> Call[DeploymentInfo]:
-    """Make a folder's code current, together with the limits of `Deploy.queues`."""
+    """Upload a folder's code and make it current, together with the queue limits in `queues` (`Deploy.queues`)."""
     from dida.protocols.wire import bundles
 
     version = yield from _upload(talk, bundle := bundle_of(root, talk.warn_once))
@@ -155,7 +159,10 @@ def listing(talk: Conversation) -> Call[list[DeploymentInfo]]:
 
 
 class CodeDeployment:
-    """Part of every client. Changes need the admin role; without TLS they work over loopback only."""
+    """The methods of every client that deploy code.
+
+    Changes need the admin role. Without TLS, they work over loopback only.
+    """
 
     _talk: Conversation
 
@@ -163,10 +170,10 @@ class CodeDeployment:
     def deploy(
         self, folder: str | os.PathLike[str] | None = None, *, progress: Callable[[str, str], object] | None = None
     ) -> Call[DeploymentInfo]:
-        """Make a project's or a folder's code current on all workers; by default that around the working directory.
+        """Deploy the code of a project or a folder, and make it current on all workers.
 
-        While workers install `requirements`, `progress` is called with a worker's id and what it is doing. Raises
-        `BadRequest` if the code is broken or too large.
+        The default is the project around the working directory. While workers install `requirements`, `progress` is
+        called with a worker's id and what it is doing. Raises `BadRequest` if the code is broken or too large.
         """
         return deploy_folder(self._talk, default_folder() if folder is None else Path(folder), progress)
 
@@ -182,5 +189,5 @@ class CodeDeployment:
 
     @driven
     def clear_deployment(self) -> Call[DeploymentInfo]:
-        """Return to the workers' own folders and hot reload."""
+        """Stop using deployed code, so that workers run the code in their own folders again, with hot reload."""
         return change(self._talk, Deploy("clear"))

@@ -1,7 +1,7 @@
-"""The patterns of `.gitignore`, which `include` in `[app]` uses too. Source: https://git-scm.com/docs/gitignore
+"""Parses and matches `.gitignore` patterns, which `include` in `[app]` uses too.
 
 As in git, a pattern is compared with the bytes of a path, and a malformed one matches nothing. The Python libraries for
-this differ from git in bracket expressions such as `[[:digit:]]` and `[^a]`.
+this differ from git in bracket expressions such as `[[:digit:]]` and `[^a]`. Source: https://git-scm.com/docs/gitignore
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ class Pattern:
     negated: bool
     directories_only: bool
     prefix: str
-    """Every path that it matches begins with this."""
+    """The literal prefix with which every matching path begins."""
     _regex: re.Pattern[bytes]
 
     def matches(self, path: str, is_directory: bool) -> bool:
-        """Return True if it matches a relative path itself. Whether it matches a parent does not count."""
+        """Return True if the pattern matches a relative path itself. A match of a parent directory does not count."""
         return (is_directory or not self.directories_only) and self._regex.fullmatch(os.fsencode(path)) is not None
 
 

@@ -14,7 +14,7 @@ from dida.client.deploying.git_patterns import Pattern, parse
 
 @frozen
 class Rule:
-    """One line of a `.gitignore`."""
+    """A pattern of a `.gitignore`, with its file and line number."""
 
     file: Path
     line: int
@@ -22,7 +22,7 @@ class Rule:
 
 
 class GitIgnore:
-    """The rules for a project's directory, which must be absolute. Methods raise OSError."""
+    """The `.gitignore` rules that apply in a project's directory, which must be absolute. Methods raise OSError."""
 
     def __init__(self, project: Path) -> None:
         above = (project, *project.parents)

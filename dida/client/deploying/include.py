@@ -1,4 +1,4 @@
-"""The `include` setting of `[app]`: patterns for files that are shipped whatever git says of them."""
+"""The `include` setting of `[app]`: patterns for files that are deployed even if git ignores them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from dida.protocols.wire.app import APP
 
 
 class Include:
-    """Its methods take paths within the project. Creating it raises BadRequest."""
+    """The parsed `include` patterns. Its methods take paths relative to the project.
+
+    Creating it raises BadRequest for an invalid pattern.
+    """
 
     def __init__(self, texts: Iterable[str]) -> None:
         self._patterns = [(text, _parsed(text)) for text in texts]

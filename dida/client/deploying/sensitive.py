@@ -13,12 +13,12 @@ DATABASE = "a SQLite database"
 KEY_SUFFIXES = (".key", ".p8", ".pk8", ".p12", ".pfx", ".jks", ".jceks", ".keystore", ".ppk")
 _HEADER = rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY(?: BLOCK)?-----"
 _WHOLE_KEY = re.compile(_HEADER + rb"""(?:\\[nr]|[\s"'+,b]){0,100}(?:Proc-Type:|Version:|[A-Za-z0-9+/]{60})""")
-"""The header with the beginning of a key, also within a string."""
+"""Matches a private key's PEM header followed by the start of its body, also inside a string literal."""
 _KEY_HEADER = re.compile(rb"^[ \t]*" + _HEADER + rb"|" + _HEADER + rb"(?:\\r)?\\n[A-Za-z0-9+/]", re.MULTILINE)
 _TOKEN_HASHES = re.compile(rf"\s*(?:#.*\n\s*)*[0-9a-f]{{64}} +(?:{'|'.join(OF_PEOPLE)}|worker) ".encode())
 _TOKEN = re.compile(rb"(?:dida2\.[\w-]{43}\.)?[\w-]{43}\s*")
 _SECRET = re.compile(rb"dida(?:-secret|2\.[\w-]{43})\.[\w-]{43}")
-"""A server secret, or a token that names its authority."""
+"""Matches a server secret, or an access token that pins its certificate authority."""
 _BACKUP_FILE = re.compile(r"([0-9]{6,}-[0-9a-f]{6})\.(json|records-[0-9]+|history|blobs|open|pruning)")
 _SQLITE = b"SQLite format 3\0"
 _DATABASE_SUFFIXES = (".sqlite", ".sqlite3")
@@ -60,8 +60,10 @@ def is_database(path: Path) -> bool:
 
 
 def is_backup(path: Path) -> bool:
-    """Return True for a destination of backups (`dida.supervisor.backup.repository`), or their part of a shared
-    directory."""
+    """Return True for a directory of backups, or for a backup's file or `contents` in a shared directory.
+
+    `dida.supervisor.backup.repository` has the layout.
+    """
     if _BACKUP_FILE.fullmatch(path.name):
         return os.path.isdir(path.parent / "contents")
     if path.name == "contents" and any(map(_BACKUP_FILE.fullmatch, os.listdir(path.parent))):

@@ -1,4 +1,4 @@
-"""Selects the files of a bundle: all of a plain operators folder, or what an application needs and may ship."""
+"""Selects the files to deploy: a whole plain operators folder, or what an application needs and may safely ship."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ from dida.protocols.wire.bundles import MAX_FILES, MAX_UNPACKED, check_sizes
 from dida.protocols.wire.requirements import Line, Requirements, is_outside
 
 MAX_NAMED = 5
-"""The most withheld files that a warning names."""
+"""The maximum number of withheld files that a warning lists."""
 MAX_NAMED_PER_RULE = 3
-"""The most ignored files that a warning names for one line of a `.gitignore`."""
+"""The maximum number of ignored files that a warning lists for one line of a `.gitignore`."""
 SNIFFED = 2**20
-"""The bytes of an ignored file that are searched for secrets."""
+"""How many bytes at the start of a git-ignored file are searched for secrets."""
 NOT_MISSED = (".pyc", ".pyo", ".egg-info", ".dist-info", ".env", "~")
-"""The endings of caches, backups and files of secrets, which need no warning when git ignores them."""
+"""The name suffixes of caches, backups and files of secrets, which need no warning when git ignores them."""
 MAX_SEARCHED = 200
-"""The most files of one ignored directory among which databases are sought."""
+"""The maximum number of files that are checked for SQLite databases in one git-ignored directory."""
 UNSEEN_DATABASES = (
     "tasks will not see the SQLite data in {}, and may write to another database, because deployed code runs from"
     " a temporary copy: use an absolute path that does not depend on where the code is"
@@ -89,15 +89,18 @@ def app_files(directory: Path, app: App) -> dict[str, bytes]:
 
 
 class AppFiles:
-    """The bundle of the application in a project's directory. Raises BadRequest and UserError."""
+    """Collects the files to deploy for the application in a project's directory.
+
+    Creating it raises BadRequest and UserError.
+    """
 
     def __init__(self, directory: Path, app: App) -> None:
         self.files: dict[str, bytes] = {}
-        """By their names within the project."""
+        """The content of each file to ship, by its path within the project."""
         self.withheld: dict[str, str] = {}
-        """The files and directories that were left out for safety, each with what it is."""
+        """Maps each path that was left out for safety to a description, such as "a private key"."""
         self._skipped: dict[str, str] = {}
-        """The others that were left out."""
+        """Maps each path that was left out for a reason other than safety, such as `.gitignore`, to that reason."""
         self._size = 0
         self._include = Include(app.include)
         self._given, self._project = os.path.abspath(directory), directory.resolve()
@@ -127,7 +130,7 @@ class AppFiles:
                 self._add_requirements(app.requirements)
 
     def warnings(self) -> Iterator[str]:
-        """Yield what to tell the user about the files that were left out."""
+        """Yield warnings about the files that were left out."""
         if self.withheld:
             named = [f"{name} ({what})" for name, what in self.withheld.items()]
             named[MAX_NAMED:] = [f"and {len(named) - MAX_NAMED} more"] if len(named) > MAX_NAMED else []
@@ -147,7 +150,7 @@ class AppFiles:
             yield f"{APP} include: no file that can be shipped matches {', '.join(unmatched)}"
 
     def _databases(self) -> Iterator[str]:
-        """Yield the SQLite databases that stay behind. Git usually ignores them."""
+        """Yield the SQLite databases that are not shipped, whether they were withheld or git ignores them."""
         for name, what in self.withheld.items():
             if what == DATABASE and not name.endswith(JOURNAL_ENDINGS):
                 yield name
@@ -158,9 +161,9 @@ class AppFiles:
                         yield name
 
     def _missed(self) -> dict[str, list[str]]:
-        """Return the first ignored files that the code may need, by the line that ignores them.
+        """Return the first few git-ignored files that the code may need, grouped by the line that ignores them.
 
-        Those are the files in shipped packages, and compiled translations, which Django also reads from elsewhere.
+        They are the files in shipped packages, and compiled translations, which Django also reads from elsewhere.
         """
         packages = self._packages()
         found: dict[str, list[str]] = {}
@@ -185,7 +188,7 @@ class AppFiles:
         return found
 
     def _is_missed(self, name: str) -> bool:
-        """Return False for an ignored file that `include` decides on, and for a cache or a secret."""
+        """Return True if a git-ignored file deserves a warning: it is no cache or secret, nor covered by `include`."""
         if name.endswith(NOT_MISSED) or self._include.verdict(name, is_directory=False) is not None:
             return False
         path = self._project / name
@@ -207,7 +210,7 @@ class AppFiles:
                 yield from self._walk(f"{name}/{entry}", enters, (*above, path.resolve()))
 
     def _add_included(self) -> None:
-        """Add what `include` names in ignored directories and outside the import roots."""
+        """Add the files that `include` matches, even in git-ignored directories and outside the import roots."""
         for entry in sorted(os.listdir(self._project)):
             for name in self._walk(entry, self._include.may_reach, (self._project,)):
                 if self._include.verdict(name, is_directory=False) and self._admits(name, ignorable=False):
@@ -221,14 +224,20 @@ class AppFiles:
         raise BadRequest(f"{APP} {setting}: {path} is outside the project, so it cannot be shipped: move it inside")
 
     def _add_named(self, name: str, place: str, ignorable: bool = False) -> None:
-        """Add a file or directory that a setting or a line names. Unless it is `ignorable`, git may ignore it."""
+        """Add a file or directory that the setting or requirements line `place` names, or raise BadRequest.
+
+        Unless it is `ignorable`, it is added even if git ignores it.
+        """
         if all(self._admits(each, ignorable) for each in _way_to(name)):
             self._add(name, ())
         if why := self._why_missing(name) if name not in self.files else "":
             raise BadRequest(f"{place}: {name} cannot be shipped: {why}")
 
     def _add(self, name: str, above: tuple[Path, ...]) -> None:
-        """`above` are the real paths of the directories that are being walked, to which a link may lead back."""
+        """Add a file unless its content is sensitive, or a directory recursively.
+
+        `above` has the real paths of the directories being walked, so that a link back to one of them causes no loop.
+        """
         path = self._project / name
         self._skipped.pop(name, None)
         if path.is_dir():
@@ -248,7 +257,7 @@ class AppFiles:
                 check_sizes({each: len(content) for each, content in self.files.items()})
 
     def _admits(self, name: str, ignorable: bool) -> bool:
-        """Return True unless a path is left out whatever its content; then note why."""
+        """Return True if a path may be shipped, before its content is checked. Otherwise record why it is left out."""
         if what := self._reason_to_skip(name, ignorable):
             self._skipped[name] = what
         elif what := self._reason_to_withhold(name, ignorable):
@@ -299,7 +308,10 @@ class AppFiles:
         return next((f"{each if each != name else 'it'} is {what}" for each, what in reasons if what), "")
 
     def _check_modules(self, app: App) -> None:
-        """Workers would otherwise report a missing module, or import their own copy of it."""
+        """Raise BadRequest if a module that the settings name needs a file that cannot be shipped.
+
+        Workers would otherwise report a missing module, or import their own copy of it.
+        """
         named = [
             ("django", app.django),
             ("celery", app.celery.partition(":")[0]),
@@ -315,7 +327,7 @@ class AppFiles:
                     raise BadRequest(f"{APP} {setting}: {module} needs {name}, which cannot be shipped: {why}")
 
     def _code_in(self, package: PurePosixPath) -> list[str]:
-        """Return a module of a package of which nothing is shipped."""
+        """Return one Python file of a package if none of the package's files is shipped, or else an empty list."""
         if any(name.startswith(f"{package}/") for name in self.files):
             return []
         return [path.relative_to(self._project).as_posix() for path in (self._project / package).glob("*.py")][:1]

@@ -1,1 +1,4 @@
-"""What to ask which node, and what the replies mean, without any I/O. Read `conversation` first."""
+"""The clients' logic without any I/O: which request goes to which node, and what the replies mean.
+
+Read `conversation` first.
+"""

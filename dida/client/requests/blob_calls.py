@@ -43,13 +43,13 @@ def input_of(value: object, what: str = "the input") -> Input:
 
 
 class BlobCalls(LeaderCalls):
-    """The part of a conversation that uses the blob store, whose location the leader knows."""
+    """The methods of `Conversation` that use the blob store, whose location they get from the leading scheduler."""
 
     def with_blobs(self, work: Callable[[BlobStore], T], new_value: bool = False, wait: bool = True) -> Call[T]:
-        """Return the result of a function of the blob store. Raises InvalidValue if there is no store.
+        """Call `work` with the blob store, and return its result. Raises InvalidValue if there is no store.
 
-        For a `new_value`, there is none until all workers know references. A caller that can do without the store
-        need not `wait` for a gateway that is down.
+        For a `new_value`, the store also counts as missing until all workers support references. With `wait`, an
+        unreachable gateway is retried until the deadline.
         """
         try:
             found = (yield from self.ask_leader(FindBlobs())).object
@@ -69,7 +69,7 @@ class BlobCalls(LeaderCalls):
             yield next(pauses)
 
     def stored_input(self, value: object) -> Call[Any]:
-        """Return the `Input` of a run, with its text as it is sent."""
+        """Encode a value as a run's `Input`, and move its text to the blob store if it is large."""
         first = value[0] if isinstance(value, list | tuple) and value else None
         if isinstance(value, type | FunctionType) or callable(first):
             return value  # `request` has the words for that
@@ -77,7 +77,10 @@ class BlobCalls(LeaderCalls):
         return input._replace(text=(yield from self.stored(input.text)))
 
     def stored(self, text: str) -> Call[str]:
-        """Return a text as it is sent: if it is large, a reference. One that fits a line needs no store."""
+        """Return a text in the form to send: a large one is saved in the blob store, and replaced by a reference.
+
+        If the store is unusable, a text that still fits in a protocol line is sent inline.
+        """
         work = partial(pack, text, "the input", MAX_ON_LINE)
         text = work() if len(text) <= MAX_ON_LINE else cast(str, (yield Compute(work)))
         if not isinstance(text, Packed):
@@ -101,7 +104,7 @@ class BlobCalls(LeaderCalls):
         return str.__str__(text)
 
     def loaded(self, output: str, convert: Callable[[str], Any] = expanded) -> Call[Any]:
-        """Return an output as `convert` reads it. A large one is fetched and converted off the event loop."""
+        """Return a run's output, decoded by `convert`. A large one is fetched and decoded off the event loop."""
         if value_reference(output):
             return (yield from self.with_blobs(lambda store: convert(store.load(output))))
         if f'"{PREFIX}' in output:
@@ -110,7 +113,10 @@ class BlobCalls(LeaderCalls):
         return convert(output)
 
     def output_of(self, outcome: Outcome, convert: Callable[[str], Any] = expanded) -> Call[Any]:
-        """Do the same for a successful run. An error names the run, so that nobody repeats it for its result."""
+        """Return a successful run's output, decoded by `convert` and fetched from the blob store if necessary.
+
+        An error in fetching says that the run has succeeded, so that nobody repeats the run to get its result.
+        """
         try:
             return (yield from self.loaded(outcome.output, convert))
         except InvalidValue:
